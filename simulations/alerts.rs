@@ -9,9 +9,11 @@ use std::time::Duration;
 use maelstrom::base::id::NodeId;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Now, Wall};
-use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
+use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
 use maelstrom::model::alert::{Alert, AlertFormat, ProblemKind};
-use maelstrom::observe::alerts::{Ledger, Mark, Notifier, Problem, SEND_TIMEOUT, Undelivered};
+use maelstrom::observe::alerts::{
+    NotificationEntry, NotificationError, NotificationLog, Notifier, Problem, SEND_TIMEOUT,
+};
 use maelstrom::placement::{Candidate, leader, rendezvous};
 
 /// Ticks during which faults and problems are injected. The remainder covers the longest backoff.
@@ -22,25 +24,25 @@ const QUIET: Duration = Duration::from_secs(20);
 const SUBJECTS: u64 = 4;
 
 /// Failure detection delay in ticks.
-const DETECTION: u64 = 3;
+const DETECTION_TICKS: u64 = 3;
 
 /// The property that was violated.
 type Violation = &'static str;
 
 /// An in-flight notification.
 struct Delivery {
-    marks: Vec<Mark>,
+    marks: Vec<NotificationEntry>,
     /// Tick at which the receiver accepts it, if ever.
     arrives: Option<u64>,
     /// Tick at which the sender gets the result.
     ends: u64,
-    result: Result<(), Undelivered>,
+    result: Result<(), NotificationError>,
 }
 
 struct Node {
     registry: Registry,
     /// Decoded registry state, as cached by the daemon's catalog.
-    stored: Ledger,
+    stored: NotificationLog,
     notifier: Notifier,
     delivery: Option<Delivery>,
     /// Side of the network partition.
@@ -52,16 +54,16 @@ struct Node {
 /// Fault class of a scenario. Crashes and full disks are not combined: a node that loses its memory
 /// and cannot persist has no record of what it sent.
 #[derive(Clone, Copy, PartialEq)]
-enum Faults {
+enum FaultMode {
     None,
     Deaths,
     FullDisks,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     tick: u64,
-    faults: Faults,
+    faults: FaultMode,
     nodes: Vec<Node>,
     failing_until: u64,
     /// The open problems, each with the tick at which it began.
@@ -69,13 +71,13 @@ struct World {
     /// The problems that were open at any time.
     begun: BTreeSet<String>,
     /// Notifications received per problem: true for open, false for resolved.
-    heard: BTreeMap<String, Vec<bool>>,
+    received: BTreeMap<String, Vec<bool>>,
 }
 
 fn notifier(rng: &mut Rng) -> Notifier {
     let alert = Alert {
         quiet: QUIET,
-        ..Alert::usual(AlertFormat::Webhook)
+        ..Alert::with_defaults(AlertFormat::Webhook)
     };
     Notifier::new(alert, rng.child("notifier"))
 }
@@ -85,19 +87,19 @@ fn election_key() -> rendezvous::Key {
 }
 
 fn key() -> Key {
-    Key::new(Kind::ALERT_LEDGER, "team").expect("a key")
+    Key::new(Kind::NOTIFICATION_LOG, "team").expect("a key")
 }
 
-fn ledger(registry: &Registry) -> Ledger {
+fn notification_log(registry: &Registry) -> NotificationLog {
     let copies = registry
         .register(&key())
         .into_iter()
         .flat_map(|one| one.siblings());
     let copies = copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
-    copies.reduce(Ledger::merge).unwrap_or_default()
+    copies.reduce(NotificationLog::merge).unwrap_or_default()
 }
 
-impl World {
+impl Simulation {
     fn change_problems(&mut self) {
         let key = format!("crash/c{}", self.rng.below(SUBJECTS));
         if self.rng.below(25) == 0 && self.open.remove(&key).is_none() {
@@ -114,12 +116,12 @@ impl World {
         let is_sending = self.nodes[at].delivery.is_some();
         match self.rng.below(if is_sending { 10 } else { 150 }) {
             // The last node never crashes, so every problem is observed.
-            0 | 1 if self.faults == Faults::Deaths && at + 1 < self.nodes.len() => {
+            0 | 1 if self.faults == FaultMode::Deaths && at + 1 < self.nodes.len() => {
                 let node = &mut self.nodes[at];
                 (node.down, node.delivery) = (self.tick..until, None);
                 node.notifier = notifier(&mut self.rng);
             }
-            0 | 1 if self.faults == Faults::FullDisks => self.nodes[at].full_until = until,
+            0 | 1 if self.faults == FaultMode::FullDisks => self.nodes[at].full_until = until,
             2 => self
                 .nodes
                 .iter_mut()
@@ -142,11 +144,11 @@ impl World {
         {
             let node = &mut self.nodes[to];
             node.registry.merge(key(), register);
-            node.stored = ledger(&node.registry);
+            node.stored = notification_log(&node.registry);
         }
     }
 
-    fn deliver(&mut self, marks: Vec<Mark>) -> Delivery {
+    fn deliver(&mut self, marks: Vec<NotificationEntry>) -> Delivery {
         let (soon, late) = (self.tick + 1, self.tick + SEND_TIMEOUT.as_secs());
         let failed = Err(String::new().into());
         let (arrives, ends, result) = match self.rng.below(3) {
@@ -163,7 +165,7 @@ impl World {
         }
     }
 
-    fn turn(&mut self, at: usize) {
+    fn step_node(&mut self, at: usize) {
         let tick = self.tick;
         let now = Now {
             mono: Mono(tick * 1_000_000_000),
@@ -171,7 +173,7 @@ impl World {
         };
         let seems_alive = |other: &Node| {
             other.side == self.nodes[at].side
-                && !(other.down.start + DETECTION..other.down.end).contains(&tick)
+                && !(other.down.start + DETECTION_TICKS..other.down.end).contains(&tick)
         };
         let live = self.nodes.iter().filter(|node| seems_alive(node));
         let candidates = live.map(|node| Candidate {
@@ -182,7 +184,7 @@ impl World {
         let node = &mut self.nodes[at];
         for delivery in node.delivery.iter().filter(|one| one.arrives == Some(tick)) {
             for mark in &delivery.marks {
-                self.heard
+                self.received
                     .entry(mark.problem.key.clone())
                     .or_default()
                     .push(mark.is_open());
@@ -201,7 +203,7 @@ impl World {
             since: Wall(1_790_000_000_000 + since * 1000),
         });
         node.notifier
-            .handle_turn(open.collect(), node.stored.clone(), is_owner, now);
+            .handle_tick(open.collect(), node.stored.clone(), is_owner, now);
         if let Some(save) = node.notifier.poll_save(now.mono) {
             let has_room = node.full_until <= tick;
             if has_room {
@@ -209,10 +211,10 @@ impl World {
                 let write = Write {
                     key: key(),
                     row: Some(Row { format: 1, bytes }),
-                    expect: Expect::Any,
+                    expect: WritePrecondition::Any,
                 };
                 node.registry.write(vec![write], now.wall).expect("written");
-                node.stored = ledger(&node.registry);
+                node.stored = notification_log(&node.registry);
             }
             node.notifier.handle_saved(has_room, now.mono);
         }
@@ -222,47 +224,50 @@ impl World {
     }
 
     /// Checks the delivery properties. Returns the number of duplicate notifications.
-    fn judge(&self) -> Result<u64, Violation> {
-        let mut doubles = 0;
+    fn check_properties(&self) -> Result<u64, Violation> {
+        let mut duplicates = 0;
         for key in &self.begun {
-            let heard = self.heard.get(key).filter(|heard| heard.contains(&true));
-            let heard = heard.ok_or("the receiver hears of every problem")?;
-            if heard.first() != Some(&true) {
+            let received = self
+                .received
+                .get(key)
+                .filter(|received| received.contains(&true));
+            let received = received.ok_or("the receiver hears of every problem")?;
+            if received.first() != Some(&true) {
                 return Err("the receiver hears of no end without a beginning");
-            } else if heard.last() != Some(&self.open.contains_key(key)) {
+            } else if received.last() != Some(&self.open.contains_key(key)) {
                 return Err("what the receiver has heard last is true");
             }
-            doubles += heard.windows(2).filter(|two| two[0] == two[1]).count() as u64;
+            duplicates += received.windows(2).filter(|two| two[0] == two[1]).count() as u64;
         }
-        if doubles > 0 && self.faults == Faults::None {
+        if duplicates > 0 && self.faults == FaultMode::None {
             Err("nothing is told twice without a fault")
         } else {
-            Ok(doubles)
+            Ok(duplicates)
         }
     }
 }
 
 /// Runs one scenario. Returns the number of duplicate notifications.
-pub fn play(seed: u64) -> Result<u64, Violation> {
+pub fn simulate(seed: u64) -> Result<u64, Violation> {
     let mut rng = Rng::from_seed(seed);
     let faults = [
-        Faults::None,
-        Faults::Deaths,
-        Faults::Deaths,
-        Faults::FullDisks,
+        FaultMode::None,
+        FaultMode::Deaths,
+        FaultMode::Deaths,
+        FaultMode::FullDisks,
     ][rng.below(4) as usize];
     // In election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
     let nodes = ids.into_iter().map(|id| Node {
         registry: Registry::restore(id, Hlc::default(), []),
         notifier: notifier(&mut rng),
-        stored: Ledger::default(),
+        stored: NotificationLog::default(),
         delivery: None,
         side: 0,
         down: 0..0,
         full_until: 0,
     });
-    let mut world = World {
+    let mut world = Simulation {
         nodes: nodes.collect(),
         rng,
         tick: 0,
@@ -270,7 +275,7 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
         failing_until: 0,
         open: BTreeMap::new(),
         begun: BTreeSet::new(),
-        heard: BTreeMap::new(),
+        received: BTreeMap::new(),
     };
     while world.tick < TICKS {
         world.tick += 1;
@@ -278,16 +283,16 @@ pub fn play(seed: u64) -> Result<u64, Violation> {
             world.nodes.iter_mut().for_each(|node| node.side = 0);
         } else {
             world.change_problems();
-            if faults != Faults::None {
+            if faults != FaultMode::None {
                 world.fault();
             }
         }
         for at in 0..world.nodes.len() {
             if !world.nodes[at].down.contains(&world.tick) {
                 world.sync(at);
-                world.turn(at);
+                world.step_node(at);
             }
         }
     }
-    world.judge()
+    world.check_properties()
 }

@@ -5,28 +5,28 @@
 //! Replay a seed with
 //! `SEATS_SEED=n cargo test --no-default-features --test simulations assignments::one_seed -- --nocapture`.
 
-mod world;
+mod simulation;
 
 use std::time::Duration;
 
-use world::{BOUND, FAULTS, Fault, Seen, World};
+use simulation::{FAULTS, Fault, HANDOVER_BOUND, HandoverStats, Simulation};
 
-use crate::worlds;
+use crate::seed_runner;
 
 /// Mean time between faults; too short for views to converge every time.
-const EVERY: Duration = Duration::from_secs(4);
+const MEAN_FAULT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Number of scenarios. Each simulates three minutes.
 fn count() -> u64 {
-    worlds::count("SEATS_SEEDS", 30, 500)
+    seed_runner::count("SEATS_SEEDS", 30, 500)
 }
 
 #[test]
-fn no_partition_has_two_workers_or_none_for_longer_than_a_view_may_be_outdated() {
-    let all = worlds::play(
+fn ownership_overlaps_and_gaps_are_bounded_by_view_staleness() {
+    let all = seed_runner::run_seeds(
         count(),
-        |seed| World::run(seed, &FAULTS, EVERY, None),
-        Seen::add,
+        |seed| Simulation::run(seed, &FAULTS, MEAN_FAULT_INTERVAL, None),
+        HandoverStats::add,
     )
     .hold();
     for fault in FAULTS {
@@ -40,7 +40,7 @@ fn no_partition_has_two_workers_or_none_for_longer_than_a_view_may_be_outdated()
         "nothing was ever held twice, or by nobody"
     );
     println!(
-        "{} worlds, {} partitions taken, bound {BOUND:?}, faults {:?}",
+        "{} worlds, {} partitions taken, bound {HANDOVER_BOUND:?}, faults {:?}",
         count(),
         all.handed_over,
         all.faults
@@ -57,17 +57,17 @@ fn the_cost_of_a_handover_is_measured_for_each_fault() {
     );
     for fault in FAULTS {
         let run = |seed| {
-            World::run(
+            Simulation::run(
                 seed,
                 &[fault],
                 Duration::from_secs(20),
                 Some(Duration::ZERO),
             )
         };
-        let all = worlds::play(count() / 4, run, Seen::add).hold();
+        let all = seed_runner::run_seeds(count() / 4, run, HandoverStats::add).hold();
         let count = all.faults.values().sum::<u64>();
         assert!(count > 0, "{fault:?} never struck");
-        let (overlap, gap) = (middle_and_most(all.overlaps), middle_and_most(all.gaps));
+        let (overlap, gap) = (median_and_max(all.overlaps), median_and_max(all.gaps));
         println!(
             "{:<10} {count:>7} {overlap:>22} {gap:>22}",
             format!("{fault:?}")
@@ -79,7 +79,7 @@ fn the_cost_of_a_handover_is_measured_for_each_fault() {
     }
 }
 
-fn middle_and_most(mut times: Vec<u64>) -> String {
+fn median_and_max(mut times: Vec<u64>) -> String {
     times.sort_unstable();
     match times.last() {
         Some(most) => format!("{} / {most}", times[times.len() / 2]),
@@ -93,7 +93,8 @@ fn one_seed_can_be_run_again() {
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(7);
-    let trace = |seed| World::run(seed, &FAULTS, EVERY, None).map(|(trace, _)| trace);
+    let trace =
+        |seed| Simulation::run(seed, &FAULTS, MEAN_FAULT_INTERVAL, None).map(|(trace, _)| trace);
     assert_eq!(trace(seed), trace(seed));
     trace(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
 }

@@ -11,8 +11,10 @@ use std::ops::Range;
 use maelstrom::base::id::NodeId;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::pki::certificates::{self, Certificate, Fault, Outcome, Record, Step};
+use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
+use maelstrom::pki::certificates::{
+    self, AcmeAction, Certificate, CertificateRecord, OrderErrorKind, Outcome,
+};
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
 use maelstrom::placement::{Candidate, rendezvous};
 
@@ -21,11 +23,11 @@ const FAULTY_TICKS: u64 = 1500;
 const TICKS: u64 = 2000;
 
 /// Certificate lifetime in ticks.
-const LIFE: u64 = 600;
+const LIFETIME_TICKS: u64 = 600;
 const NAMES: [&str; 2] = ["a.example", "b.example"];
 
 /// Failure detection delay in ticks.
-const DETECTION: u64 = 3;
+const DETECTION_TICKS: u64 = 3;
 
 /// The property that was violated.
 type Violation = &'static str;
@@ -41,15 +43,15 @@ struct Node {
     registry: Registry,
     queue: WorkQueue<()>,
     /// Decoded registry state, as cached by the daemon's catalog.
-    records: BTreeMap<String, Record>,
+    records: BTreeMap<String, CertificateRecord>,
     /// The step in progress and the record it started from.
-    work: Option<(String, Step, Option<Record>)>,
+    work: Option<(String, AcmeAction, Option<CertificateRecord>)>,
     /// Side of the network partition.
     side: u64,
     down: Range<u64>,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     tick: u64,
     has_partitions: bool,
@@ -83,13 +85,13 @@ impl Node {
         let copies = copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
         self.records.extend(
             copies
-                .reduce(Record::merge)
+                .reduce(CertificateRecord::merge)
                 .map(|record| (name.to_owned(), record)),
         );
     }
 }
 
-impl World {
+impl Simulation {
     fn fault(&mut self) {
         let at = self.rng.below(self.nodes.len() as u64) as usize;
         let until = self.tick + 1 + self.rng.below(40);
@@ -115,8 +117,8 @@ impl World {
         }
     }
 
-    fn order_of(&mut self, step: &Step) -> Option<&mut Order> {
-        let Step::Complete(order) = step else {
+    fn order_of(&mut self, step: &AcmeAction) -> Option<&mut Order> {
+        let AcmeAction::Complete(order) = step else {
             return None;
         };
         self.orders.get_mut(order.parse::<usize>().ok()?)
@@ -138,8 +140,11 @@ impl World {
     }
 
     /// Simulates one call to the CA. Returns `None` if the step needs more calls.
-    fn call(&mut self, name: &str, step: &Step) -> Option<Outcome> {
-        let (tick, no_answer) = (self.tick, Outcome::Failed(Fault::Passing, String::new()));
+    fn call(&mut self, name: &str, step: &AcmeAction) -> Option<Outcome> {
+        let (tick, no_answer) = (
+            self.tick,
+            Outcome::Failed(OrderErrorKind::Transient, String::new()),
+        );
         if tick < self.ca_away_until {
             return Some(no_answer);
         }
@@ -159,7 +164,7 @@ impl World {
                 key: String::new(),
                 issuer: String::new(),
                 not_before: wall(*at),
-                not_after: wall(*at + LIFE),
+                not_after: wall(*at + LIFETIME_TICKS),
                 stored: wall(tick),
                 is_own: false,
             })),
@@ -173,11 +178,11 @@ impl World {
         if is_lost { Some(no_answer) } else { outcome }
     }
 
-    fn turn(&mut self, at: usize, wanted: &BTreeSet<String>) {
+    fn step_node(&mut self, at: usize, wanted: &BTreeSet<String>) {
         let (tick, now) = (self.tick, wall(self.tick));
         let seems_alive = |other: &Node| {
             other.side == self.nodes[at].side
-                && !(other.down.start + DETECTION..other.down.end).contains(&tick)
+                && !(other.down.start + DETECTION_TICKS..other.down.end).contains(&tick)
         };
         let live = self.nodes.iter().filter(|node| seems_alive(node));
         let view = ElectionView {
@@ -212,14 +217,14 @@ impl World {
             let write = Write {
                 key: key(&name),
                 row,
-                expect: Expect::Any,
+                expect: WritePrecondition::Any,
             };
             node.registry.write(vec![write], now).expect("written");
             node.read(&name);
         }
     }
 
-    fn judge(&self) -> Result<[u64; 4], Violation> {
+    fn check_properties(&self) -> Result<[u64; 4], Violation> {
         for name in NAMES {
             let end = |node: &Node| Some(node.records.get(name)?.certificate.as_ref()?.not_after);
             if self
@@ -232,7 +237,11 @@ impl World {
             let orders = self.orders.iter().filter(|order| order.name == name);
             let mut issued = Vec::from_iter(orders.filter_map(|order| order.issued));
             issued.sort_unstable();
-            if !self.has_partitions && issued.windows(2).any(|two| two[1] - two[0] < LIFE / 3 * 2) {
+            if !self.has_partitions
+                && issued
+                    .windows(2)
+                    .any(|two| two[1] - two[0] < LIFETIME_TICKS / 3 * 2)
+            {
                 return Err(
                     "without a partition no certificate is issued before the last one is due",
                 );
@@ -243,7 +252,7 @@ impl World {
 }
 
 /// Runs one scenario. Returns the number of controller crashes per phase.
-pub fn play(seed: u64) -> Result<[u64; 4], Violation> {
+pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
     let mut rng = Rng::from_seed(seed);
     // In election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
@@ -255,7 +264,7 @@ pub fn play(seed: u64) -> Result<[u64; 4], Violation> {
         side: 0,
         down: 0..0,
     });
-    let mut world = World {
+    let mut world = Simulation {
         nodes: nodes.collect(),
         has_partitions: rng.below(3) == 0,
         rng,
@@ -275,9 +284,9 @@ pub fn play(seed: u64) -> Result<[u64; 4], Violation> {
         for at in 0..world.nodes.len() {
             if !world.nodes[at].down.contains(&world.tick) {
                 world.sync(at);
-                world.turn(at, &wanted);
+                world.step_node(at, &wanted);
             }
         }
     }
-    world.judge()
+    world.check_properties()
 }

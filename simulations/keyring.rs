@@ -10,7 +10,7 @@ use std::time::Duration;
 use maelstrom::base::id::NodeId;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Wall;
-use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
+use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
 use maelstrom::pki::keyring::{Generation, Keyring, ROW, must_stop};
 
 /// Rotations and faults begin in the first ticks. A short fault ends well before the deadline of any rotation.
@@ -51,7 +51,7 @@ impl Node {
 
     fn write(&mut self, keyring: &Keyring, now: Wall) {
         let bytes = serde_json::to_vec(keyring).expect("JSON").into();
-        let (row, expect) = (Some(Row { format: 1, bytes }), Expect::Any);
+        let (row, expect) = (Some(Row { format: 1, bytes }), WritePrecondition::Any);
         self.registry
             .write(
                 vec![Write {
@@ -86,7 +86,7 @@ impl Node {
 }
 
 /// Runs one scenario. Returns 1 if a node missed the deadline and had to rejoin.
-pub fn play(seed: u64) -> Result<u64, Violation> {
+pub fn simulate(seed: u64) -> Result<u64, Violation> {
     let mut rng = Rng::from_seed(seed);
     let count = 3 + rng.below(4);
     let has_late_node = rng.below(3) == 0;

@@ -20,21 +20,22 @@ mod membership;
 mod net;
 mod projects;
 mod registry;
+mod seed_runner;
 mod slow_images;
 mod status;
-mod worlds;
 
 #[test]
-fn a_release_changes_all_components_or_none_and_the_loss_of_a_node_loses_no_blob() {
+fn releases_are_atomic_and_blobs_survive_node_loss() {
     let play = |seed| {
-        let is_done = projects::play(seed)?;
+        let is_done = projects::simulate(seed)?;
         Ok((
             is_done,
             [Some(true), Some(false)].map(|end| u64::from(is_done == end)),
         ))
     };
     let add = |all: &mut [u64; 2], one: &[u64; 2]| *all = [all[0] + one[0], all[1] + one[1]];
-    let [done, failed] = worlds::play(worlds::count("PROJECT_SEEDS", 100, 2000), play, add).hold();
+    let [done, failed] =
+        seed_runner::run_seeds(seed_runner::count("PROJECT_SEEDS", 100, 2000), play, add).hold();
     assert!(
         done > 0 && failed > 0,
         "{done} were done, {failed} taken back"
@@ -42,25 +43,27 @@ fn a_release_changes_all_components_or_none_and_the_loss_of_a_node_loses_no_blob
 }
 
 #[test]
-fn an_alert_tells_of_every_problem_and_twice_only_after_a_fault() {
+fn alerts_report_every_problem_and_duplicate_only_after_faults() {
     let play = |seed| {
-        let doubles = alerts::play(seed)?;
+        let doubles = alerts::simulate(seed)?;
         Ok((doubles, doubles))
     };
     let add = |all: &mut u64, one: &u64| *all += one;
-    let doubles = worlds::play(worlds::count("ALERT_SEEDS", 20, 500), play, add).hold();
+    let doubles =
+        seed_runner::run_seeds(seed_runner::count("ALERT_SEEDS", 20, 500), play, add).hold();
     assert!(doubles > 0, "no fault came between sending and marking");
 }
 
 #[test]
-fn every_name_gets_its_certificates_and_none_is_issued_twice_although_the_orderer_dies() {
+fn certificates_are_issued_exactly_once_despite_controller_crashes() {
     let play = |seed| {
-        let deaths = certificates::play(seed)?;
+        let deaths = certificates::simulate(seed)?;
         Ok((deaths, deaths))
     };
     let add =
         |all: &mut [u64; 4], one: &[u64; 4]| *all = std::array::from_fn(|at| all[at] + one[at]);
-    let deaths = worlds::play(worlds::count("CERTIFICATE_SEEDS", 20, 500), play, add).hold();
+    let deaths =
+        seed_runner::run_seeds(seed_runner::count("CERTIFICATE_SEEDS", 20, 500), play, add).hold();
     assert!(
         !deaths.contains(&0),
         "the orderer did not die at each step: {deaths:?}"
@@ -70,10 +73,11 @@ fn every_name_gets_its_certificates_and_none_is_issued_twice_although_the_ordere
 #[test]
 fn a_rotation_locks_out_the_old_secret_and_no_node_that_returns_in_time() {
     let play = |seed| {
-        let late = keyring::play(seed)?;
+        let late = keyring::simulate(seed)?;
         Ok((late, late))
     };
     let add = |all: &mut u64, one: &u64| *all += one;
-    let late = worlds::play(worlds::count("KEYRING_SEEDS", 20, 3000), play, add).hold();
+    let late =
+        seed_runner::run_seeds(seed_runner::count("KEYRING_SEEDS", 20, 3000), play, add).hold();
     assert!(late > 0, "no node came too late");
 }

@@ -9,26 +9,26 @@ use std::thread;
 use std::time::Duration;
 
 mod mixed;
-mod world;
+mod simulation;
 
 use maelstrom::gossip::{Event, State};
-use mixed::{ROUGH, Seen};
-use world::{World, node};
+use mixed::{FaultCounts, ROUGH};
+use simulation::{Simulation, node};
 
-use crate::net::{Host, Weather};
+use crate::net::{Host, LinkConditions};
 
 /// Number of mixed-fault scenarios.
 const SEEDS: u64 = 300;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-const LOSSY: Weather = Weather {
+const LOSSY: LinkConditions = LinkConditions {
     loss: 200,
-    ..Weather::CALM
+    ..LinkConditions::CALM
 };
 
 /// Runs a scenario for some seeds, and replays the first to check that it is deterministic.
-fn check(seeds: u64, scenario: impl Fn(u64) -> World + Sync) {
+fn check(seeds: u64, scenario: impl Fn(u64) -> Simulation + Sync) {
     thread::scope(|scope| {
         for half in 0..2 {
             let scenario = &scenario;
@@ -45,13 +45,13 @@ fn check(seeds: u64, scenario: impl Fn(u64) -> World + Sync) {
     });
 }
 
-fn half(world: &World, seed: u64) -> BTreeSet<Host> {
+fn half(world: &Simulation, seed: u64) -> BTreeSet<Host> {
     (0..world.hosts())
         .filter(|host| (*host as u64 + seed).is_multiple_of(2))
         .collect()
 }
 
-fn downs(world: &World) -> u64 {
+fn downs(world: &Simulation) -> u64 {
     world
         .events
         .iter()
@@ -60,16 +60,16 @@ fn downs(world: &World) -> u64 {
 }
 
 #[test]
-fn members_that_join_through_one_seed_all_know_each_other_within_seconds() {
+fn membership_converges_within_seconds_through_one_seed_node() {
     for hosts in [3, 10, 50] {
-        for weather in [Weather::CALM, ROUGH] {
+        for weather in [LinkConditions::CALM, ROUGH] {
             check(2, |seed| {
-                let mut world = World::empty(seed, hosts, weather);
+                let mut world = Simulation::empty(seed, hosts, weather);
                 (0..hosts).for_each(|host| world.start(host, Some(0)));
                 assert!(
-                    world.wait(SECOND * 5, World::is_whole),
+                    world.wait(SECOND * 5, Simulation::is_converged),
                     "{hosts}: {:?}",
-                    world.blind()
+                    world.unconverged_pairs()
                 );
                 world
             });
@@ -81,7 +81,7 @@ fn members_that_join_through_one_seed_all_know_each_other_within_seconds() {
 fn a_silent_host_is_detected_by_all_members() {
     for hosts in [3, 10, 50] {
         check(4, |seed| {
-            let mut world = World::joined(seed, hosts, Weather::CALM);
+            let mut world = Simulation::joined(seed, hosts, LinkConditions::CALM);
             let gone = seed as usize % hosts;
             world.lose_host(gone);
             assert!(
@@ -98,7 +98,7 @@ fn a_silent_host_is_detected_by_all_members() {
 fn a_killed_process_is_detected_by_all_members_within_a_second() {
     for hosts in [3, 10, 50] {
         check(4, |seed| {
-            let mut world = World::joined(seed, hosts, Weather::CALM);
+            let mut world = Simulation::joined(seed, hosts, LinkConditions::CALM);
             let gone = seed as usize % hosts;
             world.kill(gone);
             // No member watches this process over a separate connection, so the next ping finds
@@ -117,7 +117,7 @@ fn a_killed_process_is_detected_by_all_members_within_a_second() {
 fn a_watched_process_crash_is_known_everywhere_within_200_ms() {
     for hosts in [2, 3, 50] {
         check(4, |seed| {
-            let mut world = World::acquainted(seed, hosts, LOSSY);
+            let mut world = Simulation::preloaded(seed, hosts, LOSSY);
             world.run(SECOND * 2);
             world.kill_watched(1);
             world.run(SECOND / 5);
@@ -132,7 +132,7 @@ fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_dow
     for hosts in [3, 5, 12] {
         for unreachable in [0..1, 1..hosts] {
             check(6, |seed| {
-                let mut world = World::acquainted(seed, hosts, Weather::CALM);
+                let mut world = Simulation::preloaded(seed, hosts, LinkConditions::CALM);
                 world.keeps_events = true;
                 world.run(SECOND * 2);
                 world.partition(&unreachable.clone().collect(), true);
@@ -141,7 +141,11 @@ fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_dow
                 assert!(world.all_see(0, State::Down), "{hosts}, seed {seed}");
                 world.heal();
                 world.run(SECOND * 4);
-                assert!(world.is_whole(), "{hosts}: {:?}", world.blind());
+                assert!(
+                    world.is_converged(),
+                    "{hosts}: {:?}",
+                    world.unconverged_pairs()
+                );
                 let is_false = |by, event: &Event| {
                     by != 0 && matches!(event, Event::Down(peer) if peer.node != node(0))
                 };
@@ -155,7 +159,7 @@ fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_dow
 #[test]
 fn nodes_behind_nat_stay_alive_and_still_detect_failures() {
     check(4, |seed| {
-        let mut world = World::joined(seed, 16, Weather::CALM);
+        let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
         world.isolate_behind(seed as usize);
         world.run(SECOND * 30);
         assert_eq!((downs(&world), world.count.renewals), (0, 0), "seed {seed}");
@@ -168,8 +172,8 @@ fn nodes_behind_nat_stay_alive_and_still_detect_failures() {
 #[test]
 fn traffic_returns_to_one_ping_and_ack_per_period_after_loss_and_relaying() {
     check(2, |seed| {
-        let mut world = World::joined(seed, 12, LOSSY);
-        world.set_weather(Weather::CALM);
+        let mut world = Simulation::joined(seed, 12, LOSSY);
+        world.set_link_conditions(LinkConditions::CALM);
         world.isolate_behind(0);
         world.run(SECOND * 5);
         world.heal();
@@ -184,12 +188,12 @@ fn traffic_returns_to_one_ping_and_ack_per_period_after_loss_and_relaying() {
 #[test]
 fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() {
     check(4, |seed| {
-        let mut world = World::joined(seed, 16, Weather::CALM);
+        let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
         // Queueing inside the nodes, which the transport's RTT does not show.
-        world.set_weather(Weather {
+        world.set_link_conditions(LinkConditions {
             fastest: Duration::from_millis(100),
             slowest: Duration::from_millis(250),
-            ..Weather::CALM
+            ..LinkConditions::CALM
         });
         world.run(SECOND * 10);
         let before = world.count.packets;
@@ -197,7 +201,7 @@ fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() 
         let rate = (world.count.packets - before) / (16 * 20);
         assert!(rate < 8, "seed {seed}: {rate} packets per node and second");
         assert_eq!(downs(&world), 0, "seed {seed}");
-        world.set_weather(Weather::CALM);
+        world.set_link_conditions(LinkConditions::CALM);
         world.run(SECOND * 8);
         world.lose_host(3);
         assert!(world.wait(SECOND * 3, |world| world.all_see(3, State::Down)));
@@ -209,7 +213,7 @@ fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() 
 fn a_slow_relay_does_not_collapse_under_retransmissions() {
     for rate in [500, 250] {
         check(2, |seed| {
-            let mut world = World::joined(seed, 16, Weather::CALM);
+            let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
             world.isolate_behind(0);
             world.run(SECOND * 10);
             world.throttle(0, rate, SECOND / 2);
@@ -224,26 +228,38 @@ fn a_slow_relay_does_not_collapse_under_retransmissions() {
 fn a_restarted_node_is_seen_with_its_new_start_by_all_members() {
     for pause in [0, 300, 5000] {
         check(4, |seed| {
-            let mut world = World::joined(seed, 8, if seed < 2 { Weather::CALM } else { ROUGH });
+            let mut world = Simulation::joined(
+                seed,
+                8,
+                if seed < 2 {
+                    LinkConditions::CALM
+                } else {
+                    ROUGH
+                },
+            );
             world.kill(3);
             world.run(Duration::from_millis(pause));
             world.start(3, Some(5));
-            let is_new = |world: &World| {
+            let is_new = |world: &Simulation| {
                 let is_new = |by: Host| {
                     world.member(by).is_some_and(|core| {
                         core.members()
                             .any(|m| m.peer.node == node(3) && m.peer.start == 2)
                     })
                 };
-                world.is_whole() && world.running().filter(|by| *by != 3).all(is_new)
+                world.is_converged() && world.running().filter(|by| *by != 3).all(is_new)
             };
             assert!(
                 world.wait(SECOND * 6, is_new),
                 "seed {seed}: {:?}",
-                world.blind()
+                world.unconverged_pairs()
             );
             world.run(SECOND * 5);
-            assert!(is_new(&world), "seed {seed}: {:?}", world.blind());
+            assert!(
+                is_new(&world),
+                "seed {seed}: {:?}",
+                world.unconverged_pairs()
+            );
             world
         });
     }
@@ -254,18 +270,22 @@ fn a_partition_heals_by_itself_and_nobody_stays_down() {
     for hosts in [2, 3, 5, 20] {
         for is_one_way in [false, true] {
             check(2, |seed| {
-                let mut world = World::joined(seed, hosts, Weather::CALM);
+                let mut world = Simulation::joined(seed, hosts, LinkConditions::CALM);
                 let side = half(&world, seed);
                 world.partition(&side, is_one_way);
                 world.run(SECOND * 20);
                 world.heal();
                 assert!(
-                    world.wait(SECOND * 15, World::is_whole),
+                    world.wait(SECOND * 15, Simulation::is_converged),
                     "{hosts}, seed {seed}: {:?}",
-                    world.blind()
+                    world.unconverged_pairs()
                 );
                 world.run(SECOND * 10);
-                assert!(world.is_whole(), "it stays so: {:?}", world.blind());
+                assert!(
+                    world.is_converged(),
+                    "it stays so: {:?}",
+                    world.unconverged_pairs()
+                );
                 world
             });
         }
@@ -275,16 +295,16 @@ fn a_partition_heals_by_itself_and_nobody_stays_down() {
 #[test]
 fn a_member_that_was_wrongly_declared_down_comes_back() {
     check(4, |seed| {
-        let mut world = World::joined(seed, 10, Weather::CALM);
+        let mut world = Simulation::joined(seed, 10, LinkConditions::CALM);
         world.partition(&BTreeSet::from([4]), false);
         assert!(world.wait(SECOND * 4, |world| {
             (0..10).all(|by| by == 4 || world.seen(by, 4) == Some(State::Down))
         }));
         world.heal();
         assert!(
-            world.wait(SECOND * 12, World::is_whole),
+            world.wait(SECOND * 12, Simulation::is_converged),
             "seed {seed}: {:?}",
-            world.blind()
+            world.unconverged_pairs()
         );
         assert!(world.any_event(|by, event| by == 4 && matches!(event, Event::Renewed(_))));
         world
@@ -292,18 +312,18 @@ fn a_member_that_was_wrongly_declared_down_comes_back() {
 }
 
 #[test]
-fn a_goodbye_reaches_all_members_and_is_not_reported_as_down() {
+fn graceful_leave_reaches_all_members_and_is_not_a_failure() {
     for (hosts, weather) in [
-        (3, Weather::CALM),
-        (20, Weather::CALM),
+        (3, LinkConditions::CALM),
+        (20, LinkConditions::CALM),
         (20, ROUGH),
         (80, ROUGH),
     ] {
         check(2, |seed| {
             let mut world = if hosts > 50 {
-                World::acquainted(seed, hosts, weather)
+                Simulation::preloaded(seed, hosts, weather)
             } else {
-                World::joined(seed, hosts, weather)
+                Simulation::joined(seed, hosts, weather)
             };
             world.keeps_events = true;
             world.run(SECOND);
@@ -321,10 +341,10 @@ fn a_goodbye_reaches_all_members_and_is_not_reported_as_down() {
 }
 
 #[test]
-fn a_rough_network_causes_no_false_downs() {
+fn lossy_network_causes_no_false_positives() {
     for hosts in [3, 10, 30] {
         check(2, |seed| {
-            let mut world = World::joined(seed, hosts, ROUGH);
+            let mut world = Simulation::joined(seed, hosts, ROUGH);
             world.run(SECOND * 60);
             assert_eq!(
                 (world.count.false_downs, downs(&world), world.count.renewals),
@@ -332,9 +352,9 @@ fn a_rough_network_causes_no_false_downs() {
                 "{hosts}, seed {seed}"
             );
             assert!(
-                world.wait(SECOND * 3, World::is_whole),
+                world.wait(SECOND * 3, Simulation::is_converged),
                 "{:?}",
-                world.blind()
+                world.unconverged_pairs()
             );
             world
         });
@@ -343,19 +363,23 @@ fn a_rough_network_causes_no_false_downs() {
 
 #[test]
 fn a_paused_member_comes_back_and_declares_no_healthy_one_down() {
-    for (hosts, weather) in [(3, Weather::CALM), (10, Weather::CALM), (20, ROUGH)] {
+    for (hosts, weather) in [
+        (3, LinkConditions::CALM),
+        (10, LinkConditions::CALM),
+        (20, ROUGH),
+    ] {
         check(4, |seed| {
-            let mut world = World::joined(seed, hosts, weather);
+            let mut world = Simulation::joined(seed, hosts, weather);
             world.stall(1, SECOND * 10);
             world.run(SECOND * 10);
             assert!(
-                world.wait(SECOND * 10, World::is_whole),
+                world.wait(SECOND * 10, Simulation::is_converged),
                 "{hosts}, seed {seed}: {:?}",
-                world.blind()
+                world.unconverged_pairs()
             );
             world.run(SECOND * 10);
             assert_eq!(world.count.false_downs, 0, "{hosts}, seed {seed}");
-            assert!(world.is_whole());
+            assert!(world.is_converged());
             world
         });
     }
@@ -364,7 +388,7 @@ fn a_paused_member_comes_back_and_declares_no_healthy_one_down() {
 #[test]
 fn losing_more_than_a_third_freezes_the_membership_until_they_return() {
     check(4, |seed| {
-        let mut world = World::joined(seed, 9, Weather::CALM);
+        let mut world = Simulation::joined(seed, 9, LinkConditions::CALM);
         world.partition(&BTreeSet::from([1, 4, 5, 8]), false);
         world.run(SECOND * 6);
         assert!(
@@ -372,7 +396,7 @@ fn losing_more_than_a_third_freezes_the_membership_until_they_return() {
             "seed {seed}"
         );
         world.heal();
-        let is_thawed = |world: &World| {
+        let is_thawed = |world: &Simulation| {
             world
                 .running()
                 .all(|by| world.member(by).is_some_and(|m| !m.is_frozen()))
@@ -380,25 +404,27 @@ fn losing_more_than_a_third_freezes_the_membership_until_they_return() {
         assert!(
             world.wait(SECOND * 20, is_thawed),
             "seed {seed}: {:?}",
-            world.blind()
+            world.unconverged_pairs()
         );
         world
     });
 }
 
 #[test]
-fn a_data_directory_that_was_copied_is_noticed_by_the_older_process() {
+fn older_process_detects_cloned_data_directory() {
     check(2, |seed| {
-        let mut world = World::empty(seed, 6, Weather::CALM);
+        let mut world = Simulation::empty(seed, 6, LinkConditions::CALM);
         (0..5).for_each(|host| world.start(host, Some(0)));
         world.run(SECOND * 5);
         world.start_copy(2, 5, 0);
         world.run(SECOND * 5);
         assert!(
-            world.any_event(|by, event| by == 2 && matches!(event, Event::Usurped { .. })),
+            world.any_event(|by, event| by == 2 && matches!(event, Event::DuplicateNodeId { .. })),
             "seed {seed}"
         );
-        assert!(!world.any_event(|by, event| by == 5 && matches!(event, Event::Usurped { .. })));
+        assert!(
+            !world.any_event(|by, event| by == 5 && matches!(event, Event::DuplicateNodeId { .. }))
+        );
         world
     });
 }
@@ -406,9 +432,9 @@ fn a_data_directory_that_was_copied_is_noticed_by_the_older_process() {
 #[test]
 fn a_suspicion_is_resolved_even_if_the_member_that_raised_it_dies() {
     check(12, |seed| {
-        let mut world = World::joined(seed, 10, Weather::CALM);
+        let mut world = Simulation::joined(seed, 10, LinkConditions::CALM);
         world.lose_host(4);
-        let accuser = |world: &World| {
+        let accuser = |world: &Simulation| {
             let is_it =
                 |event: &Event| matches!(event, Event::Suspect(peer) if peer.node == node(4));
             world
@@ -436,7 +462,7 @@ fn after_any_faults_all_live_members_see_each_other_alive() {
     let halves = thread::scope(|scope| {
         let run = |half| {
             move || {
-                let (mut failed, mut seen) = (Vec::new(), Seen::default());
+                let (mut failed, mut seen) = (Vec::new(), FaultCounts::default());
                 for seed in (half..SEEDS).step_by(2) {
                     let result = mixed::run(seed, &mut seen);
                     if let Err(why) = &result {
@@ -473,7 +499,7 @@ fn one_seed_can_be_run_again() {
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(1);
-    let end = mixed::run(seed, &mut Seen::default());
+    let end = mixed::run(seed, &mut FaultCounts::default());
     println!("{end:x?}");
     assert!(end.is_ok(), "{end:?}");
 }

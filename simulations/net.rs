@@ -28,7 +28,7 @@ pub enum NetEvent<M> {
 
 /// The conditions of all links that are not cut.
 #[derive(Debug, Clone, Copy)]
-pub struct Weather {
+pub struct LinkConditions {
     /// Loss rate, per mille.
     pub loss: u64,
     /// Duplication rate, per mille.
@@ -39,7 +39,7 @@ pub struct Weather {
     pub slowest: Duration,
 }
 
-impl Weather {
+impl LinkConditions {
     /// A healthy local network.
     pub const CALM: Self = Self {
         loss: 0,
@@ -51,41 +51,41 @@ impl Weather {
 
 /// A scheduled event. Ties are broken by insertion order.
 #[derive(Debug)]
-struct Planned<M> {
+struct ScheduledEvent<M> {
     at: Mono,
     nth: u64,
     event: NetEvent<M>,
 }
 
-impl<M> Ord for Planned<M> {
+impl<M> Ord for ScheduledEvent<M> {
     /// Reversed, so that the earliest event is at the top of the heap.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.nth).cmp(&(self.at, self.nth))
     }
 }
 
-impl<M> PartialOrd for Planned<M> {
+impl<M> PartialOrd for ScheduledEvent<M> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<M> PartialEq for Planned<M> {
+impl<M> PartialEq for ScheduledEvent<M> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl<M> Eq for Planned<M> {}
+impl<M> Eq for ScheduledEvent<M> {}
 
 /// The simulated network. Invariant: time is monotonic.
 #[derive(Debug)]
 pub struct Net<M> {
-    queue: BinaryHeap<Planned<M>>,
+    queue: BinaryHeap<ScheduledEvent<M>>,
     next: u64,
     now: Mono,
     rng: Rng,
-    weather: Weather,
+    weather: LinkConditions,
     cut: BTreeSet<(Host, Host)>,
     /// The additional delay from one host to another.
     far: BTreeMap<(Host, Host), Duration>,
@@ -95,7 +95,7 @@ pub struct Net<M> {
 }
 
 impl<M: Clone> Net<M> {
-    pub fn new(rng: Rng, weather: Weather) -> Self {
+    pub fn new(rng: Rng, weather: LinkConditions) -> Self {
         Self {
             queue: BinaryHeap::new(),
             next: 0,
@@ -113,7 +113,7 @@ impl<M: Clone> Net<M> {
         self.now
     }
 
-    pub fn set_weather(&mut self, weather: Weather) {
+    pub fn set_link_conditions(&mut self, weather: LinkConditions) {
         self.weather = weather;
     }
 
@@ -127,19 +127,19 @@ impl<M: Clone> Net<M> {
         self.cut.contains(&(from, to))
     }
 
-    /// Repairs all links. Additional delays from [`Self::set_far`] remain.
+    /// Repairs all links. Additional delays from [`Self::set_extra_latency`] remain.
     pub fn heal(&mut self) {
         self.cut.clear();
         self.clogged.clear();
     }
 
     /// Sets the additional delay from one host to another.
-    pub fn set_far(&mut self, from: Host, to: Host, more: Duration) {
+    pub fn set_extra_latency(&mut self, from: Host, to: Host, more: Duration) {
         self.far.insert((from, to), more);
     }
 
     /// The additional delay from one host to another.
-    pub fn far(&self, from: Host, to: Host) -> Duration {
+    pub fn extra_latency(&self, from: Host, to: Host) -> Duration {
         self.far.get(&(from, to)).copied().unwrap_or_default()
     }
 
@@ -206,7 +206,7 @@ impl<M: Clone> Net<M> {
             self.now = self.now.max(end);
             return None;
         }
-        let Planned { at, event, .. } = self.queue.pop()?;
+        let ScheduledEvent { at, event, .. } = self.queue.pop()?;
         self.now = at;
         let kind = match &event {
             NetEvent::Deliver { from, to, .. } => (*from as u64) << 32 | (*to as u64) << 2,
@@ -243,11 +243,11 @@ impl<M: Clone> Net<M> {
             .clogged
             .get(&(from, to))
             .map_or(self.now, |until| self.now.max(*until));
-        begun.after(self.weather.fastest + late + self.far(from, to))
+        begun.after(self.weather.fastest + late + self.extra_latency(from, to))
     }
 
     fn put(&mut self, at: Mono, event: NetEvent<M>) {
-        self.queue.push(Planned {
+        self.queue.push(ScheduledEvent {
             at,
             nth: self.next,
             event,

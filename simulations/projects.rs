@@ -9,12 +9,15 @@ use std::time::Duration;
 use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::{Expect, Hlc, Key, Kind, Registry, Row, Write};
-use maelstrom::deploy::release::{Health, Members, Part, Problem, Project, Release, Stage, Step};
+use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
+use maelstrom::deploy::release::{
+    Health, Project, ProjectResources, Release, ReleaseAction, ReleaseComponent, ReleaseFailure,
+    Stage,
+};
 use maelstrom::model::blob::Digest;
 use maelstrom::placement::Candidate;
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
-use maelstrom::placement::replicas::shortage;
+use maelstrom::placement::replicas::under_replication;
 
 const TICK: Duration = Duration::from_millis(200);
 
@@ -49,7 +52,7 @@ struct Node {
     queue: WorkQueue<u64, (Option<Mono>, Option<u64>)>,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     tick: u64,
     nodes: Vec<Node>,
@@ -107,7 +110,7 @@ impl Node {
                 format: 1,
                 bytes: value.to_string().into(),
             }),
-            expect: Expect::Any,
+            expect: WritePrecondition::Any,
         };
         let components = versions
             .iter()
@@ -119,7 +122,7 @@ impl Node {
     }
 }
 
-impl World {
+impl Simulation {
     /// The live nodes that a node reaches, itself included.
     fn reached(&self, index: usize) -> BTreeSet<NodeId> {
         let is_near =
@@ -174,9 +177,9 @@ impl World {
         let project = Project::begin(
             project.as_ref(),
             release,
-            Members {
+            ProjectResources {
                 components: components(),
-                ..Members::default()
+                ..ProjectResources::default()
             },
         );
         node.write(&project, Versions::new(), self.tick);
@@ -191,7 +194,7 @@ impl World {
             && project.release.put.contains(&web)
         {
             let before = self.contents[&project.release.id].1[&web];
-            project.release.stage = Stage::GoingBack(Problem {
+            project.release.stage = Stage::GoingBack(ReleaseFailure {
                 component: Some(web.clone()),
                 text: "it fails requests".to_owned(),
             });
@@ -277,7 +280,7 @@ impl World {
             let after = after.iter().map(|one| name(one)).collect();
             (
                 component,
-                Part {
+                ReleaseComponent {
                     after,
                     differs,
                     runs: is_job && runs,
@@ -290,18 +293,20 @@ impl World {
         for step in project.release.next(&parts, ready_since, now) {
             let (release, mut written) = (&mut project.release, Versions::new());
             match step {
-                Step::Lock if holders.iter().all(|holder| *holder == Some(id)) => {
+                ReleaseAction::Lock if holders.iter().all(|holder| *holder == Some(id)) => {
                     release.is_locked = true
                 }
-                Step::Lock => continue,
-                Step::Put(one) if one.as_str() == "web" && runs && !self.migrated.contains(&id) => {
+                ReleaseAction::Lock => continue,
+                ReleaseAction::Put(one)
+                    if one.as_str() == "web" && runs && !self.migrated.contains(&id) =>
+                {
                     return Err("a component is changed after the job before it has run");
                 }
-                Step::Put(one) => {
+                ReleaseAction::Put(one) => {
                     written.insert(one.clone(), target[&one]);
                     release.put.insert(one);
                 }
-                Step::Run(_) => {
+                ReleaseAction::Run(_) => {
                     let end = job_ends.get_or_insert_with(|| tick + 1 + self.rng.below(10));
                     self.jobs.insert(id, *end);
                     if !self.has_faults && self.jobs.values().filter(|end| tick < **end).count() > 1
@@ -310,10 +315,10 @@ impl World {
                     }
                     continue;
                 }
-                Step::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
-                Step::Finish => release.stage = Stage::Done,
-                Step::GiveUp(problem) => release.stage = Stage::GoingBack(problem),
-                Step::Restore(all, problem) => {
+                ReleaseAction::Ran(job) => _ = (self.migrated.insert(id), release.ran.insert(job)),
+                ReleaseAction::Finish => release.stage = Stage::Done,
+                ReleaseAction::Abort(problem) => release.stage = Stage::GoingBack(problem),
+                ReleaseAction::Restore(all, problem) => {
                     self.jobs.remove(&id);
                     written.extend(all.into_iter().map(|one| (one.clone(), before[&one])));
                     release.stage = Stage::Failed(problem);
@@ -329,7 +334,7 @@ impl World {
     }
 
     /// Checks atomicity and returns whether the last release succeeded, or `None` without one.
-    fn judge(&self) -> Result<Option<bool>, Violation> {
+    fn check_properties(&self) -> Result<Option<bool>, Violation> {
         let mut result = None;
         for node in &self.nodes {
             let Some(Project { release, .. }) = node.project() else {
@@ -350,7 +355,7 @@ impl World {
 
 /// Checks that a blob survives nodes being drained, lost and added one at a time, some with full
 /// disks.
-fn play_copies(rng: &mut Rng) -> Result<(), Violation> {
+fn simulate_replication(rng: &mut Rng) -> Result<(), Violation> {
     let digest = Digest(std::array::from_fn(|_| rng.below(256) as u8));
     let mut nodes = BTreeSet::from_iter((0..4).map(NodeId));
     let mut holders = BTreeSet::from([NodeId(0)]);
@@ -362,7 +367,7 @@ fn play_copies(rng: &mut Rng) -> Result<(), Violation> {
         };
         let (drained, full) = (pick(rng, &nodes), pick(rng, &nodes));
         nodes.remove(&drained);
-        let missing = shortage(digest, &holders, &nodes);
+        let missing = under_replication(digest, &holders, &nodes);
         holders.extend(
             missing
                 .candidates
@@ -382,9 +387,9 @@ fn play_copies(rng: &mut Rng) -> Result<(), Violation> {
 }
 
 /// Runs one scenario. Returns whether its last release, if any, succeeded.
-pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
+pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
     let mut rng = Rng::from_seed(seed);
-    play_copies(&mut rng)?;
+    simulate_replication(&mut rng)?;
     let node = |index| Node {
         registry: Registry::restore(NodeId(index), Hlc::default(), []),
         side: 0,
@@ -393,7 +398,7 @@ pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
         queue: WorkQueue::new(DEFAULT_BACKOFF),
     };
     let nodes = (0..2 + rng.below(4)).map(node).collect();
-    let mut world = World {
+    let mut world = Simulation {
         rng,
         tick: 0,
         nodes,
@@ -416,5 +421,5 @@ pub fn play(seed: u64) -> Result<Option<bool>, Violation> {
             }
         }
     }
-    world.judge()
+    world.check_properties()
 }

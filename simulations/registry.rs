@@ -6,37 +6,37 @@
 
 pub mod disk;
 pub mod model;
-mod world;
+mod simulation;
 
-use maelstrom::crdt::Collect;
-use world::{Seen, World};
+use maelstrom::crdt::TombstoneGc;
+use simulation::{Coverage, Simulation};
 
-use crate::worlds;
+use crate::seed_runner;
 
 fn count() -> u64 {
-    worlds::count("REGISTRY_SEEDS", 300, 10_000)
+    seed_runner::count("REGISTRY_SEEDS", 300, 10_000)
 }
 
-fn play(worlds: u64, collect: Collect) -> worlds::Tried<Seen> {
+fn run_scenarios(worlds: u64, collect: TombstoneGc) -> seed_runner::SeedResults<Coverage> {
     let run = |seed| {
-        let (end, seen) = World::run(seed, collect);
+        let (end, seen) = Simulation::run(seed, collect);
         end.map(|trace| (trace, seen))
     };
-    worlds::play(worlds, run, Seen::add)
+    seed_runner::run_seeds(worlds, run, Coverage::add)
 }
 
 #[test]
-fn no_acknowledged_write_is_lost_no_delete_is_undone_and_all_copies_end_equal() {
-    let seen = play(count(), Collect::Proven).hold();
+fn replicas_converge_without_lost_writes_or_resurrected_deletes() {
+    let seen = run_scenarios(count(), TombstoneGc::Proven).hold();
     println!("{seen:?}");
     // Guard against a vacuous pass.
-    let blind = seen.blind();
+    let blind = seen.uncovered();
     assert!(blind.is_empty(), "never happened: {blind:?}");
 }
 
 #[test]
 fn removing_tombstones_by_age_alone_is_caught_by_the_same_seeds() {
-    let all = play(count() / 4, Collect::ByAge);
+    let all = run_scenarios(count() / 4, TombstoneGc::ByAge);
     println!(
         "{} of {}: {:?}",
         all.failed.len(),
@@ -56,7 +56,7 @@ fn one_seed_can_be_run_again() {
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(1);
-    let (end, seen) = World::run(seed, Collect::Proven);
+    let (end, seen) = Simulation::run(seed, TombstoneGc::Proven);
     println!("{end:x?} {seen:?}");
     assert!(end.is_ok(), "{end:?}");
 }

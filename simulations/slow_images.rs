@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use maelstrom::activation::endpoints::EndpointSets;
 use maelstrom::activation::queue::Waiter;
-use maelstrom::activation::{Effect, Fact};
+use maelstrom::activation::{ActivationInput, Effect};
 use maelstrom::base::id::{ComponentName, InstanceId};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Now, Wall};
@@ -17,7 +17,7 @@ use maelstrom::model::node_target::NodeTarget;
 use maelstrom::node::instances::Instances;
 
 /// A node whose runtime starts the first definition immediately and the second only on demand.
-struct World {
+struct Simulation {
     node: Instances,
     name: ComponentName,
     now: Duration,
@@ -28,7 +28,7 @@ struct World {
     granted: u64,
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
         let node = Instances::new(Rng::from_seed(7), Arc::new(EndpointSets::default()));
         let name = "api".parse().expect("a name");
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    fn fact(&mut self, fact: Fact) {
+    fn handle_input(&mut self, fact: ActivationInput) {
         let now = u64::try_from(self.now.as_millis()).expect("a short test");
         let now = Now {
             mono: Mono(0).after(self.now),
@@ -52,27 +52,27 @@ impl World {
         };
         self.node.handle(self.name.clone(), fact, now);
         while let Some((_, effect)) = self.node.poll_effect() {
-            self.carry_out(effect, now);
+            self.apply_effect(effect, now);
         }
     }
 
-    fn carry_out(&mut self, effect: Effect, now: Now) {
+    fn apply_effect(&mut self, effect: Effect, now: Now) {
         match effect {
             Effect::Start(id, _, fingerprint) if fingerprint == "new" => {
-                self.fact(Fact::Pulling(id.clone()));
+                self.handle_input(ActivationInput::Pulling(id.clone()));
                 self.fetching.push(id);
             }
             Effect::Start(id, ..) => self.come_up(id),
-            Effect::Check(id, ..) => self.fact(Fact::Checked(id, Ok(()))),
+            Effect::Check(id, ..) => self.handle_input(ActivationInput::Checked(id, Ok(()))),
             Effect::Stop(id, _) => {
                 self.stopped.push(id.clone());
-                self.fact(Fact::Stopped(id, Ok(())));
+                self.handle_input(ActivationInput::Stopped(id, Ok(())));
             }
             Effect::Grant(_, endpoint) => {
                 self.granted += 1;
                 endpoint.release(now.mono);
             }
-            Effect::Refuse(_, failure) => {
+            Effect::Reject(_, failure) => {
                 panic!("an event was refused at {:?}: {failure}", self.now)
             }
             Effect::Forward(_) => panic!("an event was forwarded at {:?}", self.now),
@@ -81,20 +81,20 @@ impl World {
             | Effect::RequestLease(_)
             | Effect::Freeze(_)
             | Effect::Thaw(_)
-            | Effect::Note(..)
+            | Effect::Log(..)
             | Effect::Forget(_)
             | Effect::Discard(_) => {}
         }
     }
 
     fn come_up(&mut self, id: InstanceId) {
-        self.fact(Fact::Creating(id.clone()));
-        self.fact(Fact::Started(
+        self.handle_input(ActivationInput::Creating(id.clone()));
+        self.handle_input(ActivationInput::Started(
             id.clone(),
             ([127, 0, 0, 1], 1).into(),
             "1".into(),
         ));
-        self.fact(Fact::Ready(id));
+        self.handle_input(ActivationInput::Ready(id));
     }
 
     /// Sends an event every second, which must get a permit at once.
@@ -102,7 +102,7 @@ impl World {
         let end = self.now + for_;
         while self.now < end {
             self.now += Duration::from_secs(1);
-            self.fact(Fact::Tick);
+            self.handle_input(ActivationInput::Tick);
             self.tickets += 1;
             let since = Mono(0).after(self.now);
             let waiter = Waiter {
@@ -116,7 +116,7 @@ impl World {
                 client: None,
                 instance: None,
             };
-            self.fact(Fact::Wait(waiter));
+            self.handle_input(ActivationInput::Wait(waiter));
             assert_eq!(
                 self.granted, self.tickets,
                 "an event waits at {:?}",
@@ -139,8 +139,11 @@ impl World {
             "image": "app:1", "min": 1, "max": 1, "start_timeout": "10s", "idle": {"freeze": "never", "stop": "1h"},
         });
         let component = Component::parse(&self.name, &document).expect("a component");
-        self.fact(Fact::Define(Arc::new(component), fingerprint.to_owned()));
-        self.fact(Fact::SetTarget(NodeTarget {
+        self.handle_input(ActivationInput::Define(
+            Arc::new(component),
+            fingerprint.to_owned(),
+        ));
+        self.handle_input(ActivationInput::SetTarget(NodeTarget {
             count: 1,
             warm: 1,
             placed_total: 1,
@@ -151,7 +154,7 @@ impl World {
 
 #[test]
 fn the_old_instance_serves_every_event_while_the_new_image_is_fetched_for_minutes() {
-    let mut world = World::new();
+    let mut world = Simulation::new();
     world.define("old");
     world.serve(Duration::from_secs(5));
     world.define("new");
@@ -181,7 +184,7 @@ fn the_old_instance_serves_every_event_while_the_new_image_is_fetched_for_minute
 
 #[test]
 fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
-    let mut world = World::new();
+    let mut world = Simulation::new();
     world.define("old");
     world.serve(Duration::from_secs(5));
     world.define("new");
@@ -189,7 +192,7 @@ fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
         world.serve(Duration::from_secs(60));
         for id in std::mem::take(&mut world.fetching) {
             let (phase, reason) = (Phase::Pull, "registry cannot be reached".to_owned());
-            world.fact(Fact::StartFailed {
+            world.handle_input(ActivationInput::StartFailed {
                 id,
                 phase,
                 reason,
@@ -207,7 +210,7 @@ fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
 
 #[test]
 fn an_image_pull_for_a_replaced_definition_is_cancelled() {
-    let mut world = World::new();
+    let mut world = Simulation::new();
     world.define("old");
     world.serve(Duration::from_secs(5));
     world.define("new");

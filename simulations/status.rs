@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use maelstrom::activation::endpoints::{Endpoint, EndpointSets};
 use maelstrom::activation::queue::Waiter;
-use maelstrom::activation::{Effect, Fact};
+use maelstrom::activation::{ActivationInput, Effect};
 use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Now, Wall};
@@ -17,10 +17,12 @@ use maelstrom::crdt::{Key, Kind, Row};
 use maelstrom::gossip::Peer;
 use maelstrom::model::Component;
 use maelstrom::node::status::NodeInfo;
-use maelstrom::node::{Answer, ComponentDefinitions, KnownNodes, Node, Output, Request, Start};
+use maelstrom::node::{
+    ComponentDefinitions, KnownNodes, Node, NodeParams, NodeResponse, Output, Request,
+};
 use maelstrom::placement::forwarding::Destination;
 
-use crate::net::{Host, Net, NetEvent, Weather};
+use crate::net::{Host, LinkConditions, Net, NetEvent};
 
 /// The size of each node's event log, which only a snapshot sends again.
 const LOG_BYTES: usize = 50_000;
@@ -42,10 +44,10 @@ impl ComponentDefinitions for Definitions {
 enum Message {
     Packet(Bytes),
     Call(u64, Request),
-    Answer(u64, Option<Answer>),
+    Response(u64, Option<NodeResponse>),
 }
 
-struct World {
+struct Simulation {
     net: Net<Message>,
     nodes: Vec<Node>,
     endpoints: Vec<Arc<EndpointSets>>,
@@ -74,14 +76,14 @@ fn api() -> ComponentName {
     "api".parse().expect("a name")
 }
 
-impl World {
+impl Simulation {
     /// A settled cluster in which hosts 0 and 1 have one instance each, and another one is the owner.
     fn new(size: usize, concurrency: u32) -> Self {
         let doc = serde_json::json!({
             "command": "api", "min": 2, "max": 2, "concurrency": concurrency, "constraints": ["runs=true"],
         });
         let mut world = Self {
-            net: Net::new(Rng::from_seed(1), Weather::CALM),
+            net: Net::new(Rng::from_seed(1), LinkConditions::CALM),
             nodes: Vec::new(),
             endpoints: Vec::new(),
             wakes: BTreeSet::new(),
@@ -113,7 +115,7 @@ impl World {
             labels: [("runs".to_owned(), (host < 2).to_string())].into(),
             ..NodeInfo::default()
         };
-        let start = Start {
+        let start = NodeParams {
             me: peer(host),
             info,
             starts_max: 2,
@@ -146,11 +148,11 @@ impl World {
     }
 
     fn run(&mut self, millis: u64) {
-        (0..self.nodes.len()).for_each(|host| self.turn(host));
+        (0..self.nodes.len()).for_each(|host| self.tick(host));
         let end = self.net.now().after(Duration::from_millis(millis));
         while let Some(event) = self.net.next(end) {
             match event {
-                NetEvent::Wake(host) => self.turn(host),
+                NetEvent::Wake(host) => self.tick(host),
                 NetEvent::Deliver { from, to, message } => self.deliver(from, to, message),
             }
         }
@@ -161,16 +163,17 @@ impl World {
         match message {
             Message::Packet(bytes) => _ = node.handle_packet(id(from), &bytes, now),
             Message::Call(number, request) => {
-                let answer = (self.busy != Some(to)).then(|| node.answer(id(from), request, now));
+                let answer =
+                    (self.busy != Some(to)).then(|| node.handle_request(id(from), request, now));
                 self.net
-                    .send_stream(to, from, Message::Answer(number, answer.flatten()));
+                    .send_stream(to, from, Message::Response(number, answer.flatten()));
             }
-            Message::Answer(number, answer) => node.handle_answer(number, answer, now),
+            Message::Response(number, answer) => node.handle_response(number, answer, now),
         }
-        self.turn(to);
+        self.tick(to);
     }
 
-    fn turn(&mut self, host: Host) {
+    fn tick(&mut self, host: Host) {
         let (now, node) = (self.now(), &mut self.nodes[host]);
         node.settle(now);
         while let Some(output) = node.poll_output() {
@@ -191,12 +194,16 @@ impl World {
                 self.calls.entry(to).or_default().push(size);
                 self.net
                     .send_stream(host, to, Message::Call(number, request));
-                self.net
-                    .later(host, now.mono.after(timeout), Message::Answer(number, None));
+                self.net.later(
+                    host,
+                    now.mono.after(timeout),
+                    Message::Response(number, None),
+                );
             } else if let Output::Component(name, Effect::Start(instance, ..)) = output {
-                let started = Fact::Started(instance.clone(), peer(host).address, "1".into());
-                node.handle_fact(&name, started, now);
-                node.handle_fact(&name, Fact::Ready(instance), now);
+                let started =
+                    ActivationInput::Started(instance.clone(), peer(host).address, "1".into());
+                node.handle_input(&name, started, now);
+                node.handle_input(&name, ActivationInput::Ready(instance), now);
                 node.settle(now);
             }
         }
@@ -218,7 +225,7 @@ impl World {
         for _ in 0..requests {
             let endpoint = self.acquire(0);
             self.run(150);
-            endpoint.meter.tally_good();
+            endpoint.meter.tally_success();
             endpoint.release(self.net.now());
             self.run(150);
         }
@@ -259,11 +266,11 @@ impl World {
 }
 
 #[test]
-fn requests_cost_only_the_owner_whatever_the_size_of_the_cluster() {
+fn request_status_goes_only_to_the_owner_at_any_cluster_size() {
     // With a concurrency of 1, each request saturates its instance.
     for concurrency in [1, 80] {
         let [small, large] = [3, 30].map(|size| {
-            let mut world = World::new(size, concurrency);
+            let mut world = Simulation::new(size, concurrency);
             world.serve(20);
             assert_eq!(Vec::from_iter(world.calls.keys()), [&world.owner()]);
             world.bytes()
@@ -274,9 +281,9 @@ fn requests_cost_only_the_owner_whatever_the_size_of_the_cluster() {
 
 #[test]
 fn a_new_owner_gets_the_counters_although_they_do_not_change() {
-    let mut world = World::new(6, 80);
+    let mut world = Simulation::new(6, 80);
     let _held = [(); 3].map(|()| world.acquire(0));
-    let counters = |world: &World, host: Host| {
+    let counters = |world: &Simulation, host: Host| {
         let evidence = world.nodes[host].view().status().evidence(&api(), "v1");
         (world.events(host), evidence.all.good)
     };
@@ -295,8 +302,8 @@ fn a_new_owner_gets_the_counters_although_they_do_not_change() {
 }
 
 #[test]
-fn other_hosts_hear_of_a_queue_at_once_and_all_nodes_if_it_lasts() {
-    let mut world = World::new(5, 1);
+fn queueing_is_reported_to_other_hosts_at_once_and_to_all_nodes_if_sustained() {
+    let mut world = Simulation::new(5, 1);
     let (held, now) = (world.acquire(0), world.now());
     for ticket in 0..4 {
         let waiter = Waiter {
@@ -310,7 +317,7 @@ fn other_hosts_hear_of_a_queue_at_once_and_all_nodes_if_it_lasts() {
             client: None,
             instance: None,
         };
-        world.nodes[0].handle_fact(&api(), Fact::Wait(waiter), now);
+        world.nodes[0].handle_input(&api(), ActivationInput::Wait(waiter), now);
     }
     let observers = [world.owner(), 1, world.bystander()];
     world.run(20);
@@ -318,7 +325,9 @@ fn other_hosts_hear_of_a_queue_at_once_and_all_nodes_if_it_lasts() {
     world.run(700);
     assert_eq!(observers.map(|host| world.events(host)), [5, 2, 2]);
     let now = world.now();
-    (0..4).for_each(|ticket| world.nodes[0].handle_fact(&api(), Fact::Cancel(ticket), now));
+    (0..4).for_each(|ticket| {
+        world.nodes[0].handle_input(&api(), ActivationInput::Cancel(ticket), now)
+    });
     held.release(now.mono);
     world.run(120);
     assert_eq!(observers.map(|host| world.events(host)), [0; 3]);
@@ -326,7 +335,7 @@ fn other_hosts_hear_of_a_queue_at_once_and_all_nodes_if_it_lasts() {
 
 #[test]
 fn a_forwarding_node_avoids_a_peer_until_its_piggybacked_load_expires() {
-    let mut world = World::new(4, 80);
+    let mut world = Simulation::new(4, 80);
     let view = Arc::clone(world.nodes[world.bystander()].view());
     let component = Arc::clone(&world.component);
     let choices = || [0, 1].map(|random| view.destination(&component, &[], false, random));
@@ -338,7 +347,7 @@ fn a_forwarding_node_avoids_a_peer_until_its_piggybacked_load_expires() {
 
 #[test]
 fn a_node_that_was_declared_down_catches_up_without_snapshots() {
-    let mut world = World::new(10, 80);
+    let mut world = Simulation::new(10, 80);
     let absent = world.bystander();
     world.isolate(absent);
     world.rename(0);
@@ -359,7 +368,7 @@ fn a_node_that_was_declared_down_catches_up_without_snapshots() {
 
 #[test]
 fn retries_to_a_busy_node_back_off_and_send_only_what_it_missed() {
-    let mut world = World::new(3, 80);
+    let mut world = Simulation::new(3, 80);
     world.busy = Some(2);
     world.rename(0);
     // Changes keep coming for 12 s, and must not shorten the backoff.

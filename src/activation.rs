@@ -11,19 +11,19 @@
 //! - Every ticket is resolved exactly once.
 
 mod affinity;
+mod bake;
 mod instance;
 mod lifecycle;
 mod memory;
 mod messages;
 pub mod queue;
+mod reconcile;
 mod scale_down;
 mod scale_up;
-mod settle;
 mod starts;
 mod stop_reason;
 mod strict;
 mod target;
-mod trial;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,22 +34,22 @@ use crate::model::Component;
 use crate::model::failure::{Failure, Phase};
 use crate::model::node_target::NodeTarget;
 use crate::model::units::round_bytes;
-use crate::model::volume_move::Access;
+use crate::model::volume_move::VolumeAccess;
 
 use crate::activation::endpoints::EndpointSet;
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 
+use bake::BakeState;
 use instance::{Instance, State};
-use memory::Memory;
-pub use messages::{Effect, Fact, InstanceView, Problem, Room};
-pub use queue::Ticket;
+use memory::MemoryAccounting;
+pub use messages::{ActivationInput, Effect, Headroom, InstanceView, StartFailureDetails};
+pub use queue::WaiterId;
 use queue::{Queue, Waiter};
-use scale_up::EVICTED_PAUSE;
-pub use scale_up::START_SHARE;
-use starts::Starts;
+use scale_up::EVICTION_COOLDOWN;
+pub use scale_up::START_SLOT_DURATION;
+use starts::StartBackoff;
 use stop_reason::StopReason;
-use trial::Trial;
 
 /// During start backoff, an event is queued if the next attempt is due within this time. Otherwise
 /// it is rejected with the last start error.
@@ -80,9 +80,9 @@ pub struct Activation {
     singleton_lease: Option<Mono>,
     /// Number of forwarded events still in flight.
     forwarded: u32,
-    memory: Memory,
-    starts: Starts,
-    trial: Trial,
+    memory: MemoryAccounting,
+    starts: StartBackoff,
+    trial: BakeState,
     /// Retry time of a start that was deferred until other starts finish.
     next_start: Option<Mono>,
     removed: bool,
@@ -94,9 +94,9 @@ pub struct Activation {
     ignored_port: Option<InstanceId>,
     /// End of the cooldown after an instance was evicted or terminated by an operator. Until then,
     /// instances start only for queued events or the configured minimum.
-    starts_unasked: Mono,
+    start_cooldown_until: Mono,
     next_load_check: Mono,
-    /// When [`Activation::settle`] last ran.
+    /// When [`Activation::reconcile`] last ran.
     settled: Mono,
     /// The sum of `served` at the last load check.
     last_served: u64,
@@ -114,7 +114,7 @@ impl Activation {
         endpoints: Arc<EndpointSet>,
     ) -> Self {
         Self {
-            trial: Trial::new(endpoints.meter(&fingerprint)),
+            trial: BakeState::new(endpoints.meter(&fingerprint)),
             component,
             fingerprint,
             endpoints,
@@ -124,14 +124,14 @@ impl Activation {
             wants_lease: false,
             singleton_lease: None,
             forwarded: 0,
-            memory: Memory::default(),
-            starts: Starts::default(),
+            memory: MemoryAccounting::default(),
+            starts: StartBackoff::default(),
             next_start: None,
             removed: false,
             draining: false,
             too_large_at: None,
             ignored_port: None,
-            starts_unasked: Mono(0),
+            start_cooldown_until: Mono(0),
             next_load_check: Mono(0),
             settled: Mono(0),
             last_served: 0,
@@ -161,7 +161,7 @@ impl Activation {
     }
 
     /// The last start failure, unless a start has succeeded since.
-    pub fn problem(&self) -> Option<&Problem> {
+    pub fn problem(&self) -> Option<&StartFailureDetails> {
         self.starts.problem()
     }
 
@@ -316,10 +316,11 @@ impl Activation {
         let present = || {
             self.instances
                 .values()
-                .filter(|instance| !instance.is_leaving())
+                .filter(|instance| !instance.is_terminating())
         };
         let is_spare = |i: &&Instance| {
-            matches!(i.state, State::Ready | State::Frozen) && (!i.is_in_use() || i.is_only_open())
+            matches!(i.state, State::Ready | State::Frozen)
+                && (!i.is_in_use() || i.has_only_idle_connections())
         };
         let last_used = |i: &Instance| {
             if i.is_in_use() {
@@ -346,87 +347,97 @@ impl Activation {
     /// Applies an input and reconciles.
     pub fn handle(
         &mut self,
-        fact: Fact,
+        fact: ActivationInput,
         now: Now,
-        room: Room,
+        room: Headroom,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
         self.apply(fact, now, rng, out);
-        self.settle(now, room, rng, out);
+        self.reconcile(now, room, rng, out);
     }
 
     /// Applies an input without reconciling, so that all instances adopted at daemon startup are
     /// loaded before the first decision.
-    pub fn load(&mut self, fact: Fact, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
+    pub fn load(&mut self, fact: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
         self.apply(fact, now, rng, out);
     }
 
-    fn apply(&mut self, fact: Fact, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
+    fn apply(&mut self, fact: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
         match fact {
-            Fact::Define(component, fingerprint) => self.define(component, fingerprint, now, out),
-            Fact::Remove => {
-                self.removed = true;
-                self.refuse_all(&Failure::NoComponent(self.component.name.clone()), out);
+            ActivationInput::Define(component, fingerprint) => {
+                self.define(component, fingerprint, now, out)
             }
-            Fact::Wait(waiter) => self.wait(waiter, now, out),
-            Fact::Cancel(ticket) => _ = self.queue.cancel(ticket),
-            Fact::Freed | Fact::Tick => {}
-            Fact::Pulling(id) => self.set_phase(&id, Phase::Pull, now),
-            Fact::Creating(id) => self.set_phase(&id, Phase::Start, now),
-            Fact::Started(id, address, handle) => {
+            ActivationInput::Remove => {
+                self.removed = true;
+                self.reject_all(&Failure::NoComponent(self.component.name.clone()), out);
+            }
+            ActivationInput::Wait(waiter) => self.wait(waiter, now, out),
+            ActivationInput::Cancel(ticket) => _ = self.queue.cancel(ticket),
+            ActivationInput::PermitReleased | ActivationInput::Tick => {}
+            ActivationInput::Pulling(id) => self.set_phase(&id, Phase::Pull, now),
+            ActivationInput::Creating(id) => self.set_phase(&id, Phase::Start, now),
+            ActivationInput::Started(id, address, handle) => {
                 self.set_phase(&id, Phase::Ready, now);
                 if let Some(instance) = self.instances.get_mut(&id) {
                     instance.address = Some(address);
                     instance.handle = handle;
                 }
             }
-            Fact::Moved(id, address) => self.moved(id, address),
-            Fact::Ready(id) => self.ready(&id, now, out),
-            Fact::StartFailed {
+            ActivationInput::AddressChanged(id, address) => self.moved(id, address),
+            ActivationInput::Ready(id) => self.ready(&id, now, out),
+            ActivationInput::StartFailed {
                 id,
                 phase,
                 reason,
                 log,
-            } => _ = self.start_failed(id, Problem::new(phase, reason, log, now), now, rng, out),
-            Fact::NoRuntime(id, phase, reason) => {
-                let problem = Problem::new(phase, reason, Vec::new(), now);
+            } => {
+                _ = self.start_failed(
+                    id,
+                    StartFailureDetails::new(phase, reason, log, now),
+                    now,
+                    rng,
+                    out,
+                )
+            }
+            ActivationInput::NoRuntime(id, phase, reason) => {
+                let problem = StartFailureDetails::new(phase, reason, Vec::new(), now);
                 if self.start_failed(id, problem, now, rng, out) {
                     self.starts.blame_runtime();
                 }
             }
-            Fact::Obstacle(id, reason) => self.obstacle(id, reason, now, out),
-            Fact::Unreachable(id, reason) => {
+            ActivationInput::NotReady(id, reason) => self.report_not_ready(id, reason, now, out),
+            ActivationInput::Unreachable(id, reason) => {
                 if let Some(instance) = self.instances.get_mut(&id) {
                     instance.is_unreachable = true;
                 }
-                self.obstacle(id, reason, now, out);
+                self.report_not_ready(id, reason, now, out);
                 if let Some(failure) = self.backoff_failure(now.mono) {
-                    self.refuse_all(&failure, out);
+                    self.reject_all(&failure, out);
                 }
             }
-            Fact::Exited {
+            ActivationInput::Exited {
                 id,
                 how,
                 is_success,
                 log,
             } => self.exited(id, how, is_success, log, now, rng, out),
-            Fact::Frozen(id, result) => self.frozen(&id, result, out),
-            Fact::Thawed(id, result) => self.thawed(&id, result, now, out),
-            Fact::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
+            ActivationInput::Frozen(id, result) => self.frozen(&id, result, out),
+            ActivationInput::Thawed(id, result) => self.thawed(&id, result, now, out),
+            ActivationInput::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
             // The instance worker retries.
-            Fact::Stopped(id, Err(reason)) => {
+            ActivationInput::Stopped(id, Err(reason)) => {
                 let text = format!("could not be stopped: {reason}");
-                out.push(Effect::Note(Some(id), None, text));
+                out.push(Effect::Log(Some(id), None, text));
             }
-            Fact::Checked(id, result) => self.checked(id, result, now, out),
-            Fact::Used(id, usage) => self.used(&id, usage, now.mono, out),
-            Fact::Suspect(id) => {
+            ActivationInput::Checked(id, result) => self.checked(id, result, now, out),
+            ActivationInput::UsageSampled(id, usage) => self.used(&id, usage, now.mono, out),
+            ActivationInput::Suspect(id) => {
                 if let Some(instance) = self.instances.get_mut(&id) {
                     instance.next_check = now.mono;
                 }
             }
-            Fact::Found {
+            ActivationInput::Found {
                 id,
                 fingerprint,
                 address,
@@ -445,19 +456,21 @@ impl Activation {
                     out,
                 );
             }
-            Fact::SetTarget(target) => self.set_target(target),
-            Fact::LeaseExtended(until) => self.singleton_lease = Some(until),
-            Fact::TooLarge => self.too_large(now.mono, out),
-            Fact::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
-            Fact::End(id) => {
-                let is_it = |candidate: &scale_down::Candidate<'_>| *candidate.id == id;
-                self.drain_where(now.mono, &StopReason::Ordered, out, is_it);
+            ActivationInput::SetTarget(target) => self.set_target(target),
+            ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
+            ActivationInput::TooLarge => self.too_large(now.mono, out),
+            ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
+            ActivationInput::Terminate(id) => {
+                let is_it = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
+                self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_it);
             }
-            Fact::Evict(id, by) => self.evict(&id, &by, now, out),
-            Fact::NoRoom { left, capacity } => self.no_room(left, capacity, now, out),
-            Fact::Drain => {
+            ActivationInput::Evict(id, by) => self.evict(&id, &by, now, out),
+            ActivationInput::InsufficientMemory { left, capacity } => {
+                self.insufficient_memory(left, capacity, now, out)
+            }
+            ActivationInput::Drain => {
                 self.draining = true;
-                self.refuse_all(&Failure::Draining, out);
+                self.reject_all(&Failure::Draining, out);
             }
         }
     }
@@ -484,9 +497,9 @@ impl Activation {
         if fingerprint != self.fingerprint {
             self.starts.redefined();
             self.memory.set_used(0);
-            self.begin_trial(&fingerprint, out);
+            self.begin_bake(&fingerprint, out);
             if !self.instances.is_empty() {
-                out.push(Effect::Note(
+                out.push(Effect::Log(
                     None,
                     None,
                     "definition changed: instances will be replaced".to_owned(),
@@ -500,10 +513,10 @@ impl Activation {
         {
             instance.component = Arc::clone(&component);
         }
-        let (before, orders) = (self.component.orders, component.orders);
+        let (before, overrides) = (self.component.overrides, component.overrides);
         self.component = component;
         self.fingerprint = fingerprint;
-        if orders.access == Access::Stale {
+        if overrides.access == VolumeAccess::Stale {
             // These events were queued during a volume move; forward them to the volume's new node.
             while let Some(waiter) = self.queue.pop() {
                 self.forwarded = self.forwarded.saturating_add(1);
@@ -511,20 +524,22 @@ impl Activation {
             }
         }
         if let Some(failure) = self.forbidden() {
-            self.refuse_all(&failure, out);
+            self.reject_all(&failure, out);
         }
-        if orders.ended > before.ended {
-            self.drain_where(now.mono, &StopReason::Ordered, out, |_| true);
+        if overrides.ended > before.ended {
+            self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
         }
     }
 
     /// The error to reject events with, if an operator override prevents serving them here.
     fn forbidden(&self) -> Option<Failure> {
-        let Component { name, orders, .. } = &*self.component;
-        if orders.is_stopped {
+        let Component {
+            name, overrides, ..
+        } = &*self.component;
+        if overrides.is_stopped {
             return Some(Failure::Stopped(name.clone()));
         }
-        (orders.access == Access::Stale).then(|| Failure::Nowhere {
+        (overrides.access == VolumeAccess::Stale).then(|| Failure::Nowhere {
             component: name.clone(),
             reason: "its volume has moved, and this node has no valid copy".to_owned(),
         })
@@ -533,18 +548,23 @@ impl Activation {
     fn wait(&mut self, waiter: Waiter, now: Now, out: &mut Vec<Effect>) {
         let component = &self.component;
         if self.removed {
-            return out.push(Effect::Refuse(
+            return out.push(Effect::Reject(
                 waiter.ticket,
                 Failure::NoComponent(component.name.clone()),
             ));
         }
         if let Some(failure) = self.forbidden() {
-            return out.push(Effect::Refuse(waiter.ticket, failure));
+            return out.push(Effect::Reject(waiter.ticket, failure));
         }
         if self.draining {
-            return out.push(Effect::Refuse(waiter.ticket, Failure::Draining));
+            return out.push(Effect::Reject(waiter.ticket, Failure::Draining));
         }
-        let is_gone = |id: &InstanceId| !self.instances.get(id).is_some_and(Instance::is_known);
+        let is_gone = |id: &InstanceId| {
+            !self
+                .instances
+                .get(id)
+                .is_some_and(Instance::accepts_sticky_sessions)
+        };
         if waiter.instance.as_ref().is_some_and(is_gone) {
             self.forwarded = self.forwarded.saturating_add(1);
             return out.push(Effect::Forward(waiter.ticket));
@@ -553,13 +573,13 @@ impl Activation {
             && !self
                 .instances
                 .values()
-                .any(|instance| !instance.is_leaving())
+                .any(|instance| !instance.is_terminating())
         {
             self.forwarded = self.forwarded.saturating_add(1);
             return out.push(Effect::Forward(waiter.ticket));
         }
         if let Some(failure) = self.backoff_failure(now.mono) {
-            return out.push(Effect::Refuse(waiter.ticket, failure));
+            return out.push(Effect::Reject(waiter.ticket, failure));
         }
         let ticket = waiter.ticket;
         if let Err(full) = self.queue.push(waiter, component.queue_limit) {
@@ -574,7 +594,7 @@ impl Activation {
                 // The wait for a permit is unpredictable, so use the smallest useful `Retry-After`.
                 retry_after: Duration::from_secs(1),
             };
-            return out.push(Effect::Refuse(ticket, failure));
+            return out.push(Effect::Reject(ticket, failure));
         }
         // Must be published before the next acquire attempt, so that the data plane reports every
         // later permit release.
@@ -598,18 +618,18 @@ impl Activation {
             let unused = now.mono.since(instance.last_used());
             instance.state = State::Stopping;
             let why = StopReason::Evicted(unused, by.clone());
-            out.push(Effect::Note(
+            out.push(Effect::Log(
                 Some(id.clone()),
                 None,
                 format!("stopping: {why}"),
             ));
             instance.stop_reason = Some(why);
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
-            self.starts_unasked = now.mono.after(EVICTED_PAUSE);
-        } else if instance.is_only_open() {
+            self.start_cooldown_until = now.mono.after(EVICTION_COOLDOWN);
+        } else if instance.has_only_idle_connections() {
             let why = StopReason::Unneeded(by.clone());
             self.drain_where(now.mono, &why, out, |candidate| candidate.id == id);
-            self.starts_unasked = now.mono.after(EVICTED_PAUSE);
+            self.start_cooldown_until = now.mono.after(EVICTION_COOLDOWN);
         }
     }
 
@@ -617,11 +637,11 @@ impl Activation {
     /// unhealthy instance so that its replacement fits. With no local instance, rejects queued
     /// events so that another node can serve them; events that no other node could serve stay
     /// queued.
-    fn no_room(&mut self, left: u64, capacity: u64, now: Now, out: &mut Vec<Effect>) {
+    fn insufficient_memory(&mut self, left: u64, capacity: u64, now: Now, out: &mut Vec<Effect>) {
         let Some(reserve) = self.missing_memory() else {
             return;
         };
-        let is_moving = |i: &Instance| i.is_leaving() || matches!(i.state, State::Starting(_));
+        let is_moving = |i: &Instance| i.is_terminating() || matches!(i.state, State::Starting(_));
         if !self.instances.values().any(is_moving) {
             let old = self
                 .instances
@@ -633,7 +653,7 @@ impl Activation {
             {
                 self.drain_where(
                     now.mono,
-                    &StopReason::NoRoomForSuccessor,
+                    &StopReason::NoMemoryForReplacement,
                     out,
                     |candidate| *candidate.id == id,
                 );
@@ -647,28 +667,34 @@ impl Activation {
                 capacity: round_bytes(capacity),
             };
             if reserve > capacity {
-                self.refuse_all(&failure, out);
+                self.reject_all(&failure, out);
             }
-            while let Some(waiter) = self.queue.pop_impatient() {
-                out.push(Effect::Refuse(waiter.ticket, failure.clone()));
+            while let Some(waiter) = self.queue.pop_not_waiting_for_memory() {
+                out.push(Effect::Reject(waiter.ticket, failure.clone()));
             }
-            self.memory.set_no_room(Some(failure));
+            self.memory.set_memory_failure(Some(failure));
         }
     }
 
     /// Records and logs why a starting instance is not ready yet.
-    fn obstacle(&mut self, id: InstanceId, reason: String, now: Now, out: &mut Vec<Effect>) {
+    fn report_not_ready(
+        &mut self,
+        id: InstanceId,
+        reason: String,
+        now: Now,
+        out: &mut Vec<Effect>,
+    ) {
         if let Some(State::Starting(phase)) = self.instances.get(&id).map(|one| one.state) {
-            out.push(Effect::Note(Some(id), None, reason.clone()));
+            out.push(Effect::Log(Some(id), None, reason.clone()));
             self.starts
-                .hindered(Problem::new(phase, reason, Vec::new(), now));
+                .set_blocked(StartFailureDetails::new(phase, reason, Vec::new(), now));
         }
     }
 
     /// Returns the error to fail fast with if starts are in backoff with no live instance, or all
     /// instances are unreachable. `None` if the event may be queued.
     fn backoff_failure(&self, now: Mono) -> Option<Failure> {
-        let mut alive = self.instances.values().filter(|one| !one.is_leaving());
+        let mut alive = self.instances.values().filter(|one| !one.is_terminating());
         let is_hopeless = match alive.next() {
             None => self.starts.next_try().since(now) > BACKOFF_HOLD,
             Some(first) => first.is_unreachable && alive.all(|one| one.is_unreachable),
@@ -676,9 +702,9 @@ impl Activation {
         is_hopeless.then(|| self.starts.failure(&self.component.name, now))?
     }
 
-    fn refuse_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
+    fn reject_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
         while let Some(waiter) = self.queue.pop() {
-            out.push(Effect::Refuse(waiter.ticket, failure.clone()));
+            out.push(Effect::Reject(waiter.ticket, failure.clone()));
         }
     }
 }

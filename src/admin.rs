@@ -8,11 +8,11 @@ use std::path::PathBuf;
 pub mod api;
 pub mod client;
 #[cfg(feature = "daemon")]
-pub mod page;
+pub mod dashboard;
 #[cfg(feature = "daemon")]
 pub mod server;
 
-pub use api::{ApiError, Code};
+pub use api::{ApiError, ErrorCode};
 
 /// The default data directory, which is also the default location of the admin socket.
 pub fn default_dir() -> PathBuf {

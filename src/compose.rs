@@ -1,6 +1,6 @@
 //! Imports and exports projects as Docker Compose files.
 //!
-//! [`Files::open`] discovers and merges the files as Docker Compose does. [`Files::translate`]
+//! [`ComposeFiles::open`] discovers and merges the files as Docker Compose does. [`ComposeFiles::translate`]
 //! converts their services to components and event sources; `keys.rs` defines how each key is
 //! handled. [`Docker`] builds and saves the images to upload. Never contacts a node.
 
@@ -11,12 +11,12 @@ use crate::admin::api::ProjectSpec;
 use crate::base::id::check_name;
 
 mod blob;
-mod calls;
+mod call_graph;
+mod diagnostics;
 mod docker;
 mod export;
 mod keys;
 mod mounts;
-mod notes;
 mod ports;
 mod service;
 #[cfg(test)]
@@ -26,9 +26,9 @@ mod variables;
 mod yaml;
 
 pub use blob::Blob;
-pub use docker::{Build, Docker, DockerError, LocalImage};
+pub use diagnostics::{Diagnostic, Diagnostics, Severity};
+pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use export::export;
-pub use notes::{Level, Note, Notes};
 pub use variables::read_env_file;
 
 use variables::Variables;
@@ -62,7 +62,7 @@ pub struct Options {
 
 /// The merged files of a project.
 #[derive(Debug)]
-pub struct Files {
+pub struct ComposeFiles {
     /// The name of the project.
     pub name: String,
     /// The directory of the first file.
@@ -78,17 +78,17 @@ pub struct Project {
     /// The spec, before locally built images are pinned and volume seeds are added.
     pub spec: ProjectSpec,
     /// Images to build, keyed by name.
-    pub builds: BTreeMap<String, Build>,
+    pub builds: BTreeMap<String, BuildSpec>,
     /// The archives of the files that are mounted.
     pub blobs: Vec<Blob>,
     /// The non-empty local directories that seed volumes, keyed by volume name.
     pub folders: BTreeMap<String, PathBuf>,
 }
 
-impl Files {
+impl ComposeFiles {
     /// Discovers, parses and merges the files. On failure, records an error in `notes` and returns
     /// `None`.
-    pub fn open(options: &Options, notes: &Notes) -> Option<Self> {
+    pub fn open(options: &Options, notes: &Diagnostics) -> Option<Self> {
         let given = options
             .files
             .iter()
@@ -100,7 +100,7 @@ impl Files {
         };
         if paths.is_empty() {
             // The variable may be set in `.env`, whose problems are reported below.
-            let variables = Variables::read(options, &dir, &Notes::default());
+            let variables = Variables::read(options, &dir, &Diagnostics::default());
             paths = find(&dir, variables.get("COMPOSE_FILE"), notes)?;
             dir = paths.first()?.parent()?.to_owned();
         }
@@ -117,11 +117,13 @@ impl Files {
             }
         }
         let root = root?;
-        let in_file = root.get("name").map(|name| variables.filled(name, notes));
+        let in_file = root
+            .get("name")
+            .map(|name| variables.interpolated(name, notes));
         let name = (options.name.as_deref())
             .or_else(|| variables.get("COMPOSE_PROJECT_NAME"))
             .or_else(|| in_file.as_ref()?.text())
-            .map_or_else(|| name_of_folder(&dir), str::to_owned);
+            .map_or_else(|| project_name_from_dir(&dir), str::to_owned);
         if let Err(error) = check_name(&name) {
             notes.fail(format!(
                 "the name of the project, {name:?}, {error}; choose one with --project-name"
@@ -148,7 +150,7 @@ impl Files {
 }
 
 /// Finds the compose files in `from` or its ancestors, as Docker Compose does.
-fn find(from: &Path, listed: Option<&str>, notes: &Notes) -> Option<Vec<PathBuf>> {
+fn find(from: &Path, listed: Option<&str>, notes: &Diagnostics) -> Option<Vec<PathBuf>> {
     if let Some(listed) = listed.filter(|listed| !listed.is_empty()) {
         return Some(listed.split(':').map(|file| from.join(file)).collect());
     }
@@ -168,7 +170,7 @@ fn find(from: &Path, listed: Option<&str>, notes: &Notes) -> Option<Vec<PathBuf>
     let second = overrides.find(|name| first.with_file_name(name).is_file());
     if let Some(second) = &second {
         let first = first.file_name().unwrap_or_default().display();
-        notes.tell(format!(
+        notes.note_global(format!(
             "{second} is merged in, as docker compose does; `-f {first}` leaves it out"
         ));
     }
@@ -176,7 +178,7 @@ fn find(from: &Path, listed: Option<&str>, notes: &Notes) -> Option<Vec<PathBuf>
     Some([first].into_iter().chain(second).collect())
 }
 
-fn name_of_folder(dir: &Path) -> String {
+fn project_name_from_dir(dir: &Path) -> String {
     let name = dir
         .file_name()
         .unwrap_or_default()
@@ -190,7 +192,7 @@ fn name_of_folder(dir: &Path) -> String {
 }
 
 /// Resolves `extends` by merging each service over its base service.
-fn extend_services(file: &mut Node, dir: &Path, notes: &Notes) -> Option<()> {
+fn extend_services(file: &mut Node, dir: &Path, notes: &Diagnostics) -> Option<()> {
     let original = file.clone();
     for (_, service) in file
         .get_mut("services")

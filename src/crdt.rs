@@ -30,9 +30,13 @@ pub mod writer;
 
 pub use clock::{Clock, Hlc};
 pub use context::VersionVector;
-pub use owned::{Owned, OwnedRow, OwnedVersion};
-pub use registry::{Change, Expect, Merged, PutError, Registry, Write, Written};
-pub use replica::{BadFrame, Collect, Lag, Options, Output, Replica, Stats, SyncState};
+pub use owned::{OwnedRow, OwnedRows, OwnedVersion};
+pub use registry::{
+    Change, MergeOutcome, PutError, Registry, Write, WritePrecondition, WriteReceipt,
+};
+pub use replica::{
+    FrameError, Options, Output, Replica, ReplicationLag, Stats, SyncState, TombstoneGc,
+};
 pub use row::{Dot, Key, Kind, Register, Row, Sibling, Version};
 pub use status::StatusReplica;
 pub use writer::{PeerChange, Writer};

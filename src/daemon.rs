@@ -27,7 +27,7 @@ use crate::base::telemetry;
 use crate::daemon::config::{Config, OnShutdown};
 use crate::node::status::NodeInfo;
 use crate::registry;
-use crate::runtime::Owner;
+use crate::runtime::InstanceOwner;
 
 pub use crate::transport::join::AnyToken;
 pub use agent::fencing;
@@ -35,22 +35,22 @@ pub use cluster::identity::IdentityError;
 pub use cluster::join::join;
 pub use cluster::join_token::{new_token, token};
 pub use error::DaemonError;
-pub use lifecycle::backup::{Restored, restore};
+pub use lifecycle::backup::{RestoreSummary, restore};
 pub use lifecycle::check::check;
 pub use lifecycle::serve::{ServeError, serve, start_detached};
 pub use lifecycle::signals::Signals;
-pub use lifecycle::successor::Retired;
+pub use lifecycle::successor::DrainingDaemon;
 
 use crate::base::clock::Clock;
 use agent::task::{InfoChange, Message};
 use cluster::saved_state::SavedState;
 use lifecycle::listeners::Sockets;
 use lifecycle::shutdown::Shutdown;
-use servers::{Calls, Ports, Servers};
+use servers::{MeshServer, Ports, Servers};
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
 /// Queries take milliseconds, while a worker blocked on its next message would never finish.
-const LAST_CALLS: Duration = Duration::from_secs(2);
+const FINAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running daemon.
 #[derive(Debug)]
@@ -58,9 +58,9 @@ pub struct Daemon {
     config: Config,
     shutdown: Shutdown,
     registry: cluster::replica::Registry,
-    node: agent::Running,
+    node: agent::AgentHandle,
     servers: Servers,
-    calls: Calls,
+    calls: MeshServer,
     admin_api: Server,
 }
 
@@ -110,7 +110,7 @@ impl Daemon {
         let admin_socket = lifecycle::listeners::admin_socket(&config);
         let admin_socket = sockets.unix(admin_socket, config.socket_group).await?;
 
-        let owner = Owner {
+        let owner = InstanceOwner {
             node: saved.node,
             cluster: saved.cluster,
         };
@@ -153,7 +153,7 @@ impl Daemon {
             _ = node.fatal.wait_for(Option::is_some) => {}
         }
         if is_newcomer {
-            registry.first_copy(&services.cluster).await;
+            registry.wait_for_initial_sync(&services.cluster).await;
         }
         let (servers, calls) =
             servers::start(&config, ports, &services, monitor, &shutdown.servers);
@@ -192,7 +192,7 @@ impl Daemon {
         );
         self.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
-        // `make_room` may have begun to prepare a successor.
+        // `ensure_free_space` may have begun to prepare a successor.
         self.servers.forget_successor();
         self.shutdown.servers.cancel();
         // The servers apply the drain timeout themselves.
@@ -202,7 +202,7 @@ impl Daemon {
         );
         self.finish_peer_requests().await;
         self.end(self.config.on_shutdown).await;
-        let _ = tokio::time::timeout(LAST_CALLS, self.calls.end_local()).await;
+        let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, self.calls.end_local()).await;
         tracing::info!("stopped");
     }
 
@@ -231,13 +231,13 @@ impl Daemon {
         self.send(Message::StopAll { done, only_strict }).await;
         let _ = stopped.await;
         // Deferred until now, because instances may use the service mesh until they stop.
-        self.node.services.forwarder.refuse_peers();
+        self.node.services.forwarder.reject_peer_requests();
         self.calls.stop_accepting();
         if self.has_peers() {
             self.node.peer_requests.close();
             let ended =
                 async { tokio::join!(self.calls.end_remote(), self.node.peer_requests.wait()) };
-            let _ = tokio::time::timeout(LAST_CALLS, ended).await;
+            let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, ended).await;
         }
         // Instances that keep running belong to the next daemon from now on.
         self.node.services.runtime.detach();
@@ -249,7 +249,7 @@ impl Daemon {
         self.shutdown.jobs.cancel();
         self.registry.close().await;
         let logs = Arc::clone(&self.node.services.logs);
-        let _ = tokio::time::timeout(LAST_CALLS, on_disk(move || logs.flush())).await;
+        let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, on_disk(move || logs.flush())).await;
     }
 
     /// Updates this node's published info.

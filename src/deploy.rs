@@ -8,10 +8,10 @@ mod evaluate;
 pub mod release;
 mod revisions;
 mod status;
-mod trials;
+mod tracker;
 
-pub use analysis::Evidence;
+pub use analysis::BakeAnalysis;
 pub use evaluate::{Decision, Observation, decide};
-pub use revisions::{ChangeReason, KEPT, Outcome, Revision, Revisions};
+pub use revisions::{ChangeReason, Outcome, REVISION_HISTORY_LIMIT, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
-pub use trials::{CHECK_INTERVAL, Trials};
+pub use tracker::{CHECK_INTERVAL, RolloutTracker};

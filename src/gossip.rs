@@ -29,14 +29,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::peer::{Peer, is_another};
+pub use self::peer::{Peer, is_different_process};
 
-use self::detector::{Cause, Detector};
+use self::detector::{Detector, SuspicionCause};
 use self::mass_failure::MassFailure;
 use self::member_list::MemberList;
 use self::packet::{PACKET_MAX, Packet};
 use self::relay::Routes;
-use self::swim::{Entry, Scope, Swim};
+use self::swim::{Entry, GossipScope, Swim};
 use self::sync::AntiEntropy;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
@@ -113,7 +113,7 @@ pub enum Event {
     Renewed(Peer),
     /// A node with our id runs at another address and started no earlier than this one: the data
     /// directory was copied. The caller must stop this node and report it.
-    Usurped { by: Peer },
+    DuplicateNodeId { by: Peer },
     /// Mass failure state changed. True when over a third of the members fail at once; false when
     /// enough return or the timeout expires.
     Frozen(bool),
@@ -134,7 +134,7 @@ pub enum Output {
 
 /// The reason a peer connection closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Evidence {
+pub enum DisconnectReason {
     /// The connection timed out or was closed. Inconclusive, because the network may be at fault.
     Closed,
     /// The port is unreachable, or a stateless reset arrived: the process is probably gone.
@@ -145,7 +145,7 @@ pub enum Evidence {
 
 /// The reason a packet was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadPacket {
+pub enum PacketError {
     /// Not a membership packet, or from a newer version.
     #[error(transparent)]
     Malformed(#[from] WireError),
@@ -246,20 +246,22 @@ impl Membership {
         from: NodeId,
         bytes: &[u8],
         now: Mono,
-    ) -> Result<(), BadPacket> {
+    ) -> Result<(), PacketError> {
         self.step(now, |this| this.receive(from, bytes))
             .unwrap_or(Ok(()))
     }
 
     /// Handles the end of the connection to a node.
-    pub fn handle_evidence(&mut self, node: NodeId, evidence: Evidence, now: Mono) {
+    pub fn handle_evidence(&mut self, node: NodeId, evidence: DisconnectReason, now: Mono) {
         let Some(peer) = self.members.live(node) else {
             return;
         };
         self.step(now, |this| match evidence {
-            Evidence::Closed => {}
-            Evidence::Refused => this.suspect(node, Cause::PortClosed),
-            Evidence::Leaving => this.apply(swim::entry(peer, State::Left), Scope::Cluster),
+            DisconnectReason::Closed => {}
+            DisconnectReason::Refused => this.suspect(node, SuspicionCause::PortClosed),
+            DisconnectReason::Leaving => {
+                this.apply(swim::entry(peer, State::Left), GossipScope::Cluster)
+            }
         });
     }
 
@@ -284,11 +286,11 @@ impl Membership {
         }
         self.step(now, |this| {
             if let Some(peer) = this.members.live(node) {
-                this.apply(Entry::down(peer), Scope::Cluster);
+                this.apply(Entry::down(peer), GossipScope::Cluster);
             }
             this.banned.insert(node);
             this.members.remove(node);
-            this.apply(Entry::down(Peer::tombstone(node)), Scope::Local);
+            this.apply(Entry::down(Peer::tombstone(node)), GossipScope::Local);
         });
     }
 
@@ -363,7 +365,7 @@ impl Membership {
     }
 
     /// Whether this node has synchronized with another member. Until then its list may be partial.
-    pub fn is_informed(&self) -> bool {
+    pub fn has_synced(&self) -> bool {
         self.sync.is_informed
     }
 
@@ -378,7 +380,7 @@ impl Membership {
         self.now = now;
         for member in members.iter().filter(|member| member.peer.node != me) {
             self.members.insert(*member);
-            self.apply(swim::entry(member.peer, member.state), Scope::Local);
+            self.apply(swim::entry(member.peer, member.state), GossipScope::Local);
         }
     }
 
@@ -402,7 +404,7 @@ impl Membership {
         Some(result)
     }
 
-    fn handle_packet(&mut self, from: NodeId, packet: Packet) -> Result<(), BadPacket> {
+    fn handle_packet(&mut self, from: NodeId, packet: Packet) -> Result<(), PacketError> {
         match packet {
             Packet::Swim { .. } if self.now < self.discard_gossip_until => Ok(()),
             Packet::Swim { digest, message } => self.handle_swim(from, digest, &message),
@@ -415,12 +417,12 @@ impl Membership {
                 self.handle_sync(kind, sender, entries);
                 Ok(())
             }
-            Packet::Relayed { .. } => Err(BadPacket::NestedRelay),
+            Packet::Relayed { .. } => Err(PacketError::NestedRelay),
         }
     }
 
     /// The sender named in a packet must be the authenticated one, and cannot be this node.
-    fn check_sender(&mut self, from: NodeId, sender: &Peer) -> Result<(), BadPacket> {
+    fn check_sender(&mut self, from: NodeId, sender: &Peer) -> Result<(), PacketError> {
         let claimed = sender.node;
         if claimed == from {
             if from != self.me().node {
@@ -428,7 +430,7 @@ impl Membership {
             }
             self.detect_duplicate_id(sender);
         }
-        Err(BadPacket::Sender { claimed, from })
+        Err(PacketError::Sender { claimed, from })
     }
 
     fn run_maintenance(&mut self) {

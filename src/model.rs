@@ -5,7 +5,9 @@
 
 pub mod address;
 pub mod alert;
+pub mod aliases;
 pub mod authority;
+pub mod bake;
 pub mod blob;
 pub mod cfg;
 pub mod component;
@@ -15,26 +17,24 @@ pub mod failure;
 mod fields;
 pub mod image;
 pub mod instance;
-pub mod invalid;
 pub mod node_mode;
 pub mod node_target;
-pub mod orders;
+pub mod overrides;
 mod reader;
 pub mod schedule;
 pub mod schema;
 pub mod session;
 pub mod shell_words;
 pub mod source;
-pub mod spelling;
 pub mod suggest;
 pub mod terminal;
-pub mod trial;
 pub mod units;
+pub mod validation;
 pub mod volume_move;
 
 pub use component::Component;
-pub use invalid::{FieldError, Invalid, Refusal};
 pub use source::Source;
+pub use validation::{FieldError, ValidationErrors, ValueError};
 
 /// Maximum size of a definition's canonical JSON in bytes. Every node stores every definition, and
 /// changes replicate it whole. 256 KiB matches the event size limit of hosted event buses; a
@@ -49,7 +49,7 @@ fn check_size(doc: &serde_json::Value, errors: &mut reader::Errors) {
         errors.add(
             "document",
             String::new(),
-            Refusal::new(problem, format!("at most {DOCUMENT_MAX} bytes")),
+            ValueError::new(problem, format!("at most {DOCUMENT_MAX} bytes")),
         );
     }
 }

@@ -9,8 +9,8 @@
 //! Call any number of `handle_*` methods, then [`Node::settle`], then execute the outputs of
 //! [`Node::poll_output`]. Call [`Node::settle`] again when [`Node::poll_timeout`] is due.
 
+pub mod binding;
 mod bootstrap;
-pub mod home;
 pub mod instances;
 mod known;
 mod load;
@@ -29,19 +29,19 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::activation::endpoints::EndpointSets;
-use crate::activation::{Effect, Fact};
+use crate::activation::{ActivationInput, Effect};
 use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 use crate::crdt::status::{DeltaAck, StatusDelta};
 use crate::crdt::{Key, Kind, PeerChange, Row};
-use crate::gossip::{BadPacket, Event, Evidence, Membership, Peer, State};
+use crate::gossip::{DisconnectReason, Event, Membership, PacketError, Peer, State};
 use crate::model::Component;
 use crate::model::node_mode::NodeMode;
 use crate::placement::assignments::{Assignments, Output as Assignment};
 use crate::placement::lease::{LeaseRequest, LeaseResponse, SingletonLeases};
-use crate::placement::scheduler::Definition;
+use crate::placement::scheduler::SchedulingSpec;
 use crate::placement::{Explanation, Node as PlacementNode, Scheduler};
 use crate::source::cron::claim::CLOCK_TOLERANCE;
 
@@ -65,7 +65,7 @@ pub trait ComponentDefinitions: Debug + Send + Sync {
 
 /// Parameters for constructing a node.
 #[derive(Debug)]
-pub struct Start {
+pub struct NodeParams {
     pub me: Peer,
     pub info: NodeInfo,
     /// Maximum concurrent instance starts.
@@ -95,7 +95,7 @@ pub enum Request {
 
 /// The response to a [`Request`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Answer {
+pub enum NodeResponse {
     Delta(DeltaAck),
     /// Whether a delta will follow.
     Refresh(bool),
@@ -109,7 +109,7 @@ pub enum Answer {
 pub enum Output {
     /// Send a packet of the membership protocol.
     Packet { to: Peer, bytes: Bytes },
-    /// Send a request and pass the response to [`Node::handle_answer`], or `None` after `timeout`.
+    /// Send a request and pass the response to [`Node::handle_response`], or `None` after `timeout`.
     Call {
         to: Peer,
         number: u64,
@@ -141,14 +141,14 @@ pub enum Output {
     Planned,
     /// This node stalled for the given time, and resynchronizes with peers before resuming event
     /// sources.
-    StoodStill(Duration),
+    Stalled(Duration),
     /// The state machines failed to reach a fixed point, which is a bug.
-    Restless,
+    Livelock,
 }
 
 /// The kind of an outstanding RPC.
 #[derive(Debug)]
-enum Pending {
+enum PendingRpc {
     Delta,
     Refresh,
     /// A vote request, with its sequence number.
@@ -157,7 +157,7 @@ enum Pending {
 
 /// Dirty flags: inputs that changed since the state machines last ran.
 #[derive(Debug, Default)]
-struct Changes {
+struct DirtyFlags {
     components: BTreeSet<ComponentName>,
     is_plan_due: bool,
     nodes: bool,
@@ -172,7 +172,7 @@ struct Changes {
 pub struct Node {
     me: NodeId,
     started: Mono,
-    last_turn: Option<Now>,
+    last_tick: Option<Now>,
     has_peers: bool,
     membership: Membership,
     known: KnownNodes,
@@ -180,12 +180,12 @@ pub struct Node {
     next_voter_check: Option<Mono>,
     status_sync: StatusSync,
     view: Arc<ClusterView>,
-    calls: BTreeMap<u64, (NodeId, Pending)>,
+    calls: BTreeMap<u64, (NodeId, PendingRpc)>,
     last_call: u64,
     definitions: Arc<dyn ComponentDefinitions>,
     /// Cached definition summaries for placement, because computing fingerprints dominates its
     /// cost.
-    summaries: BTreeMap<ComponentName, Definition>,
+    summaries: BTreeMap<ComponentName, SchedulingSpec>,
     /// All nodes as placement sees them.
     nodes: BTreeMap<NodeId, PlacementNode>,
     scheduler: Scheduler,
@@ -198,7 +198,7 @@ pub struct Node {
     /// Full drain: once all other instances are gone, also stop those that no other node can run.
     must_empty: bool,
     /// The last published load of each component.
-    reported: BTreeMap<ComponentName, load::Reported>,
+    reported: BTreeMap<ComponentName, load::ReportedLoad>,
     next_load_check: Option<Mono>,
     leases: SingletonLeases,
     bootstrap: Bootstrap,
@@ -208,13 +208,13 @@ pub struct Node {
     /// Whether this node has synchronized with its peers, and whether its disk is healthy. A node
     /// that cannot record a run must not start one.
     readiness: (bool, bool),
-    changes: Changes,
+    changes: DirtyFlags,
     outputs: VecDeque<Output>,
 }
 
 impl Node {
-    pub fn new(start: Start, now: Now) -> Self {
-        let Start {
+    pub fn new(start: NodeParams, now: Now) -> Self {
+        let NodeParams {
             me,
             info,
             starts_max,
@@ -233,7 +233,7 @@ impl Node {
         known.is_joining = is_joining;
         known.is_newcomer |= is_newcomer;
         if known.is_newcomer {
-            leases = leases.newcomer(has_left, now.mono);
+            leases = leases.joining(has_left, now.mono);
         }
         leases.handle_known(known.voters.clone());
         let membership = Membership::new(me, rng.child("membership"), now.mono);
@@ -243,7 +243,7 @@ impl Node {
         let mut node = Self {
             me: me.node,
             started: now.mono,
-            last_turn: None,
+            last_tick: None,
             has_peers,
             membership,
             known,
@@ -268,7 +268,7 @@ impl Node {
             assignments: (!is_joining).then(|| Assignments::new(me.node, now.mono)),
             sources: BTreeSet::new(),
             readiness: (false, true),
-            changes: Changes::default(),
+            changes: DirtyFlags::default(),
             outputs: VecDeque::new(),
         };
         node.set_info(info);
@@ -291,9 +291,10 @@ impl Node {
 
     /// Records which nodes were alive at the same time as this one. Call periodically with the
     /// nodes that have connected.
-    pub fn meet(&mut self, connected: impl IntoIterator<Item = NodeId>, now: Mono) {
+    pub fn record_coexistence(&mut self, connected: impl IntoIterator<Item = NodeId>, now: Mono) {
         let before = self.known.met.clone();
-        self.known.meet(&self.membership, connected, now);
+        self.known
+            .record_coexistence(&self.membership, connected, now);
         if self.known.met != before {
             let known = self.known.clone();
             self.outputs.push_back(Output::SaveKnown(known));
@@ -315,7 +316,12 @@ impl Node {
     ///
     /// # Errors
     /// The packet was rejected, which is expected for earlier incarnations.
-    pub fn handle_packet(&mut self, from: NodeId, bytes: &[u8], now: Now) -> Result<(), BadPacket> {
+    pub fn handle_packet(
+        &mut self,
+        from: NodeId,
+        bytes: &[u8],
+        now: Now,
+    ) -> Result<(), PacketError> {
         self.membership.handle_datagram(from, bytes, now.mono)
     }
 
@@ -327,16 +333,16 @@ impl Node {
                 && member.peer.start >= peer.start
         });
         if is_known {
-            self.tell_registry(PeerChange::Connected(peer.node));
+            self.notify_registry(PeerChange::Connected(peer.node));
         } else {
             self.membership.join(peer, now.mono);
         }
     }
 
     /// Handles a closed peer connection. `evidence` gives the reason.
-    pub fn handle_closed(&mut self, node: NodeId, evidence: Evidence, now: Now) {
+    pub fn handle_closed(&mut self, node: NodeId, evidence: DisconnectReason, now: Now) {
         self.membership.handle_evidence(node, evidence, now.mono);
-        self.tell_registry(PeerChange::Unreachable(node));
+        self.notify_registry(PeerChange::Unreachable(node));
     }
 
     pub fn set_rtt(&mut self, node: NodeId, rtt: Duration) {
@@ -364,7 +370,7 @@ impl Node {
     /// although the quorum has shrunk. Returns whether anything needs persisting.
     pub fn prepare_to_leave(&mut self) -> bool {
         let is_new = !self.known.is_newcomer && self.membership.alive_count() > 0;
-        if mutants::is(Bug::ReturnsAsVoter) {
+        if mutants::is(Mutant::ReturnsAsVoter) {
             return is_new;
         }
         if is_new {
@@ -383,7 +389,12 @@ impl Node {
 
     /// Handles a peer's request. Returns `None` if it is invalid, or is a status delta from a node
     /// that is not a live member.
-    pub fn answer(&mut self, from: NodeId, request: Request, now: Now) -> Option<Answer> {
+    pub fn handle_request(
+        &mut self,
+        from: NodeId,
+        request: Request,
+        now: Now,
+    ) -> Option<NodeResponse> {
         let peer = {
             let mut live = self.membership.live_members();
             let member = live.find(|member| member.peer.node == from);
@@ -393,17 +404,17 @@ impl Node {
             (Request::StatusDelta(_), None) => return None,
             // A delayed delta from an earlier process of that node.
             (Request::StatusDelta(delta), Some(peer)) if delta.epoch < peer.start => {
-                Answer::Delta(DeltaAck::NeedSnapshot)
+                NodeResponse::Delta(DeltaAck::NeedSnapshot)
             }
             (Request::StatusDelta(delta), Some(_)) => {
                 let (ack, changed) = self.status_sync.apply(from, delta).ok()?;
                 self.apply_status(from, &changed);
-                Answer::Delta(ack)
+                NodeResponse::Delta(ack)
             }
             (Request::RefreshStatus, peer) => {
                 peer.into_iter()
                     .for_each(|peer| self.status_sync.resume(peer, now.mono));
-                Answer::Refresh(peer.is_some())
+                NodeResponse::Refresh(peer.is_some())
             }
             (Request::LeaseVotes(request), _) => {
                 let state = if self.known.is_joining {
@@ -411,31 +422,31 @@ impl Node {
                 } else {
                     JoinState::Member
                 };
-                Answer::Votes(self.leases.handle_request(from, &request, now.mono), state)
+                NodeResponse::Votes(self.leases.handle_request(from, &request, now.mono), state)
             }
         })
     }
 
     /// Handles the response to [`Output::Call`], or `None` if the call failed.
-    pub fn handle_answer(&mut self, number: u64, answer: Option<Answer>, now: Now) {
+    pub fn handle_response(&mut self, number: u64, answer: Option<NodeResponse>, now: Now) {
         let Some((from, pending)) = self.calls.remove(&number) else {
             return;
         };
         match pending {
-            Pending::Delta => {
+            PendingRpc::Delta => {
                 let ack = match answer {
-                    Some(Answer::Delta(ack)) => Some(ack),
+                    Some(NodeResponse::Delta(ack)) => Some(ack),
                     _ => None,
                 };
                 self.status_sync.handle_ack(from, number, ack, now.mono);
             }
-            Pending::Refresh => {
-                let is_granted = matches!(answer, Some(Answer::Refresh(true)));
+            PendingRpc::Refresh => {
+                let is_granted = matches!(answer, Some(NodeResponse::Refresh(true)));
                 self.status_sync
                     .handle_refresh(from, number, is_granted, now.mono);
             }
-            Pending::Votes(number) => {
-                if let Some(Answer::Votes(votes, state)) = answer {
+            PendingRpc::Votes(number) => {
+                if let Some(NodeResponse::Votes(votes, state)) = answer {
                     self.handle_join_state(from, state, now);
                     self.handle_votes(from, number, &votes, now);
                 }
@@ -469,15 +480,15 @@ impl Node {
     }
 
     fn handle_votes(&mut self, from: NodeId, number: u64, votes: &LeaseResponse, now: Now) {
-        let was_newcomer = self.leases.is_newcomer();
+        let was_newcomer = self.leases.is_joining();
         if was_newcomer {
             let mut members = self.membership.members();
             let is_any_away = members.any(|member| member.state == State::Left);
-            let is_informed = self.membership.is_informed();
+            let is_informed = self.membership.has_synced();
             self.leases.set_only_one_away(is_informed && !is_any_away);
         }
         self.leases.handle_response(from, number, votes, now.mono);
-        if was_newcomer && !self.leases.is_newcomer() {
+        if was_newcomer && !self.leases.is_joining() {
             self.become_voter(now);
         }
     }
@@ -489,7 +500,7 @@ impl Node {
         self.outputs.push_back(Output::SaveKnown(known));
     }
 
-    fn call(&mut self, to: Peer, pending: Pending, request: Request, timeout: Duration) {
+    fn call(&mut self, to: Peer, pending: PendingRpc, request: Request, timeout: Duration) {
         self.last_call += 1;
         let number = self.last_call;
         self.calls.insert(number, (to.node, pending));
@@ -522,26 +533,26 @@ impl Node {
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)> {
         let (mut component, fingerprint) = self.definitions.component(name)?;
         let access = component.access(self.view.me());
-        if access != component.orders.access {
-            Arc::make_mut(&mut component).orders.access = access;
+        if access != component.overrides.access {
+            Arc::make_mut(&mut component).overrides.access = access;
         }
         Some((component, fingerprint))
     }
 
     fn define(&mut self, name: &ComponentName, now: Now) {
         let fact = match self.component(name) {
-            Some((component, fingerprint)) => Fact::Define(component, fingerprint),
-            None => Fact::Remove,
+            Some((component, fingerprint)) => ActivationInput::Define(component, fingerprint),
+            None => ActivationInput::Remove,
         };
         self.instances.handle(name.clone(), fact, now);
     }
 
     /// Handles an input event for a local component, loading its definition on first use.
-    pub fn handle_fact(&mut self, name: &ComponentName, fact: Fact, now: Now) {
+    pub fn handle_input(&mut self, name: &ComponentName, fact: ActivationInput, now: Now) {
         if self.instances.get(name).is_none() {
             self.define(name, now);
         }
-        let is_new_event = matches!(fact, Fact::Wait(_));
+        let is_new_event = matches!(fact, ActivationInput::Wait(_));
         self.instances.handle(name.clone(), fact, now);
         // Notify the component's owner immediately when the first event is queued, and whenever the
         // queue length doubles.
@@ -552,7 +563,7 @@ impl Node {
     }
 
     /// Adopts instances started by an earlier process, each with its component's input event.
-    pub fn adopt(&mut self, found: Vec<(InstanceId, Fact)>, now: Now) {
+    pub fn adopt(&mut self, found: Vec<(InstanceId, ActivationInput)>, now: Now) {
         for (id, fact) in found {
             if self.instances.get(&id.component()).is_none() {
                 self.define(&id.component(), now);
@@ -567,7 +578,8 @@ impl Node {
         let waiting = self.instances.iter().filter(|one| one.waiting() > 0);
         let names: Vec<_> = waiting.map(|one| one.component().name.clone()).collect();
         for name in names {
-            self.instances.handle(name, Fact::Freed, now);
+            self.instances
+                .handle(name, ActivationInput::PermitReleased, now);
         }
     }
 
@@ -637,7 +649,7 @@ impl Node {
     }
 
     /// Whether this node is configured to join a cluster but has not reached any member.
-    pub fn is_newcomer(&self) -> bool {
+    pub fn is_joining(&self) -> bool {
         self.assignments.is_none()
     }
 

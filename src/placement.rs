@@ -28,8 +28,12 @@ mod snapshot;
 pub mod view;
 
 pub use elect::{Candidate, active, leader, owner, poller};
-pub use planner::{Explanation, Needs, Planner, Refusal, Targets, Verdict};
-pub use scale::{Rule, Scale, ScaleReason};
+pub use planner::{
+    Explanation, NodeRequirements, NodeVerdict, Planner, Targets, UnschedulableReason,
+};
+pub use scale::{Autoscaler, ScaleReason, ScalingPolicy};
 pub use scheduler::Scheduler;
 pub use snapshot::PlacementSnapshot;
-pub use view::{ComponentNeeds, Constraint, Engine, Node, NodeMode, Presence, Singleton, View};
+pub use view::{
+    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton, View,
+};

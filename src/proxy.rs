@@ -43,16 +43,16 @@ mod upgrade;
 mod upstream;
 
 #[cfg(feature = "daemon")]
-pub use asset_cache::KeptFiles;
+pub use asset_cache::AssetCache;
 #[cfg(feature = "daemon")]
 pub use body::{Body, BodyError, ByteCount, Payload};
 #[cfg(feature = "daemon")]
-pub use forward::{Callee, Forwarder, Options, Timing, Unfinished};
+pub use forward::{Forwarder, Options, StreamHandoff, Timing, UpstreamConnection};
 #[cfg(feature = "daemon")]
 pub use headers::{DELIVERY, DELIVERY_ID, EVENT, ExitCode, RUN_ID};
 #[cfg(feature = "daemon")]
-pub(crate) use hop::wire::{QUESTION_MAX, put_question};
+pub(crate) use hop::wire::{RPC_REQUEST_MAX, put_rpc_request};
 #[cfg(feature = "daemon")]
-pub use hop::{Opening, PeerStream, Peers, Question, Silence};
+pub use hop::{IncomingRpc, OpenStreamFuture, PeerStallWatch, PeerStream, PeerStreamOpener};
 #[cfg(feature = "daemon")]
-pub use origin::{Ends, Origin, Scheme, TrustedProxies};
+pub use origin::{ConnectionInfo, Origin, Scheme, TrustedProxies};

@@ -15,14 +15,15 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{ClusterId, InstanceId, NodeId};
 use crate::model::Component;
 use crate::model::blob::Artifact;
-use crate::model::cfg::{Delivery, SettingValue};
+use crate::model::cfg::{InjectionMode, SettingValue};
 use crate::model::component::Image;
 use crate::model::component::Workload;
 use crate::model::failure::Phase;
-use crate::model::instance::Usage;
+use crate::model::instance::ResourceUsage;
 use crate::model::session::Exec;
 use crate::runtime::blobs::BlobStore;
 
+pub(crate) mod ballast;
 pub mod blobs;
 pub mod delivery;
 pub mod docker;
@@ -32,15 +33,14 @@ mod files;
 mod freezer;
 pub mod listening;
 pub mod logs;
-pub mod names;
+pub mod mesh_names;
 pub mod probe;
 pub mod process;
-pub(crate) mod reserve;
 mod supervisor;
 
 pub use error::{CheckError, ExecError};
-pub use files::Files;
-pub use logs::LogBook;
+pub use files::InstanceFiles;
+pub use logs::LogStore;
 pub use process::set_file_limit;
 
 /// Everything a runtime needs to start one instance.
@@ -97,8 +97,10 @@ impl InstanceSpec {
             .map(|(name, value)| (&**name, &**value));
         let given = self.cfg.iter().filter_map(|given| match &given.to {
             // A value that is not UTF-8 cannot become a variable.
-            Delivery::Variable(name) => Some((&**name, std::str::from_utf8(&given.value).ok()?)),
-            Delivery::File { .. } => None,
+            InjectionMode::Variable(name) => {
+                Some((&**name, std::str::from_utf8(&given.value).ok()?))
+            }
+            InjectionMode::File { .. } => None,
         });
         env.chain(given).collect()
     }
@@ -109,7 +111,7 @@ fn with_settings(word: &str, cfg: &[SettingValue]) -> String {
     let value = |name: &str| {
         let given = cfg
             .iter()
-            .find(|given| matches!(&given.to, Delivery::Variable(known) if **known == *name));
+            .find(|given| matches!(&given.to, InjectionMode::Variable(known) if **known == *name));
         std::str::from_utf8(&given?.value).ok()
     };
     let mut parts = word.split("$(");
@@ -144,14 +146,14 @@ impl InstanceSpec {
 /// The node and the cluster that instances belong to. Stored with each instance, so that those of
 /// another node or program are never touched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct InstanceOwner {
     pub node: NodeId,
     pub cluster: ClusterId,
 }
 
 /// Node-wide isolation settings for instances.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Confinement {
+pub struct IsolationConfig {
     /// Whether processes without a configured user run as a user other than the daemon's.
     pub has_users: bool,
     /// Total memory limit for all instances, in bytes.
@@ -160,7 +162,7 @@ pub struct Confinement {
 
 /// A running instance, which is not necessarily ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Started {
+pub struct RunningInstance {
     /// The instance's listen address, which may not be bound yet.
     pub address: SocketAddr,
     /// PID or container ID, for display.
@@ -169,11 +171,11 @@ pub struct Started {
 
 /// An instance of this node that was already running.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct AdoptedInstance {
     pub id: InstanceId,
     /// The version of the definition with which it was started.
     pub version: String,
-    pub started: Started,
+    pub started: RunningInstance,
     pub frozen: bool,
 }
 
@@ -217,7 +219,7 @@ const SIGKILL: i32 = 128 + 9;
 
 /// Exit status of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Exit {
+pub struct InstanceExit {
     /// Exit code, or 128 + signal.
     pub code: Option<i32>,
     /// Whether the kernel killed it because it ran out of memory.
@@ -228,7 +230,7 @@ pub struct Exit {
     pub processors: Option<(String, String)>,
 }
 
-impl fmt::Display for Exit {
+impl fmt::Display for InstanceExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.out_of_memory, self.code) {
             (true, _) => f.write_str("ran out of memory and was killed (raise memory.limit)"),
@@ -283,11 +285,11 @@ impl RuntimeError {
 pub enum RuntimeEvent {
     /// An instance exited, whether or not it was asked to stop. Reported exactly once per started
     /// or adopted instance.
-    Exited(InstanceId, Exit),
+    Exited(InstanceId, InstanceExit),
     /// The runtime cannot be reached. Its instances may still be running.
-    Lost(String),
+    Disconnected(String),
     /// The runtime is reachable again. Call [`Runtime::adopt`] to list the running instances.
-    Back,
+    Reconnected,
 }
 
 /// The progress of a start.
@@ -300,7 +302,7 @@ pub enum Progress {
 }
 
 /// Receives the progress of a start. Must not block.
-pub type OnProgress = Arc<dyn Fn(Progress) + Send + Sync>;
+pub type ProgressCallback = Arc<dyn Fn(Progress) + Send + Sync>;
 
 /// The digest that an image tag resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -311,7 +313,7 @@ pub struct ImageDigest {
 }
 
 /// Fetches uploaded artifacts from any node that has them.
-pub trait Blobs: fmt::Debug + Send + Sync + 'static {
+pub trait BlobFetcher: fmt::Debug + Send + Sync + 'static {
     /// The blobs on this node.
     fn store(&self) -> &BlobStore;
 
@@ -319,7 +321,7 @@ pub trait Blobs: fmt::Debug + Send + Sync + 'static {
     fn fetch(
         &self,
         artifact: Artifact,
-        progress: OnProgress,
+        progress: ProgressCallback,
     ) -> BoxFuture<'_, Result<(), RuntimeError>>;
 }
 
@@ -329,7 +331,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Configures isolation for future instances. Only the first call has an effect.
-    fn confine(&self, confinement: Confinement) {
+    fn confine(&self, confinement: IsolationConfig) {
         let _ = confinement;
     }
 
@@ -341,18 +343,18 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// CPU architecture required of images, such as `amd64`. Empty if unknown.
-    fn processor(&self) -> &'static str {
+    fn architecture(&self) -> &'static str {
         ""
     }
 
     /// Returns the per-instance files, including service mesh names.
-    fn files(&self) -> Option<&Files> {
+    fn files(&self) -> Option<&InstanceFiles> {
         None
     }
 
     /// Sets the source of `pull: cluster` images and `files` mounts. Called once, before the first
     /// start.
-    fn set_blobs(&self, blobs: std::sync::Weak<dyn Blobs>) {
+    fn set_blobs(&self, blobs: std::sync::Weak<dyn BlobFetcher>) {
         let _ = blobs;
     }
 
@@ -421,7 +423,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns the volume import/export handle. `None` if volumes are unsupported.
-    fn copier(&self) -> Option<docker::Copier> {
+    fn copier(&self) -> Option<docker::VolumeCopier> {
         None
     }
 
@@ -436,8 +438,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn start<'a>(
         &'a self,
         spec: &'a InstanceSpec,
-        progress: OnProgress,
-    ) -> BoxFuture<'a, Result<Started, RuntimeError>>;
+        progress: ProgressCallback,
+    ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>>;
 
     /// Suspends the instance. It keeps its memory and sockets.
     fn freeze<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>>;
@@ -456,7 +458,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
 
     /// Like [`Runtime::stop`], but signals only the main process, which shuts down its children
     /// gracefully. Equivalent for containers.
-    fn stop_first<'a>(
+    fn stop_main_process<'a>(
         &'a self,
         id: &'a InstanceId,
         signal: &'a str,
@@ -504,7 +506,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
 
     /// Runs a command for at most `limit` with an instance's user, environment, files and working
     /// directory. Fails unless it exits with code 0.
-    fn run_beside<'a>(
+    fn run_in_instance<'a>(
         &'a self,
         spec: &'a InstanceSpec,
         started: SocketAddr,
@@ -515,7 +517,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(CheckError::Unsupported(self.name())) })
     }
 
-    /// Starts the supervisor of a command in an instance that is not frozen, as [`Runtime::run_beside`]
+    /// Starts the supervisor of a command in an instance that is not frozen, as [`Runtime::run_in_instance`]
     /// would run it. The supervisor speaks the frames of [`crate::model::session`], and ends the command when its
     /// input is closed.
     fn exec<'a>(
@@ -529,14 +531,14 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns an instance's resource usage, if available.
-    fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Usage>> {
+    fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<ResourceUsage>> {
         let _ = id;
         Box::pin(async { None })
     }
 
     /// Adopts this node's running instances, including their exit events and logs, and cleans up
-    /// after exited ones. Called at startup and after [`RuntimeEvent::Back`].
-    fn adopt(&self) -> BoxFuture<'_, Result<Vec<Found>, RuntimeError>>;
+    /// after exited ones. Called at startup and after [`RuntimeEvent::Reconnected`].
+    fn adopt(&self) -> BoxFuture<'_, Result<Vec<AdoptedInstance>, RuntimeError>>;
 
     /// Stops watching the instances, as dropping the runtime does. They keep running, and another
     /// process adopts them.

@@ -30,7 +30,7 @@ use std::process::{Command, ExitCode};
 
 pub use function::NOT_STARTED;
 pub use settings::VARIABLE;
-use settings::{Calls, Kind, Settings};
+use settings::{Kind, MeshSettings, Settings};
 
 /// Exit code for supervisor or configuration errors, as in `docker run`.
 const FAULT: u8 = 125;
@@ -108,7 +108,7 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
 }
 
 /// Sets up the service mesh, blocking until it is ready for calls.
-fn prepare_calls(calls: &Calls, kind: Kind) -> Result<(), SupervisorError> {
+fn prepare_calls(calls: &MeshSettings, kind: Kind) -> Result<(), SupervisorError> {
     if let Some(hosts) = &calls.hosts {
         mounts::replace_hosts(hosts)
             .map_err(|error| SupervisorError::System("give this instance a hosts file", error))?;

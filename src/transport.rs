@@ -34,19 +34,21 @@ pub mod trust;
 mod usage;
 mod watcher;
 
-pub use self::close::{DialError, Ending};
-pub use self::data::{DataIncoming, DataStream};
+pub use self::close::{CloseReason, DialError};
+pub use self::data::{DataReader, DataStream};
 pub use self::frame::MESSAGE_MAX;
 pub use self::hello::{Hello, PeerInfo, clock_offset_ms};
 pub use self::link::Reply;
-pub use self::report::{CallError, ConnectionView, Incoming, Kind, PushError, StartError};
+pub use self::report::{
+    CallError, ConnectionKind, ConnectionView, PushError, StartError, TransportEvent,
+};
 
-use self::close::Code;
+use self::close::CloseCode;
 use self::data::DataLink;
 use self::frame::FrameError;
-use self::settings::{Configs, Limiter};
-use self::table::Table;
-use self::trust::{Trust, TrustError};
+use self::settings::{LogRateLimiter, QuicConfigs};
+use self::table::PeerTable;
+use self::trust::{TlsIdentity, TrustError};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::base::time::Wall;
@@ -59,7 +61,7 @@ pub const DATAGRAM_MIN: usize = 1162;
 const QUEUE: usize = 1024;
 
 /// Flush poll interval during shutdown; longer than a LAN round trip.
-const SENT_EVERY: Duration = Duration::from_millis(2);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A handle to the transport; clones share it. The transport runs until [`Transport::goodbye`] or
 /// the end of the process.
@@ -79,19 +81,19 @@ struct Inner {
     node: NodeId,
     local: SocketAddr,
     endpoint: quinn::Endpoint,
-    trust: Mutex<Trust>,
-    configs: Mutex<Configs>,
+    trust: Mutex<TlsIdentity>,
+    configs: Mutex<QuicConfigs>,
     hello: Mutex<Hello>,
     clock: Arc<dyn Fn() -> Wall + Send + Sync>,
     /// When this process started.
     began: tokio::time::Instant,
-    events: mpsc::Sender<Incoming>,
+    events: mpsc::Sender<TransportEvent>,
     /// Number of pending identity checks with peers. Until they complete, this node must not reject
     /// another process with its ID as a duplicate.
     asking: AtomicUsize,
-    table: Mutex<Table>,
+    table: Mutex<PeerTable>,
     data_links: Mutex<Vec<DataLink>>,
-    data_dials: Mutex<BTreeMap<(NodeId, Kind), Arc<data::Dials>>>,
+    data_dials: Mutex<BTreeMap<(NodeId, ConnectionKind), Arc<data::DialState>>>,
     data_streams: mpsc::Sender<(NodeId, DataStream)>,
     data_arrived: tokio::sync::Mutex<mpsc::Receiver<(NodeId, DataStream)>>,
     peer_streams: TaskTracker,
@@ -103,23 +105,23 @@ struct Inner {
     relayed: Arc<Semaphore>,
     /// Serializes relay discovery.
     searching: tokio::sync::Mutex<()>,
-    limiter: Limiter,
-    rejecting: probe::Rejecting,
+    limiter: LogRateLimiter,
+    rejecting: probe::PortProber,
     watches: Mutex<BTreeMap<NodeId, tokio::task::JoinHandle<()>>>,
     watch_path: &'static str,
 }
 
 /// Guard that counts an in-flight [`Transport::introduce`] call.
-struct Asking<'a>(&'a AtomicUsize);
+struct IdentityCheckGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Asking<'a> {
+impl<'a> IdentityCheckGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Asking<'_> {
+impl Drop for IdentityCheckGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -134,7 +136,7 @@ impl Inner {
     fn log_failure(&self, address: SocketAddr, what: &str, error: &DialError) {
         let line = format!("{what} {address}: {error}");
         if self.limiter.allows((self.clock)(), &line) {
-            if error.is_refusal() {
+            if error.is_rejection() {
                 tracing::warn!("{line}");
             } else {
                 tracing::debug!("{line}");
@@ -152,7 +154,7 @@ impl Inner {
     /// Whether a node is unreachable directly. If so, redials it in the background.
     fn is_cut_off(self: &Arc<Self>, node: NodeId, address: SocketAddr) -> bool {
         let mut table = self.table.lock();
-        let is_cut_off = table.is_out_of_reach(node);
+        let is_cut_off = table.is_unreachable(node);
         if is_cut_off {
             // If the dial fails, a later caller retries.
             let _ = self.start_dial(&mut table, node, address);
@@ -182,13 +184,13 @@ impl Transport {
     /// The socket cannot be used, or TLS cannot be set up.
     pub fn start(
         socket: UdpSocket,
-        trust: Trust,
+        trust: TlsIdentity,
         mut hello: Hello,
         watch_path: &'static str,
         clock: impl Fn() -> Wall + Send + Sync + 'static,
-    ) -> Result<(Self, mpsc::Receiver<Incoming>), StartError> {
+    ) -> Result<(Self, mpsc::Receiver<TransportEvent>), StartError> {
         let clock: Arc<dyn Fn() -> Wall + Send + Sync> = Arc::new(clock);
-        let configs = Configs::new(&trust, &clock)?;
+        let configs = QuicConfigs::new(&trust, &clock)?;
         settings::enlarge_buffers(&socket);
         let runtime = Arc::new(quinn::TokioRuntime);
         let endpoint = quinn::Endpoint::new(
@@ -210,7 +212,7 @@ impl Transport {
             endpoint,
             trust: Mutex::new(trust),
             configs: Mutex::new(configs),
-            table: Mutex::new(Table::new(hello.node)),
+            table: Mutex::new(PeerTable::new(hello.node)),
             hello: Mutex::new(hello),
             #[expect(
                 clippy::disallowed_methods,
@@ -228,10 +230,10 @@ impl Transport {
             joins,
             joins_arrived: tokio::sync::Mutex::new(joins_arrived),
             joining: Semaphore::new(join::JOINS_MAX),
-            relayed: Arc::new(Semaphore::new(link::BUDGET / frame::PIECE)),
+            relayed: Arc::new(Semaphore::new(link::BUDGET / frame::BUDGET_UNIT)),
             searching: tokio::sync::Mutex::default(),
-            limiter: Limiter::default(),
-            rejecting: probe::Rejecting::default(),
+            limiter: LogRateLimiter::default(),
+            rejecting: probe::PortProber::default(),
             watches: Mutex::default(),
             watch_path,
         });
@@ -266,7 +268,7 @@ impl Transport {
         dialled.unwrap_or(Err(DialError::TimedOut))
     }
 
-    /// Performs only a handshake with the node at `address`. [`DialError::Copied`] means that
+    /// Performs only a handshake with the node at `address`. [`DialError::DuplicateNodeId`] means that
     /// another live process has this node's ID.
     ///
     /// # Errors
@@ -276,12 +278,12 @@ impl Transport {
         address: SocketAddr,
         deadline: Duration,
     ) -> Result<(), DialError> {
-        let _asking = Asking::new(&self.0.asking);
-        let config = self.0.configs.lock().client(Kind::Data);
+        let _asking = IdentityCheckGuard::new(&self.0.asking);
+        let config = self.0.configs.lock().client(ConnectionKind::Data);
         let connected = self.0.connect(config, address, None);
         let connected = tokio::time::timeout(deadline, connected).await;
         let (connection, _) = connected.unwrap_or(Err(DialError::TimedOut))?;
-        connection.close(Code::Unused.number(), b"");
+        connection.close(CloseCode::Unused.number(), b"");
         Ok(())
     }
 
@@ -298,7 +300,7 @@ impl Transport {
         let mut table = self.0.table.lock();
         if let Some(link) = table.current(node).cloned() {
             drop(table);
-            link.expect_answer();
+            link.expect_ack();
             return link.connection.send_datagram(bytes).is_ok();
         }
         if self.0.start_dial(&mut table, node, address).is_err() {
@@ -308,7 +310,7 @@ impl Transport {
         true
     }
 
-    /// Sends a message in the background. A later failure is reported as [`Incoming::PushFailed`].
+    /// Sends a message in the background. A later failure is reported as [`TransportEvent::PushFailed`].
     ///
     /// # Errors
     /// The message is too long, too many bytes are in flight, or no connection can be made now.
@@ -322,7 +324,7 @@ impl Transport {
                 self.0.start_dial(&mut table, node, address)?;
             }
             let room = Arc::clone(&table.peer(node).room);
-            room.try_acquire_many_owned(frame::pieces(bytes.len()))
+            room.try_acquire_many_owned(frame::budget_units(bytes.len()))
                 .map_err(|_| PushError::Full)?
         };
         let inner = Arc::clone(&self.0);
@@ -331,7 +333,7 @@ impl Transport {
             drop(room);
             if !sent {
                 // Fails only if the daemon has dropped the receiver.
-                let _ = inner.events.send(Incoming::PushFailed { node }).await;
+                let _ = inner.events.send(TransportEvent::PushFailed { node }).await;
             }
         });
         Ok(())
@@ -353,7 +355,7 @@ impl Transport {
         }
         let answered = async {
             if (self.0.is_cut_off(node, address) || relay::is_in_use(&self.0, node))
-                && let Some(answer) = relay::ask(&self.0, node, address, &bytes).await
+                && let Some(answer) = relay::call_via_relay(&self.0, node, address, &bytes).await
             {
                 return Ok(answer);
             }
@@ -362,15 +364,15 @@ impl Transport {
                 .await
                 .map_err(|error| match error {
                     FrameError::Ended if !link.is_open() => {
-                        CallError::NoAnswer(link.ending().to_string())
+                        CallError::NoResponse(link.ending().to_string())
                     }
                     FrameError::TooSlow => CallError::Deadline,
                     FrameError::Ended => {
-                        CallError::NoAnswer("the other side gave no reason".to_owned())
+                        CallError::NoResponse("the other side gave no reason".to_owned())
                     }
                     FrameError::TooLong(_) | FrameError::Malformed | FrameError::Stalled => {
                         link.close_if_at_fault(&error);
-                        CallError::NoAnswer(error.to_string())
+                        CallError::NoResponse(error.to_string())
                     }
                 })
         };
@@ -391,21 +393,21 @@ impl Transport {
     }
 
     fn close_banned(&self, node: NodeId) {
-        let why = DialError::BannedThere(node).to_string();
+        let why = DialError::BannedByPeer(node).to_string();
         self.0.each_link(node, |link| {
-            link.end(Code::Banned, Ending::Failed(why.clone()))
+            link.end(CloseCode::Banned, CloseReason::Failed(why.clone()))
         });
-        self.close_data(node, Code::Banned);
+        self.close_data(node, CloseCode::Banned);
     }
 
     /// Closes the data connections to a node that is known to be gone, and cancels dials. Tasks
     /// that wait for a stream to it fail at once instead of after a timeout.
     pub fn abandon_data(&self, node: NodeId) {
-        self.close_data(node, Code::Unused);
-        data::give_up(&self.0, node);
+        self.close_data(node, CloseCode::Unused);
+        data::cancel_dials(&self.0, node);
     }
 
-    fn close_data(&self, node: NodeId, code: Code) {
+    fn close_data(&self, node: NodeId, code: CloseCode) {
         self.0.data_links.lock().retain(|link| {
             if link.node == node {
                 link.connection.close(code.number(), b"");
@@ -426,9 +428,10 @@ impl Transport {
 
     /// Closes all connections to a node. It may connect again.
     pub fn close(&self, node: NodeId) {
-        let why = || Ending::Failed("this node no longer needs the connection".to_owned());
-        self.0.each_link(node, |link| link.end(Code::Unused, why()));
-        self.close_data(node, Code::Unused);
+        let why = || CloseReason::Failed("this node no longer needs the connection".to_owned());
+        self.0
+            .each_link(node, |link| link.end(CloseCode::Unused, why()));
+        self.close_data(node, CloseCode::Unused);
     }
 
     /// Sets the nodes to keep watch connections to, which detect process exits immediately where
@@ -483,7 +486,9 @@ impl Transport {
             .collect();
         let control = links.iter().filter(|link| link.is_open());
         let mut views: Vec<_> = control
-            .map(|link| ConnectionView::new(link.peer.node, &link.connection, Kind::Control))
+            .map(|link| {
+                ConnectionView::new(link.peer.node, &link.connection, ConnectionKind::Control)
+            })
             .collect();
         let data = self.0.data_links.lock();
         let data = data
@@ -530,13 +535,15 @@ impl Transport {
         self.0.table.lock().stopping = true;
         let sent = async {
             while !self.0.table.lock().is_sent() {
-                tokio::time::sleep(SENT_EVERY).await;
+                tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
             }
         };
         // Cap the flush at half the deadline, so one stalled peer cannot block notifying the
         // others.
         let _ = tokio::time::timeout(deadline / 2, sent).await;
-        self.0.endpoint.close(Code::Goodbye.number(), b"goodbye");
+        self.0
+            .endpoint
+            .close(CloseCode::Goodbye.number(), b"goodbye");
         // Peers that miss the close rely on failure detection.
         let _ = tokio::time::timeout(deadline, self.0.endpoint.wait_idle()).await;
     }
@@ -571,15 +578,15 @@ impl Transport {
     ///
     /// # Errors
     /// TLS cannot be set up. The earlier secrets stay in use.
-    pub fn set_trust(&self, new: Trust) -> Result<(), TrustError> {
+    pub fn set_trust(&self, new: TlsIdentity) -> Result<(), TrustError> {
         let mut trust = self.0.trust.lock();
         self.configure(&new)?;
         *trust = new;
         Ok(())
     }
 
-    fn configure(&self, trust: &Trust) -> Result<(), TrustError> {
-        let configs = Configs::new(trust, &self.0.clock)?;
+    fn configure(&self, trust: &TlsIdentity) -> Result<(), TrustError> {
+        let configs = QuicConfigs::new(trust, &self.0.clock)?;
         self.0
             .endpoint
             .set_server_config(Some(configs.server.clone()));

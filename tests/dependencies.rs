@@ -140,7 +140,7 @@ fn every_crate_comes_from_a_source_that_is_allowed() {
 }
 
 #[test]
-fn the_cores_need_no_async_crate_and_maelctl_none_of_docker_aws_or_the_store() {
+fn state_machines_need_no_async_crate_and_maelctl_no_docker_aws_or_store() {
     for (features, unwanted) in [
         (
             "",
@@ -168,7 +168,7 @@ fn the_cores_need_no_async_crate_and_maelctl_none_of_docker_aws_or_the_store() {
 }
 
 #[test]
-fn a_licence_expression_is_read_as_its_author_meant_it() {
+fn spdx_expressions_are_parsed_correctly() {
     let allowed: BTreeSet<String> = ["MIT", "Unicode-3.0", "Apache-2.0 WITH X"]
         .map(str::to_owned)
         .into();

@@ -57,7 +57,7 @@ fn the_last_permit_goes_to_exactly_one_of_two_events() {
         assert!(endpoint.try_acquire());
         let (new, returning) = race(
             move || endpoints.try_acquire(0).is_some(),
-            || endpoint.try_acquire_again(),
+            || endpoint.try_acquire_sticky(),
         );
         assert_ne!(new, returning);
         assert_eq!(endpoint.in_flight(), 2);

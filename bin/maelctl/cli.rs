@@ -4,13 +4,13 @@
 use anyhow::bail;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, Parser, ValueEnum};
-use maelstrom::admin::api::Expect;
+use maelstrom::admin::api::VersionPrecondition;
 use maelstrom::admin::client::Target;
 use maelstrom::base::id::{NameError, check_name};
-use maelstrom::model::Refusal;
+use maelstrom::model::ValueError;
 
 use crate::commands::Command;
-use crate::contexts::Access;
+use crate::contexts::ClientConfig;
 use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
@@ -36,14 +36,14 @@ const AFTER: &str = "`maelctl help exit-codes` lists the exit codes.";
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
+pub(crate) struct GlobalOptions {
     /// The node to connect to: ssh://USER@HOST, https://HOST:PORT, http://HOST:PORT or unix:/PATH. Several are separated by
     /// commas, and the first one that answers is used [default: those of the current context]
     #[arg(
@@ -78,10 +78,10 @@ pub(crate) struct Global {
     pub(crate) no_color: bool,
 }
 
-impl Global {
+impl GlobalOptions {
     /// Resolves the target nodes and API token.
-    pub(crate) fn access(&self) -> Result<Access, Failure> {
-        Access::choose(self.context.as_deref(), &self.node, self.token.as_deref())
+    pub(crate) fn access(&self) -> Result<ClientConfig, Failure> {
+        ClientConfig::choose(self.context.as_deref(), &self.node, self.token.as_deref())
     }
 }
 
@@ -119,11 +119,11 @@ pub(crate) struct Precondition {
 }
 
 impl Precondition {
-    pub(crate) fn expect(&self) -> Expect {
+    pub(crate) fn expect(&self) -> VersionPrecondition {
         match &self.if_version {
-            Some(version) => Expect::Version(version.clone()),
-            None if self.if_absent => Expect::Absent,
-            None => Expect::Any,
+            Some(version) => VersionPrecondition::Version(version.clone()),
+            None if self.if_absent => VersionPrecondition::Absent,
+            None => VersionPrecondition::Any,
         }
     }
 }
@@ -137,10 +137,10 @@ pub(crate) struct RmPrecondition {
 }
 
 impl RmPrecondition {
-    pub(crate) fn expect<N>(&self, names: &[N]) -> Result<Expect, Failure> {
+    pub(crate) fn expect<N>(&self, names: &[N]) -> Result<VersionPrecondition, Failure> {
         match &self.if_version {
-            None => Ok(Expect::Any),
-            Some(version) if names.len() == 1 => Ok(Expect::Version(version.clone())),
+            None => Ok(VersionPrecondition::Any),
+            Some(version) if names.len() == 1 => Ok(VersionPrecondition::Version(version.clone())),
             Some(_) => Err(Failure::usage("--if-version works with a single name")),
         }
     }
@@ -172,7 +172,7 @@ pub(crate) fn name(text: &str) -> Result<String, NameError> {
 }
 
 /// Parses a duration such as `90s`.
-pub(crate) fn duration(text: &str) -> Result<std::time::Duration, Refusal> {
+pub(crate) fn duration(text: &str) -> Result<std::time::Duration, ValueError> {
     maelstrom::model::units::parse_duration(text)
 }
 
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound_and_every_command_has_examples() {
+    fn cli_is_valid_and_every_command_has_examples() {
         let mut command = Cli::command();
         command.clone().debug_assert();
         command.build();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_and_headers_are_split_at_the_first_sign() {
+    fn pairs_and_headers_split_at_first_separator() {
         assert_eq!(pair("A=b=c").ok(), Some(("A".to_owned(), "b=c".to_owned())));
         assert!(pair("A").is_err() && pair("=a").is_err());
         assert_eq!(

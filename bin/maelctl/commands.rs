@@ -55,19 +55,19 @@ pub(crate) enum Command {
     Project(project::Project),
     /// Print a project as a compose file, without its secrets
     #[command(before_help = "Examples:\n  maelctl export shop > compose.yaml\n")]
-    Export(project::Name),
+    Export(project::ProjectNameArg),
     /// Components: deploy, list, change and remove them
     #[command(subcommand, alias = "component", alias = "components")]
-    Comp(comp::Comp),
+    Comp(comp::ComponentCommand),
     /// Event sources: the HTTP routes, schedules and queues that start components
     #[command(subcommand, alias = "source", alias = "sources")]
-    Es(es::Es),
+    Es(es::EventSourceCommand),
     /// Schedules: list, run and pause them, and see their past runs
     #[command(subcommand)]
     Cron(cron::Cron),
     /// Settings and secrets for components
     #[command(subcommand, alias = "config")]
-    Cfg(cfg::Cfg),
+    Cfg(cfg::SettingCommand),
     /// Queues: see how full they are, and move or delete their messages
     #[command(subcommand, alias = "queues")]
     Queue(queue::Queue),

@@ -4,14 +4,14 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use maelstrom::admin::api::{List, PutAnswer};
+use maelstrom::admin::api::{List, PutResponse};
 use maelstrom::admin::client::{Client, ClientError};
 use maelstrom::base::time::Wall;
 use maelstrom::model::terminal::sanitized;
 use serde::Serialize;
 
-use crate::cli::{Format, Global};
-use crate::contexts::Access;
+use crate::cli::{Format, GlobalOptions};
+use crate::contexts::ClientConfig;
 use crate::exit::{Exit, Failure};
 use crate::output::{Style, Table, age};
 
@@ -33,7 +33,10 @@ impl Context {
         clippy::disallowed_methods,
         reason = "ages are shown relative to when the command was typed"
     )]
-    pub(crate) fn new(global: &Global, Access { nodes, token }: Access) -> Result<Self, Failure> {
+    pub(crate) fn new(
+        global: &GlobalOptions,
+        ClientConfig { nodes, token }: ClientConfig,
+    ) -> Result<Self, Failure> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
@@ -94,18 +97,18 @@ impl Context {
     }
 
     /// Prints a message to stderr.
-    pub(crate) fn say(&self, text: &str) {
+    pub(crate) fn print_status(&self, text: &str) {
         // An error here cannot be reported anywhere.
         let _ = writeln!(io::stderr(), "{}", sanitized(text));
     }
 
     /// Whether the session is interactive.
-    pub(crate) fn can_ask(&self) -> bool {
+    pub(crate) fn is_interactive(&self) -> bool {
         self.terminal && io::stdin().is_terminal()
     }
 
     /// Prompts for confirmation. Returns true for `y` or `yes`.
-    pub(crate) fn ask(&self, question: &str) -> Result<bool, Failure> {
+    pub(crate) fn confirm(&self, question: &str) -> Result<bool, Failure> {
         let failed = |error: io::Error| {
             Failure::new(
                 Exit::Failure,
@@ -172,7 +175,7 @@ impl Context {
         empty: &str,
     ) -> Result<(), Failure> {
         if table.names.is_empty() && !self.format.is_for_scripts() {
-            self.say(empty);
+            self.print_status(empty);
             return Ok(());
         }
         self.show(value, table.names.join("\n"), table)
@@ -186,7 +189,7 @@ impl Context {
         empty: &str,
     ) -> Result<(), Failure> {
         if list.view_age_ms > STALE_MS {
-            self.say(&format!(
+            self.print_status(&format!(
                 "warning: this list may be {} out of date",
                 age(list.view_age_ms)
             ));
@@ -199,7 +202,7 @@ impl Context {
     pub(crate) fn warn_missing(&self, nodes: &[String]) {
         if !nodes.is_empty() {
             let nodes = nodes.join(", ");
-            self.say(&format!(
+            self.print_status(&format!(
                 "warning: no response from {nodes}; this output may be incomplete"
             ));
         }
@@ -238,15 +241,15 @@ impl Context {
     pub(crate) fn put(
         &self,
         kind: &str,
-        answer: Result<PutAnswer, ClientError>,
+        answer: Result<PutResponse, ClientError>,
         dry_run: bool,
     ) -> Result<(), Failure> {
         let answer = answer?;
         for warning in &answer.warnings {
-            self.say(&format!("warning: {warning}"));
+            self.print_status(&format!("warning: {warning}"));
         }
         for note in &answer.notes {
-            self.say(&format!("note: {note}"));
+            self.print_status(&format!("note: {note}"));
         }
         let mut text = format!("{kind} {} {}", answer.name, answer.changed);
         if dry_run {

@@ -31,12 +31,12 @@ pub(crate) fn local_nodes() -> Vec<String> {
 }
 
 /// Target nodes and API token for a command.
-pub(crate) struct Access {
+pub(crate) struct ClientConfig {
     pub(crate) nodes: Vec<Target>,
     pub(crate) token: Option<String>,
 }
 
-impl Access {
+impl ClientConfig {
     /// Resolves the targets in order of precedence: explicit context, explicit nodes, addresses in
     /// the token, current context.
     pub(crate) fn choose(
@@ -79,7 +79,7 @@ pub(crate) struct Contexts {
 
 /// Returns Maelstrom's directory under an XDG variable, falling back to `usual` in the home
 /// directory.
-pub(crate) fn folder(variable: &str, usual: &str) -> Option<PathBuf> {
+pub(crate) fn xdg_dir(variable: &str, usual: &str) -> Option<PathBuf> {
     let set = |name| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())
@@ -93,7 +93,7 @@ pub(crate) fn folder(variable: &str, usual: &str) -> Option<PathBuf> {
 }
 
 fn file() -> Option<PathBuf> {
-    Some(folder("XDG_CONFIG_HOME", ".config")?.join("contexts.json"))
+    Some(xdg_dir("XDG_CONFIG_HOME", ".config")?.join("contexts.json"))
 }
 
 impl Contexts {

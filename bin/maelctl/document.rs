@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use clap::Args;
-use maelstrom::admin::api::{BODY_MAX, Expect};
-use maelstrom::model::spelling::{ALIASES, SHORT};
+use maelstrom::admin::api::{BODY_MAX, VersionPrecondition};
+use maelstrom::model::aliases::{ALIASES, SHORT};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -15,11 +15,11 @@ use crate::exit::{Exit, Failure};
 use crate::input;
 
 /// Extracts the merge key of a list element.
-type NameOf = fn(&Value) -> Option<&str>;
+type MergeKeyFn = fn(&Value) -> Option<&str>;
 
 /// Lists that flags patch per element, with their merge keys: the host name in `uses`, the setting
 /// in `cfg`, a volume's target, a constraint's label.
-const NAMED: [(&str, NameOf); 5] = [
+const MERGE_KEYS: [(&str, MergeKeyFn); 5] = [
     ("uses", |item| item.as_str()?.split(['=', ':']).next()),
     // Ports have no merge key; the node ignores duplicates.
     ("expose", |_| None),
@@ -39,7 +39,7 @@ const NAMED: [(&str, NameOf); 5] = [
 
 /// Whether flags add to this list instead of replacing it.
 pub(crate) fn is_merged_list(path: &str) -> bool {
-    NAMED.iter().any(|(list, _)| *list == path)
+    MERGE_KEYS.iter().any(|(list, _)| *list == path)
 }
 
 /// Flags of every `put`.
@@ -66,7 +66,7 @@ impl PutFlags {
         self.file.as_deref() == Some("-")
     }
 
-    pub(crate) fn expect(&self) -> Expect {
+    pub(crate) fn expect(&self) -> VersionPrecondition {
         self.precondition.expect()
     }
 }
@@ -158,7 +158,7 @@ impl Document {
                 });
                 as_object(field, None).extend(pairs);
             }
-            Some(_) if let Some((_, name)) = NAMED.iter().find(|(list, _)| *list == path) => {
+            Some(_) if let Some((_, name)) = MERGE_KEYS.iter().find(|(list, _)| *list == path) => {
                 add(field, value, *name);
             }
             _ => *field = value,
@@ -209,7 +209,7 @@ impl Document {
 }
 
 /// Merges `items` into a list, replacing elements with the same key.
-fn add(list: &mut Value, items: Value, name: NameOf) {
+fn add(list: &mut Value, items: Value, name: MergeKeyFn) {
     let before = match list.take() {
         Value::Array(before) => before,
         Value::Null => Vec::new(),
@@ -309,13 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn what_show_has_printed_is_read() {
+    fn show_output_is_accepted_as_input() {
         let shown = "name: a\nversion: v\ndefinition:\n  image: nginx:1\ninstances: {}\n";
         assert_eq!(document("stdin", shown), Ok(json!({"image": "nginx:1"})));
     }
 
     #[test]
-    fn a_broken_file_is_refused_with_line_and_column() {
+    fn syntax_error_reports_line_and_column() {
         for (name, text, place) in [
             ("a.json", "{\n  \"image\": }", "a.json:2:12: "),
             ("a.yml", "image: a\n b: c\n", "a.yml:2:"),
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_change_single_parts_of_what_the_file_says() {
+    fn flags_override_individual_file_fields() {
         let mut document = Document::parse(
             "a.yml",
             "memory: 64MiB\nenv: [A=1, B=2]\nidle:\n  freeze: 1s\n",

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use maelstrom::admin::client::{ClientError, Target};
-use maelstrom::admin::{ApiError, Code};
+use maelstrom::admin::{ApiError, ErrorCode};
 use maelstrom::model::terminal::sanitized;
 use serde::Serialize;
 
@@ -188,7 +188,7 @@ impl From<ClientError> for Failure {
             error @ ClientError::Protocol { .. } => Self::new(Exit::Failure, error.to_string())
                 .hint("check --node: it takes the address of the admin API, by default port 8374, \
                        not the port for requests to components"),
-            ClientError::Refused(refused) => refused.into(),
+            ClientError::Api(refused) => refused.into(),
         }
     }
 }
@@ -196,16 +196,16 @@ impl From<ClientError> for Failure {
 impl From<ApiError> for Failure {
     fn from(refused: ApiError) -> Self {
         let exit = match refused.code {
-            Code::Unauthorized => Exit::Auth,
-            Code::NotFound => Exit::NotFound,
-            Code::Conflict | Code::Busy => Exit::Conflict,
-            Code::Timeout => Exit::Timeout,
-            Code::Invalid
-            | Code::MethodNotAllowed
-            | Code::TooLarge
-            | Code::Unavailable
-            | Code::Upstream
-            | Code::Internal => Exit::Failure,
+            ErrorCode::Unauthorized => Exit::Auth,
+            ErrorCode::NotFound => Exit::NotFound,
+            ErrorCode::Conflict | ErrorCode::Busy => Exit::Conflict,
+            ErrorCode::Timeout => Exit::Timeout,
+            ErrorCode::Invalid
+            | ErrorCode::MethodNotAllowed
+            | ErrorCode::TooLarge
+            | ErrorCode::Unavailable
+            | ErrorCode::Upstream
+            | ErrorCode::Internal => Exit::Failure,
         };
         Self {
             exit,

@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::Code;
+use maelstrom::admin::ErrorCode;
 use maelstrom::admin::client::ClientError;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
 /// Grace period for the in-flight response of a job that just exited.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
+const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
 /// Awaits `answer`, cancelling the job on Ctrl-C. `at_once` is the message shown if no job could be
 /// cancelled.
-pub(crate) async fn attended<T>(
+pub(crate) async fn cancel_on_interrupt<T>(
     answer: impl Future<Output = T>,
     at_once: &str,
     context: &Context,
@@ -24,15 +24,15 @@ pub(crate) async fn attended<T>(
     let mut answer = std::pin::pin!(answer);
     tokio::select! {
         answer = &mut answer => return Ok(answer),
-        () = pressed() => {}
+        () = wait_for_ctrl_c() => {}
     }
-    context.say("ending the job and waiting for it; Ctrl-C again leaves at once");
+    context.print_status("ending the job and waiting for it; Ctrl-C again leaves at once");
     let ending = async {
         match context.client.end_call().await {
             Ok(_) => std::future::pending().await,
-            Err(ClientError::Refused(error)) if error.code == Code::NotFound => {
+            Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {
                 // The job may have just exited.
-                tokio::time::sleep(ANSWER_TIME).await;
+                tokio::time::sleep(RESPONSE_GRACE).await;
                 interrupted(at_once)
             }
             Err(error) => {
@@ -47,19 +47,19 @@ pub(crate) async fn attended<T>(
     tokio::select! {
         answer = &mut answer => Ok(answer),
         failure = ending => Err(failure),
-        () = pressed() => Err(interrupted("the job was told to end, and may take 10 seconds for it")),
+        () = wait_for_ctrl_c() => Err(interrupted("the job was told to end, and may take 10 seconds for it")),
     }
 }
 
 /// Awaits an operation that continues server-side after Ctrl-C. `goes_on` is the message for that
 /// case.
-pub(crate) async fn watched<T>(
+pub(crate) async fn detach_on_interrupt<T>(
     answer: impl Future<Output = Result<T, Failure>>,
     goes_on: &str,
 ) -> Result<T, Failure> {
     tokio::select! {
         answer = answer => answer,
-        () = pressed() => Err(interrupted(goes_on)),
+        () = wait_for_ctrl_c() => Err(interrupted(goes_on)),
     }
 }
 
@@ -67,7 +67,7 @@ fn interrupted(text: &str) -> Failure {
     Failure::new(Exit::Failure, format!("interrupted: {text}")).with_code(Failure::INTERRUPTED)
 }
 
-async fn pressed() {
+async fn wait_for_ctrl_c() {
     if tokio::signal::ctrl_c().await.is_err() {
         // Fall back to the default signal disposition.
         std::future::pending().await

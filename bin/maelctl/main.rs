@@ -17,10 +17,10 @@ mod document;
 mod exit;
 mod input;
 mod interrupt;
-mod moment;
 mod names;
 mod output;
 mod terminal;
+mod time_spec;
 mod wait;
 
 use cli::Cli;
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     };
     let done = runtime.block_on(async {
         let access = if cli.command.ignores_context() && cli.global.node.is_empty() {
-            contexts::Access {
+            contexts::ClientConfig {
                 nodes: contexts::Contexts::default().nodes(None)?,
                 token: cli.global.token.clone().filter(|token| !token.is_empty()),
             }

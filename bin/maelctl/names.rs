@@ -6,13 +6,13 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use maelstrom::admin::api::List;
 use maelstrom::admin::client::{Client, ClientError, Target};
 
-use crate::contexts::Access;
+use crate::contexts::ClientConfig;
 
 /// Environment variable through which a shell requests completions.
 pub(crate) const VARIABLE: &str = "MAELCTL_COMPLETE";
 
 /// Query timeout; slower completion feels unresponsive.
-const PATIENCE: Duration = Duration::from_millis(300);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(crate) fn components() -> ArgValueCandidates {
     names(Client::components, |component| component.name)
@@ -62,12 +62,12 @@ fn names<T: 'static>(
     name: fn(T) -> String,
 ) -> ArgValueCandidates {
     ArgValueCandidates::new(move || {
-        let items = ask(&list).unwrap_or_default().into_iter();
+        let items = fetch_items(&list).unwrap_or_default().into_iter();
         items.map(name).map(CompletionCandidate::new).collect()
     })
 }
 
-fn ask<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option<Vec<T>> {
+fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option<Vec<T>> {
     // The command line is not parsed during completion, so `--node` has no effect here.
     let token = std::env::var("MAEL_TOKEN").ok();
     let nodes = std::env::var("MAEL_NODE").unwrap_or_default();
@@ -75,7 +75,8 @@ fn ask<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option
         .split_terminator(',')
         .map(|target| target.parse().ok())
         .collect();
-    let Access { nodes, token } = Access::choose(None, &nodes?, token.as_deref()).ok()?;
+    let ClientConfig { nodes, token } =
+        ClientConfig::choose(None, &nodes?, token.as_deref()).ok()?;
     // An ssh login is too slow and may prompt for a password.
     if nodes.iter().any(|one| matches!(one, Target::Ssh { .. })) {
         return None;
@@ -85,7 +86,8 @@ fn ask<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -> Option
         .enable_all()
         .build()
         .ok()?;
-    let answer = runtime.block_on(async { tokio::time::timeout(PATIENCE, list(&client)).await });
+    let answer =
+        runtime.block_on(async { tokio::time::timeout(QUERY_TIMEOUT, list(&client)).await });
     runtime.shutdown_background();
     Some(answer.ok()?.ok()?.items)
 }

@@ -8,7 +8,7 @@ pub(crate) use maelstrom::model::units::round_bytes as bytes;
 
 mod details;
 
-pub(crate) use details::Details;
+pub(crate) use details::DetailView;
 
 /// The space between two columns.
 const GAP: &str = "  ";
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_cannot_move_the_cursor() {
+    fn cells_are_sanitized() {
         let table = Table::new(&["a\u{1b}[2J"], STYLE, |name| name).column("NAME", |name| name);
         assert!(!table.to_string().contains('\u{1b}'));
     }

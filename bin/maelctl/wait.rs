@@ -6,7 +6,7 @@ use crate::cli;
 use crate::exit::{Exit, Failure};
 
 /// Poll interval: responsive for the user, yet only five small requests per second.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WaitOptions {
@@ -28,7 +28,7 @@ impl WaitOptions {
                 if let Some(answer) = ask().await? {
                     return Ok(answer);
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let late = || {

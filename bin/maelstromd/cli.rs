@@ -56,12 +56,12 @@ pub(crate) enum Command {
     /// Kills an instance when its singleton lease ends. The daemon starts one for each strict
     /// singleton
     #[command(hide = true)]
-    Guard(Guard),
+    Guard(WatchdogArgs),
 }
 
 /// In the order in which the daemon passes them.
 #[derive(Debug, Args)]
-pub(crate) struct Guard {
+pub(crate) struct WatchdogArgs {
     pub(crate) data_dir: PathBuf,
     pub(crate) runtime: String,
     pub(crate) docker_host: String,

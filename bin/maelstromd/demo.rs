@@ -11,8 +11,8 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use maelstrom::admin::api::Expect;
-use maelstrom::admin::client::{Client, Kind, Target};
+use maelstrom::admin::api::VersionPrecondition;
+use maelstrom::admin::client::{Client, DefinitionKind, Target};
 use maelstrom::daemon;
 use serde_json::json;
 
@@ -27,18 +27,18 @@ const STOP: &str = "60s";
 const SCHEDULE: &str = "@every 2m";
 
 /// Delay before restarting a killed node, so that users can watch the others react.
-const AWAY: Duration = Duration::from_secs(10);
+const RESTART_DELAY: Duration = Duration::from_secs(10);
 
 /// Node startup timeout. Startup takes about 10 ms, or a hundred times that under load.
-const START: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval for polling the node processes.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The demo's data directories, removed when dropped.
-struct Scratch(PathBuf);
+struct ScratchDir(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             eprintln!("cannot remove {}: {error}", self.0.display());
@@ -78,7 +78,7 @@ impl Node {
 pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
     let dir = std::env::temp_dir().join(format!("maelstrom-demo-{}", std::process::id()));
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let scratch = Scratch(dir);
+    let scratch = ScratchDir(dir);
     // Spawn the nodes from this thread: the parent-death signal fires when the spawning thread
     // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -142,7 +142,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
     set_up(nodes, &program).await?;
     tour(nodes, &program);
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for node in nodes.iter_mut() {
             match node.away {
                 None => {
@@ -150,9 +150,9 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
                         println!(
                             "{} ended ({status}); it starts again in {} s",
                             node.name,
-                            AWAY.as_secs()
+                            RESTART_DELAY.as_secs()
                         );
-                        node.away = Some(AWAY.as_millis() / LOOK.as_millis());
+                        node.away = Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
                     }
                 }
                 Some(0) => {
@@ -225,11 +225,11 @@ async fn ready(node: &mut Node) -> anyhow::Result<()> {
                     node.name
                 );
             }
-            tokio::time::sleep(LOOK / 10).await;
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
         Ok(())
     };
-    tokio::time::timeout(START, wait)
+    tokio::time::timeout(START_TIMEOUT, wait)
         .await
         .with_context(|| format!("{} does not answer", node.name))?
 }
@@ -246,7 +246,7 @@ async fn stop(nodes: &mut [Node], flags: &Demo, dir: &Path) -> anyhow::Result<()
     }
     for node in nodes.iter_mut() {
         while node.child.try_wait()?.is_none() {
-            tokio::time::sleep(LOOK / 10).await;
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
     }
     Ok(())
@@ -263,22 +263,22 @@ async fn set_up(nodes: &[Node], program: &Path) -> anyhow::Result<()> {
     let web = json!({"component": "hello", "http": {"host": "hello.localhost"}});
     let schedule = json!({"component": "hello", "cron": {"schedule": SCHEDULE, "path": "/tick"}});
     for (kind, name, document) in [
-        (Kind::Component, "hello", component),
-        (Kind::Source, "hello", web),
-        (Kind::Source, "every-two-minutes", schedule),
+        (DefinitionKind::Component, "hello", component),
+        (DefinitionKind::Source, "hello", web),
+        (DefinitionKind::Source, "every-two-minutes", schedule),
     ] {
         let put = first.client()?;
-        put.put(kind, name, &document, &Expect::Any, false)
+        put.put(kind, name, &document, &VersionPrecondition::Any, false)
             .await
             .context("cannot create the sample component")?;
     }
     let client = last.client()?;
     let seen = async {
         while client.source("hello").await.is_err() {
-            tokio::time::sleep(LOOK / 10).await;
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
     };
-    tokio::time::timeout(START, seen)
+    tokio::time::timeout(START_TIMEOUT, seen)
         .await
         .context("the nodes do not find each other")
 }
@@ -359,7 +359,7 @@ Kill it, see how the others react, and see it start again {away} s later with al
             other = at(last),
             other_port = last.http.port(),
             pid = last.child.id(),
-            away = AWAY.as_secs(),
+            away = RESTART_DELAY.as_secs(),
         );
     }
     println!("\nCtrl-C ends the demo and deletes its files.");

@@ -1,7 +1,6 @@
 //! Daemon entry point: flags, configuration and exit code. Everything else is in the library.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
-
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -24,7 +23,7 @@ use maelstrom::supervisor;
 use cli::{Cli, Command};
 
 /// Exit code when the data directory is a clone. The systemd unit does not restart on it.
-const COPY: u8 = 78;
+const EXIT_CLONED_DATA_DIR: u8 = 78;
 
 /// Environment variable through which a shell requests completions.
 const COMPLETE: &str = "MAELSTROMD_COMPLETE";
@@ -81,13 +80,13 @@ fn main() -> ExitCode {
     match result {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("error: {}", sentence(&error));
+            eprintln!("error: {}", format_error_chain(&error));
             let is_copy = matches!(
                 error.downcast_ref(),
-                Some(ServeError::Daemon(DaemonError::Copied { .. }))
+                Some(ServeError::Daemon(DaemonError::ClonedDataDir { .. }))
             );
             if is_copy {
-                COPY.into()
+                EXIT_CLONED_DATA_DIR.into()
             } else {
                 ExitCode::FAILURE
             }
@@ -96,7 +95,7 @@ fn main() -> ExitCode {
 }
 
 /// An error and its causes in one line, without causes that the error already contains.
-fn sentence(error: &anyhow::Error) -> String {
+fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error
         .chain()
@@ -112,8 +111,8 @@ fn sentence(error: &anyhow::Error) -> String {
 }
 
 /// Runs the fencing watchdog of a strict singleton, which kills it when its lease expires.
-fn guard(flags: cli::Guard) -> anyhow::Result<ExitCode> {
-    let cli::Guard {
+fn guard(flags: cli::WatchdogArgs) -> anyhow::Result<ExitCode> {
+    let cli::WatchdogArgs {
         data_dir,
         runtime,
         docker_host,
@@ -121,14 +120,14 @@ fn guard(flags: cli::Guard) -> anyhow::Result<ExitCode> {
         cluster,
         instance,
     } = flags;
-    let post = daemon::fencing::GuardConfig {
+    let post = daemon::fencing::WatchdogConfig {
         data_dir,
         runtime,
         docker_host,
         node,
         cluster,
     };
-    daemon::fencing::guard(&post, &instance, std::io::stdin())?;
+    daemon::fencing::run_watchdog(&post, &instance, std::io::stdin())?;
     Ok(ExitCode::SUCCESS)
 }
 

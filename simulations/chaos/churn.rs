@@ -7,14 +7,14 @@
 use std::time::Duration;
 
 #[allow(dead_code, reason = "every simulation uses a part of it")]
-#[path = "../membership/world.rs"]
-mod world;
+#[path = "../membership/simulation.rs"]
+mod simulation;
 
 use maelstrom::base::rng::Rng;
 use maelstrom::gossip::State;
-use world::World;
+use simulation::Simulation;
 
-use crate::net::{Host, Weather};
+use crate::net::{Host, LinkConditions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -32,13 +32,13 @@ pub fn run(hosts: usize) {
         " ---: |".repeat(9)
     );
     for (loss, has_stalls) in [(0, false), (100, false), (200, false), (100, true)] {
-        let weather = Weather {
+        let weather = LinkConditions {
             loss,
-            ..Weather::CALM
+            ..LinkConditions::CALM
         };
         let count = steady_state(hosts, weather, has_stalls).count;
         let mut false_downs = count.false_downs;
-        let [silent, crash] = [World::lose_host, World::kill_watched].map(|fail| {
+        let [silent, crash] = [Simulation::lose_host, Simulation::kill_watched].map(|fail| {
             if has_stalls {
                 return String::new();
             }
@@ -59,9 +59,9 @@ pub fn run(hosts: usize) {
 }
 
 /// With `has_stalls`, about one node in fifty is paused at any time, for 0.2 to 3 s.
-fn steady_state(hosts: usize, weather: Weather, has_stalls: bool) -> World {
+fn steady_state(hosts: usize, weather: LinkConditions, has_stalls: bool) -> Simulation {
     let mut rng = Rng::from_seed(weather.loss);
-    let mut world = World::acquainted(rng.next_u64(), hosts, weather);
+    let mut world = Simulation::preloaded(rng.next_u64(), hosts, weather);
     for _ in 0..NODE_HOURS as usize * 3600 / hosts {
         for host in 0..hosts {
             if has_stalls && rng.below(80) == 0 {
@@ -76,14 +76,14 @@ fn steady_state(hosts: usize, weather: Weather, has_stalls: bool) -> World {
 /// The sorted times from a failure until all other members have the host as down.
 fn detection_times(
     hosts: usize,
-    weather: Weather,
-    fail: fn(&mut World, Host),
+    weather: LinkConditions,
+    fail: fn(&mut Simulation, Host),
     false_downs: &mut u64,
 ) -> Vec<Duration> {
     let mut rng = Rng::from_seed(weather.loss);
     let mut times = Vec::new();
     while times.len() < SAMPLES {
-        let mut world = World::acquainted(rng.next_u64(), hosts, weather);
+        let mut world = Simulation::preloaded(rng.next_u64(), hosts, weather);
         // Only a tenth fails, so that the cluster keeps roughly its size.
         for host in 0..hosts.div_ceil(10) {
             world.run(Duration::from_millis(2000 + rng.below(1000)));

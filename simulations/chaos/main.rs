@@ -10,7 +10,6 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it is a command")]
 
 mod churn;
-mod hunt;
 mod minimize;
 #[cfg(feature = "planted")]
 mod mutants;
@@ -19,6 +18,7 @@ mod mutants;
 mod net;
 #[cfg(feature = "daemon")]
 mod real;
+mod seed_search;
 #[allow(dead_code, reason = "every simulation uses a part of it")]
 #[path = "../registry"]
 mod registry {
@@ -32,20 +32,20 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum, value_parser};
-use maelstrom::base::mutants::Bug;
+use maelstrom::base::mutants::Mutant;
 
-use hunt::{Hunt, Nodes};
+use seed_search::{NodeRange, SeedSearch};
 use sim::script::Script;
 
 /// Exit codes.
 mod code {
     pub const VIOLATION: u8 = 1;
     /// The run could not start: invalid arguments or a missing prerequisite.
-    pub const CANNOT: u8 = 2;
+    pub const SETUP_FAILED: u8 = 2;
     /// A coverage point was never hit, so the run proves nothing about it.
-    pub const BLIND: u8 = 3;
+    pub const COVERAGE_GAP: u8 = 3;
     /// Two runs with the same seed diverged.
-    pub const NOT_EQUAL: u8 = 4;
+    pub const NONDETERMINISTIC: u8 = 4;
 }
 
 #[derive(Debug, Parser)]
@@ -77,7 +77,7 @@ enum Command {
         /// Number of nodes in a world, as a number or a Rust range: 5..9 is 5 to 8, 5..=9 is 5 to
         /// 9.
         #[arg(long, default_value = "5..9")]
-        nodes: Nodes,
+        nodes: NodeRange,
         /// Stops after this many seconds and reports the results so far.
         #[arg(long)]
         seconds: Option<u64>,
@@ -90,21 +90,21 @@ enum Command {
     Replay {
         world: String,
         #[arg(long, default_value = "5..9")]
-        nodes: Nodes,
+        nodes: NodeRange,
         /// The most lines to print for each node.
         #[arg(long, default_value_t = 60)]
         lines: usize,
         /// Activates this mutant.
         #[cfg(feature = "planted")]
         #[arg(long)]
-        mutant: Option<Bug>,
+        mutant: Option<Mutant>,
     },
     /// Removes everything from a failing world that is not needed for the failure, and writes the
     /// rest to a file.
     Minimize {
         world: String,
         #[arg(long, default_value = "5..9")]
-        nodes: Nodes,
+        nodes: NodeRange,
         /// The file to write.
         #[arg(long, default_value = "world.json")]
         out: PathBuf,
@@ -114,7 +114,7 @@ enum Command {
     Mutants {
         /// Only these mutants.
         #[arg(long, value_delimiter = ',')]
-        only: Vec<Bug>,
+        only: Vec<Mutant>,
     },
     /// Measures traffic and memory per node in simulated clusters, idle and under request load.
     Scale {
@@ -152,7 +152,7 @@ const MAX_NODES: usize = 100;
 fn main() -> ExitCode {
     run(Cli::parse().command).unwrap_or_else(|error| {
         eprintln!("chaos: {error:#}");
-        ExitCode::from(code::CANNOT)
+        ExitCode::from(code::SETUP_FAILED)
     })
 }
 
@@ -175,13 +175,13 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         } => {
             check_node_count(nodes.most())?;
             let from = match from.as_str() {
-                "commit" => hunt::seed_of_commit()?,
+                "commit" => seed_search::seed_of_commit()?,
                 text => text.parse().map_err(|_| {
                     anyhow::anyhow!("--from {text:?} is neither a number nor `commit`")
                 })?,
             };
             Ok(ExitCode::from(
-                Hunt {
+                SeedSearch {
                     from,
                     seeds,
                     nodes,
@@ -198,8 +198,11 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             mutant,
         } => {
             #[cfg(feature = "planted")]
-            maelstrom::base::mutants::plant(mutant);
-            Ok(ExitCode::from(hunt::replay(&read(&world, nodes)?, lines)))
+            maelstrom::base::mutants::activate(mutant);
+            Ok(ExitCode::from(seed_search::replay(
+                &read(&world, nodes)?,
+                lines,
+            )))
         }
         Command::Scale {
             nodes,
@@ -235,7 +238,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             code::VIOLATION.into()
         }),
         #[cfg(feature = "daemon")]
-        Command::Judge { dir } => Ok(if real::judge(&dir)? {
+        Command::Judge { dir } => Ok(if real::recheck(&dir)? {
             ExitCode::SUCCESS
         } else {
             code::VIOLATION.into()
@@ -244,7 +247,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 /// Generates a scenario from a seed or loads it from a file.
-fn read(world: &str, nodes: Nodes) -> anyhow::Result<Script> {
+fn read(world: &str, nodes: NodeRange) -> anyhow::Result<Script> {
     if let Ok(seed) = world.parse() {
         check_node_count(nodes.most())?;
         return Ok(Script::draw(seed, nodes.bounds()));

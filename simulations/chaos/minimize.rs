@@ -4,23 +4,25 @@
 use std::path::Path;
 
 use super::code;
-use super::sim::checks::play;
-use super::sim::script::{Act, Air, Script};
+use super::sim::checks::simulate;
+use super::sim::script::{NetworkProfile, Script, ScriptAction};
 
 /// Writes the minimal failing scenario to `out` and returns the exit code.
 ///
 /// # Errors
 /// The file cannot be written.
 pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
-    let Some((property, text)) = play(script, false).failure else {
+    let Some((property, text)) = simulate(script, false).failure else {
         println!("nothing fails in this world");
         return Ok(0);
     };
-    let is_same = |(other, said): (&str, String)| other == property && words(&said) == words(&text);
+    let is_same = |(other, said): (&str, String)| {
+        other == property && failure_signature(&said) == failure_signature(&text)
+    };
     let small = minimize(script.clone(), &|script| {
-        play(script, false).failure.is_some_and(is_same)
+        simulate(script, false).failure.is_some_and(is_same)
     });
-    let text = play(&small, false)
+    let text = simulate(&small, false)
         .failure
         .map(|(_, text)| text)
         .unwrap_or_default();
@@ -42,7 +44,7 @@ pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
 
 /// Failure signature: the first words of the message, without numbers and names. Detects a shrunk
 /// scenario failing for a different reason.
-fn words(text: &str) -> Vec<&str> {
+fn failure_signature(text: &str) -> Vec<&str> {
     text.split(' ')
         .filter(|word| word.chars().all(char::is_alphabetic))
         .take(4)
@@ -79,7 +81,12 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
             hosts: script.hosts - 1,
             ..script.clone()
         };
-        if less.steps.iter().any(|step| names(&step.act, less.hosts)) || !fails(&less) {
+        if less
+            .steps
+            .iter()
+            .any(|step| references_host(&step.act, less.hosts))
+            || !fails(&less)
+        {
             break;
         }
         script = less;
@@ -95,7 +102,7 @@ fn simpler(script: &Script) -> Vec<Script> {
         less
     };
     vec![
-        with(&|less| less.mix.weather = Air::CALM),
+        with(&|less| less.mix.weather = NetworkProfile::CALM),
         with(&|less| less.mix.zones_ms = 0),
         with(&|less| less.mix.behind_routers.clear()),
         with(&|less| (less.mix.skew_ms, less.mix.drift_us) = (0, 0)),
@@ -104,7 +111,7 @@ fn simpler(script: &Script) -> Vec<Script> {
 }
 
 /// Whether an action references a host index of `first` or above.
-fn names(act: &Act, first: usize) -> bool {
+fn references_host(act: &ScriptAction, first: usize) -> bool {
     let doc = serde_json::to_value(act).unwrap_or_default();
     let is_there =
         |value: &serde_json::Value| value.as_u64().is_some_and(|host| host >= first as u64);

@@ -4,11 +4,11 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use maelstrom::base::mutants::{self, Bug};
+use maelstrom::base::mutants::{self, Mutant};
 use serde::Deserialize;
 
 use crate::code;
-use crate::hunt::{PANICS, once};
+use crate::seed_search::{PANICS, run_once};
 use crate::sim::script::Script;
 
 #[derive(Deserialize)]
@@ -27,10 +27,10 @@ impl Scenario {
     }
 
     /// Returns the violated property and the evidence, if any.
-    fn run(&self, mutant: Option<Bug>) -> Option<(&'static str, String)> {
-        mutants::plant(mutant);
-        let result = once(&self.script);
-        mutants::plant(None);
+    fn run(&self, mutant: Option<Mutant>) -> Option<(&'static str, String)> {
+        mutants::activate(mutant);
+        let result = run_once(&self.script);
+        mutants::activate(None);
         match result {
             Ok(outcome) => outcome.failure,
             Err(panic) => Some((PANICS, panic)),
@@ -39,8 +39,8 @@ impl Scenario {
 }
 
 /// Checks the given mutants, or all if `only` is empty. Returns the exit code.
-pub fn run(only: &[Bug]) -> u8 {
-    let mutants = if only.is_empty() { Bug::ALL } else { only };
+pub fn run(only: &[Mutant]) -> u8 {
+    let mutants = if only.is_empty() { Mutant::ALL } else { only };
     let mut caught = 0;
     for &mutant in mutants {
         match check(mutant) {
@@ -61,7 +61,7 @@ pub fn run(only: &[Bug]) -> u8 {
 }
 
 /// Returns the property that caught the mutant.
-fn check(mutant: Bug) -> anyhow::Result<&'static str> {
+fn check(mutant: Mutant) -> anyhow::Result<&'static str> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(format!("simulations/chaos/mutants/{mutant}.json"));
     let scenario = Scenario::load(&path)

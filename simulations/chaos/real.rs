@@ -21,17 +21,17 @@ mod check;
 mod clock;
 #[path = "../../tests/support/cluster.rs"]
 mod cluster;
-mod ground;
+mod event_records;
+#[cfg(test)]
+mod fixtures;
 mod history;
 mod inspect;
-mod ledger;
 #[path = "../../tests/support/load.rs"]
 mod load;
-#[cfg(test)]
-mod made_up;
 mod nemesis;
 #[path = "../../tests/support/netns.rs"]
 mod netns;
+mod network;
 mod nodes;
 mod plan;
 #[path = "../../tests/support/queue.rs"]
@@ -39,19 +39,19 @@ mod queue;
 mod queues;
 mod report;
 mod requests;
-mod stage;
 mod support;
+mod testbed;
 mod timeline;
 mod volume;
 mod watch;
-mod work;
+mod workload;
 mod writers;
 
 use clock::Clock;
 use history::History;
-use nemesis::able;
-use plan::{Kind, Plan};
-use stage::Stage;
+use nemesis::supported_faults;
+use plan::{FaultKind, FaultPlan};
+use testbed::Testbed;
 
 /// The time before the first fault.
 const WARM_UP: Duration = Duration::from_secs(8);
@@ -82,7 +82,7 @@ pub struct Options {
     out: PathBuf,
     /// Only these faults
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Kind>,
+    only: Vec<FaultKind>,
     /// Requests per second
     #[arg(long, default_value_t = 60)]
     rate: u32,
@@ -129,7 +129,7 @@ pub fn run(options: &Options) -> anyhow::Result<bool> {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let seed = options.seed.unwrap_or(since.as_millis() as u64 % 1_000_000);
-    clock::heed_signals()?;
+    clock::install_signal_handlers()?;
     std::fs::create_dir_all(&options.out)
         .with_context(|| format!("making {}", options.out.display()))?;
     // Use a dedicated thread: it enters another network namespace, which its children inherit.
@@ -139,19 +139,19 @@ pub fn run(options: &Options) -> anyhow::Result<bool> {
         !clock::is_interrupted(),
         "interrupted: nothing can be said of this run"
     );
-    conclude(&options.out, &history)
+    write_report(&options.out, &history)
 }
 
 fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
     let clock = Clock::start();
-    clock.say(&format!(
+    clock.print_status(&format!(
         "seed {seed}, {} nodes, {} minutes",
         options.nodes, options.minutes
     ));
-    let stage = Stage::build(options, clock, seed)?;
-    clock.say("the cluster stands");
+    let stage = Testbed::build(options, clock, seed)?;
+    clock.print_status("the cluster stands");
     ensure!(
-        !able(&stage, &options.only).is_empty(),
+        !supported_faults(&stage, &options.only).is_empty(),
         "none of the faults of --only can be made on this machine"
     );
     // Shutdown order: writers, message sender, watcher.
@@ -165,7 +165,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
     let mut paused = 0;
     std::thread::scope(|scope| -> anyhow::Result<()> {
         // Stops the threads on every exit path.
-        let _end = End([&is_calm, &is_over, &is_seen]);
+        let _end = ShutdownGuard([&is_calm, &is_over, &is_seen]);
         let load = requests::Load::start(&stage, options.rate);
         let sender = match &stage.queues {
             Some(server) => {
@@ -174,7 +174,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
                     let source = name.trim_end_matches(".fifo");
                     stage.put(
                         &format!("sources/{source}"),
-                        &work::queue(name, component, server.address),
+                        &workload::queue(name, component, server.address),
                     )?;
                 }
                 let (stage, waiting, is_over, address) =
@@ -189,7 +189,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             let (stage, is_calm) = (&stage, &is_calm);
             scope.spawn(move || writers::write(stage, writer, seed, || over(is_calm)));
         }
-        scope.spawn(|| volume::move_about(&stage, || over(&is_calm)));
+        scope.spawn(|| volume::move_repeatedly(&stage, || over(&is_calm)));
         let entrances = load.entrances();
         let watcher = {
             let (stage, waiting, is_seen) = (&stage, &waiting, &is_seen);
@@ -200,11 +200,11 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             scope.spawn(move || watch::watch(stage, waiting, is_over))
         };
         clock::wait(WARM_UP);
-        break_it(options, &stage, seed);
+        inject_faults(options, &stage, seed);
         stage.ground.heal();
         stage.history().calm_from_ms = clock.ms();
         is_calm.store(true, Ordering::Relaxed);
-        clock.say("all is healed: the cluster is left alone");
+        clock.print_status("all is healed: the cluster is left alone");
         clock::wait(QUIET);
         let requests = load.end(&clock);
         paused = clock.began + clock.ms();
@@ -220,15 +220,15 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         stage.history().requests = requests;
         Ok(())
     })?;
-    clock.say("looking at what is left");
-    let sample = watch::look(&stage, &waiting);
+    clock.print_status("looking at what is left");
+    let sample = watch::take_sample(&stage, &waiting);
     {
         let mut history = stage.history();
         history.samples.push(sample);
         history.ends = stage
             .nodes
             .iter()
-            .filter_map(|node| Some((node.index, inspect::holds(node)?)))
+            .filter_map(|node| Some((node.index, inspect::registry_snapshot(node)?)))
             .collect();
         history.wanted = Some(inspect::wanted(&stage));
     }
@@ -238,11 +238,11 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
     keep_logs(&stage, &options.out);
     let mut history = std::mem::take(&mut *stage.history());
     let notes = std::fs::read_to_string(stage.ledger.notes()).unwrap_or_default();
-    ledger::enter(&mut history, &notes, &clock, paused);
+    event_records::enter(&mut history, &notes, &clock, paused);
     Ok(history)
 }
 
-fn break_it(options: &Options, stage: &Stage, seed: u64) {
+fn inject_faults(options: &Options, stage: &Testbed, seed: u64) {
     let end = stage.clock.ms() + (options.minutes * 60_000.0) as u64;
     let is_old = || {
         stage
@@ -250,22 +250,26 @@ fn break_it(options: &Options, stage: &Stage, seed: u64) {
             .iter()
             .any(|node| node.state().binary != stage.binary)
     };
-    for episode in Plan::new(seed, stage.nodes.len(), able(stage, &options.only)) {
+    for episode in FaultPlan::new(
+        seed,
+        stage.nodes.len(),
+        supported_faults(stage, &options.only),
+    ) {
         if clock::is_interrupted() || stage.clock.ms() >= end {
             break;
         }
         if is_old() && stage.clock.ms() >= end / 2 {
-            nemesis::carry_out(stage, &plan::upgrade(stage.nodes.len()));
+            nemesis::run_episode(stage, &plan::upgrade(stage.nodes.len()));
         }
-        nemesis::carry_out(stage, &episode);
+        nemesis::run_episode(stage, &episode);
         clock::wait(episode.rest);
     }
 }
 
 /// Sets the flags when dropped, also after an error or a panic.
-struct End<'a>([&'a AtomicBool; 3]);
+struct ShutdownGuard<'a>([&'a AtomicBool; 3]);
 
-impl Drop for End<'_> {
+impl Drop for ShutdownGuard<'_> {
     fn drop(&mut self) {
         self.0
             .iter()
@@ -273,7 +277,7 @@ impl Drop for End<'_> {
     }
 }
 
-fn keep_logs(stage: &Stage, out: &Path) {
+fn keep_logs(stage: &Testbed, out: &Path) {
     for node in &stage.nodes {
         let _ = std::fs::copy(&node.log, out.join(format!("{}.log", node.name)));
     }
@@ -284,17 +288,17 @@ fn keep_logs(stage: &Stage, out: &Path) {
 ///
 /// # Errors
 /// The directory has no history or is not writable.
-pub fn judge(dir: &Path) -> anyhow::Result<bool> {
+pub fn recheck(dir: &Path) -> anyhow::Result<bool> {
     let path = dir.join("history.json");
     let text =
         std::fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))?;
     let history =
         serde_json::from_str(&text).with_context(|| format!("{} is no history", path.display()))?;
-    conclude(dir, &history)
+    write_report(dir, &history)
 }
 
 /// Writes the report and prints the result.
-fn conclude(out: &Path, history: &History) -> anyhow::Result<bool> {
+fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
     let violations = check::check(history);
     let parts = [
         ("history.json", serde_json::to_string(history)?),

@@ -11,10 +11,10 @@ use maelstrom::gossip::{Member, Peer, State};
 use maelstrom::model::component::Kind;
 
 use super::sim::faults::component;
-use super::sim::request::{Kind as RequestKind, PATIENCE};
-use super::sim::script::{Air, Mix, Script, Shape};
+use super::sim::request::{CLIENT_TIMEOUT, RequestKind};
+use super::sim::script::{ComponentProfile, NetworkProfile, ScenarioConfig, Script};
+use super::sim::simulation::{SimTask, Simulation};
 use super::sim::traffic::{Counter, Traffic};
-use super::sim::world::{Todo, World};
 
 const REPLICAS: usize = 2;
 const SERVICE_TIME: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violatio
     let idle = run(&mut world, 0, seconds)?;
     run(&mut world, rate, WARM_UP_SECONDS)?;
     let loaded = run(&mut world, rate, seconds)?;
-    let deadline = world.net.now().after(PATIENCE);
+    let deadline = world.net.now().after(CLIENT_TIMEOUT);
     while !world.book.open.is_empty() && world.net.now() < deadline {
         advance(&mut world, SERVICE_TIME)?;
     }
@@ -73,7 +73,7 @@ pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violatio
 }
 
 fn script(nodes: usize) -> Script {
-    let service = Shape {
+    let service = ComponentProfile {
         kind: Kind::Service,
         min: REPLICAS as u32,
         max: 8,
@@ -87,8 +87,8 @@ fn script(nodes: usize) -> Script {
     Script {
         seed: 0,
         hosts: nodes,
-        mix: Mix {
-            weather: Air::CALM,
+        mix: ScenarioConfig {
+            weather: NetworkProfile::CALM,
             zones_ms: 0,
             skew_ms: 0,
             drift_us: 0,
@@ -104,8 +104,8 @@ fn script(nodes: usize) -> Script {
 
 /// Boots nodes that already have the registry, the member list and a full mesh of connections,
 /// because simulating every join takes cubic time.
-fn boot(nodes: usize) -> World {
-    let mut world = World::new(&script(nodes), false);
+fn boot(nodes: usize) -> Simulation {
+    let mut world = Simulation::new(&script(nodes), false);
     world.is_calm = true;
     world.deferred_turns = Some(BTreeSet::new());
     let ids: BTreeSet<_> = world.at.keys().copied().collect();
@@ -146,7 +146,7 @@ fn boot(nodes: usize) -> World {
 }
 
 /// Runs until every node serves, all replicas run, and no status has changed for a second.
-fn converge(world: &mut World) -> Result<(), Violation> {
+fn converge(world: &mut Simulation) -> Result<(), Violation> {
     for _ in 0..STARTUP_SECONDS_MAX {
         world.traffic = Some(Traffic::default());
         let end = world.net.now().after(SECOND);
@@ -154,7 +154,7 @@ fn converge(world: &mut World) -> Result<(), Violation> {
             world.deferred_turns.get_or_insert_default();
             advance(world, STARTUP_BATCH)?;
             for host in world.deferred_turns.take().unwrap_or_default() {
-                world.turn(host);
+                world.tick(host);
             }
         }
         let is_quiet = world.traffic.take().unwrap_or_default().status.messages == 0;
@@ -177,7 +177,7 @@ fn converge(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Applies open-loop load and returns the traffic during that time.
-fn run(world: &mut World, rate: u64, seconds: u64) -> Result<Traffic, Violation> {
+fn run(world: &mut Simulation, rate: u64, seconds: u64) -> Result<Traffic, Violation> {
     world.traffic = Some(Traffic::default());
     let components = world.script.mix.components.len() as u64;
     for _ in 0..seconds {
@@ -186,9 +186,13 @@ fn run(world: &mut World, rate: u64, seconds: u64) -> Result<Traffic, Violation>
                 let name = component(world.chance.below(components) as usize);
                 let get = RequestKind::Client { once: false };
                 let request = world.new_request(host, name, SERVICE_TIME, get);
-                world.book.asked(&request);
+                world.book.record_request(&request);
                 let delay = Duration::from_micros(world.chance.below(1_000_000));
-                world.later(host, world.net.now().after(delay), Todo::Arrives(request));
+                world.later(
+                    host,
+                    world.net.now().after(delay),
+                    SimTask::RequestArrival(request),
+                );
             }
         }
         advance(world, SECOND)?;
@@ -199,14 +203,14 @@ fn run(world: &mut World, rate: u64, seconds: u64) -> Result<Traffic, Violation>
         .unwrap_or_default())
 }
 
-fn advance(world: &mut World, by: Duration) -> Result<(), Violation> {
+fn advance(world: &mut Simulation, by: Duration) -> Result<(), Violation> {
     world.run_until(world.net.now().after(by));
     let violation = world.failure.take().or_else(|| world.book.fault.take());
     violation.map_or(Ok(()), Err)
 }
 
 /// The bytes that dropping the nodes frees. Unlike RSS, this excludes the simulator's own state.
-fn heap(mut world: World) -> u64 {
+fn heap(mut world: Simulation) -> u64 {
     let processes = world
         .machines
         .iter_mut()

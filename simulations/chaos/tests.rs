@@ -8,8 +8,8 @@ mod minimize;
 mod scale;
 mod sim;
 
-use sim::checks::play;
-use sim::script::{Act, Script};
+use sim::checks::simulate;
+use sim::script::{Script, ScriptAction};
 
 /// The exit codes of the command.
 mod code {
@@ -20,7 +20,7 @@ mod code {
 const SEEDS: u64 = 6;
 
 #[test]
-fn worlds_that_failed_once_pass() {
+fn regression_scenarios_pass() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("simulations/chaos/worlds");
     let mut count = 0;
     for entry in std::fs::read_dir(folder).expect("the kept worlds") {
@@ -28,17 +28,17 @@ fn worlds_that_failed_once_pass() {
         let text = std::fs::read_to_string(&path).expect("a world");
         let script: Script = serde_json::from_str(&text)
             .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        assert_eq!(play(&script, false).failure, None, "{}", path.display());
+        assert_eq!(simulate(&script, false).failure, None, "{}", path.display());
         count += 1;
     }
     assert!(count > 0, "none is kept");
 }
 
 #[test]
-fn a_world_passes_and_is_the_same_each_time() {
+fn scenarios_pass_and_are_deterministic() {
     for seed in 0..SEEDS {
         let script = Script::draw(seed, (3, 5));
-        let (first, again) = (play(&script, false), play(&script, true));
+        let (first, again) = (simulate(&script, false), simulate(&script, true));
         assert_eq!(first.failure, None, "seed {seed}");
         assert_eq!(
             (first.trace, first.seen),
@@ -71,8 +71,8 @@ fn a_cluster_under_load_answers_every_request_and_is_quiet_when_idle() {
 }
 
 #[test]
-fn minimizing_keeps_only_what_makes_a_world_fail() {
-    let is_note = |act: &Act| matches!(act, Act::Note { is_put: true, .. });
+fn minimizing_keeps_only_the_failing_steps() {
+    let is_note = |act: &ScriptAction| matches!(act, ScriptAction::Note { is_put: true, .. });
     let notes = |script: &Script| {
         script
             .steps
@@ -95,16 +95,16 @@ fn minimizing_keeps_only_what_makes_a_world_fail() {
 #[cfg(feature = "planted")]
 #[test]
 fn a_mutant_is_active_on_one_thread_only() {
-    use maelstrom::base::mutants::{Bug, is, plant};
+    use maelstrom::base::mutants::{Mutant, activate, is};
 
-    plant(Some(Bug::ShownEarly));
-    assert!(is(Bug::ShownEarly) && !is(Bug::OldValueAccepted));
+    activate(Some(Mutant::ShownEarly));
+    assert!(is(Mutant::ShownEarly) && !is(Mutant::OldValueAccepted));
     std::thread::scope(|scope| {
         scope
-            .spawn(|| assert!(!is(Bug::ShownEarly)))
+            .spawn(|| assert!(!is(Mutant::ShownEarly)))
             .join()
             .expect("it holds there")
     });
-    plant(None);
-    assert!(!is(Bug::ShownEarly));
+    activate(None);
+    assert!(!is(Mutant::ShownEarly));
 }

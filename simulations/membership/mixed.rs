@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use maelstrom::base::rng::Rng;
 
-use super::world::World;
-use crate::net::{Host, Weather};
+use super::simulation::Simulation;
+use crate::net::{Host, LinkConditions};
 
 /// Occurrences of each fault kind. A zero means that kind went untested.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Seen(pub [u64; 8]);
+pub struct FaultCounts(pub [u64; 8]);
 
 /// A lossy network with duplication and jitter.
-pub const ROUGH: Weather = Weather {
+pub const ROUGH: LinkConditions = LinkConditions {
     loss: 100,
     twice: 50,
     fastest: Duration::from_micros(100),
@@ -21,21 +21,21 @@ pub const ROUGH: Weather = Weather {
 };
 
 /// Runs one scenario. The error lists the members that do not see each other.
-pub fn run(seed: u64, seen: &mut Seen) -> Result<u64, String> {
+pub fn run(seed: u64, seen: &mut FaultCounts) -> Result<u64, String> {
     let mut chance = Rng::from_seed(seed ^ 0x006d_6978_6564);
     let hosts = 3 + chance.below(10) as usize;
     let weather = if chance.below(2) == 0 {
-        Weather::CALM
+        LinkConditions::CALM
     } else {
         ROUGH
     };
-    let mut world = World::joined(seed, hosts, weather);
+    let mut world = Simulation::joined(seed, hosts, weather);
     for _ in 0..4 + chance.below(5) {
         inject_fault(&mut world, &mut chance, seen);
         world.run(Duration::from_millis(200 + chance.below(4000)));
     }
     world.heal();
-    world.set_weather(Weather::CALM);
+    world.set_link_conditions(LinkConditions::CALM);
     // Restart what is down, as a supervisor does, with one of the seeds that a node never stops
     // trying.
     for host in 0..hosts {
@@ -43,20 +43,20 @@ pub fn run(seed: u64, seen: &mut Seen) -> Result<u64, String> {
             world.start(host, other(&world, host, &mut chance));
         }
     }
-    if world.wait(Duration::from_secs(60), World::is_whole) {
+    if world.wait(Duration::from_secs(60), Simulation::is_converged) {
         Ok(world.trace_hash())
     } else {
-        Err(format!("{hosts} hosts: {:?}", world.blind()))
+        Err(format!("{hosts} hosts: {:?}", world.unconverged_pairs()))
     }
 }
 
 /// A running host other than `than`, if there is one.
-fn other(world: &World, than: Host, chance: &mut Rng) -> Option<Host> {
+fn other(world: &Simulation, than: Host, chance: &mut Rng) -> Option<Host> {
     let running: Vec<Host> = world.running().filter(|host| *host != than).collect();
     (!running.is_empty()).then(|| running[chance.below(running.len() as u64) as usize])
 }
 
-fn inject_fault(world: &mut World, chance: &mut Rng, seen: &mut Seen) {
+fn inject_fault(world: &mut Simulation, chance: &mut Rng, seen: &mut FaultCounts) {
     let hosts = world.hosts();
     let host = chance.below(hosts as u64) as usize;
     let kind = chance.below(8) as usize;

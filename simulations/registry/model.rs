@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use maelstrom::base::time::Now;
 use maelstrom::crdt::writer::{Commit, WriteError};
 use maelstrom::crdt::{
-    self, Dot, Expect, Key, Kind, Register, Registry, Replica, Row, Write, Written,
+    self, Dot, Key, Kind, Register, Registry, Replica, Row, Write, WritePrecondition, WriteReceipt,
 };
 
 #[derive(Debug, Clone)]
-struct Durable {
+struct DurableWrite {
     seen: BTreeSet<Dot>,
     is_put: bool,
     /// Whether the write is durable on some disk. If not, it may or may not survive.
@@ -18,7 +18,7 @@ struct Durable {
 
 /// An in-memory write. It enters the model once durable.
 #[derive(Debug)]
-pub struct Made {
+pub struct PendingWrite {
     key: Key,
     dot: Dot,
     before: Option<Register>,
@@ -26,7 +26,7 @@ pub struct Made {
 }
 
 /// The writer of a simulated node. The receipt of an edit lists its writes.
-pub type Writer = crdt::Writer<Vec<Made>>;
+pub type Writer = crdt::Writer<Vec<PendingWrite>>;
 
 /// Makes an edit in memory, as the daemon does for an operator.
 pub fn edit(
@@ -39,11 +39,11 @@ pub fn edit(
         .iter()
         .filter_map(|(key, _)| Some((key.clone(), registry.register(key)?.clone())))
         .collect();
-    let expect = Expect::Any;
+    let expect = WritePrecondition::Any;
     let writes = rows
         .into_iter()
         .map(|(key, row)| Write { key, row, expect });
-    let receipt = |written: &Written, replica: &Replica| {
+    let receipt = |written: &WriteReceipt, replica: &Replica| {
         // The runs of schedules change too often for the model, and have checks of their own.
         let keys = written.changed.iter().map(|change| &change.key);
         let made = keys.filter(|key| key.kind() != Kind::RUNS).map(|key| {
@@ -52,7 +52,7 @@ pub fn edit(
                 .register(key)
                 .expect("written")
                 .siblings()[0];
-            Made {
+            PendingWrite {
                 key: key.clone(),
                 dot: value.dot,
                 before: before.remove(key),
@@ -66,7 +66,7 @@ pub fn edit(
 
 /// All durable writes of a simulation.
 #[derive(Debug, Default)]
-pub struct Model(BTreeMap<Key, BTreeMap<Dot, Durable>>);
+pub struct Model(BTreeMap<Key, BTreeMap<Dot, DurableWrite>>);
 
 impl Model {
     /// Returns the causal history implied by a key's current value.
@@ -82,14 +82,14 @@ impl Model {
     }
 
     /// Records the edits of a durable commit.
-    pub fn commit(&mut self, commit: &Commit<Vec<Made>>) -> Result<(), String> {
+    pub fn commit(&mut self, commit: &Commit<Vec<PendingWrite>>) -> Result<(), String> {
         commit
             .edits()
             .flatten()
             .try_for_each(|made| self.write(made))
     }
 
-    fn write(&mut self, made: &Made) -> Result<(), String> {
+    fn write(&mut self, made: &PendingWrite) -> Result<(), String> {
         let (key, dot, is_put) = (&made.key, made.dot, made.is_put);
         let seen = self.seen(key, made.before.as_ref());
         // A node whose disk was restored from an old copy does not know its own later writes. A new
@@ -97,7 +97,7 @@ impl Model {
         for (earlier, write) in self.0.get_mut(key).into_iter().flatten() {
             write.is_certain &= earlier.by != dot.by || seen.contains(earlier);
         }
-        let write = Durable {
+        let write = DurableWrite {
             seen,
             is_put,
             is_certain: true,

@@ -11,14 +11,18 @@ impl Activation {
     /// Grants permits to queued events that are pinned to an instance.
     pub(super) fn grant_bound(&mut self, now: Mono, out: &mut Vec<Effect>) {
         for (since, ticket, id) in self.queue.bound() {
-            let Some(instance) = self.instances.get(&id).filter(|one| one.is_known()) else {
+            let Some(instance) = self
+                .instances
+                .get(&id)
+                .filter(|one| one.accepts_sticky_sessions())
+            else {
                 self.queue.cancel(ticket);
                 self.forwarded = self.forwarded.saturating_add(1);
                 out.push(Effect::Forward(ticket));
                 continue;
             };
             let endpoint = instance.endpoint.as_ref();
-            if let Some(endpoint) = endpoint.filter(|one| one.try_acquire_again()) {
+            if let Some(endpoint) = endpoint.filter(|one| one.try_acquire_sticky()) {
                 self.queue.cancel(ticket);
                 out.push(Effect::Grant(ticket, Arc::clone(endpoint)));
             } else if now.since(since) >= AFFINITY_WAIT {

@@ -12,7 +12,7 @@ use std::sync::{Arc, atomic};
 use parking_lot::Mutex;
 
 use crate::base::id::ComponentName;
-pub use grace::Grace;
+pub use grace::GracePeriod;
 pub use permits::{Endpoint, EndpointSet, StartTimings};
 
 /// Lazily created endpoint sets, one per component, shared by the activation and the router.
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_permits_are_given_than_the_limit() {
+    fn permits_never_exceed_limit() {
         let endpoint = endpoint(2);
         assert!(endpoint.try_acquire() && endpoint.try_acquire() && !endpoint.try_acquire());
         endpoint.release(Mono(5));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_in_use_is_not_closed_as_idle_and_a_closed_one_gives_nothing() {
+    fn busy_instance_is_not_closed_and_closed_instance_grants_no_permits() {
         let endpoint = endpoint(2);
         assert!(endpoint.try_acquire());
         assert!(!endpoint.close_if_idle());
@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn a_retiring_instance_takes_only_those_who_have_been_there() {
+    fn retiring_instance_accepts_only_sticky_clients() {
         let endpoints = EndpointSet::new("api".parse().expect("a name"));
         let endpoint = Arc::new(endpoint(2));
         endpoints.set_live(vec![Arc::clone(&endpoint)]);
         endpoint.set_retiring(true);
-        assert!(endpoints.try_acquire(0).is_none() && endpoint.try_acquire_again());
+        assert!(endpoints.try_acquire(0).is_none() && endpoint.try_acquire_sticky());
         assert!(endpoints.acquire_waiting(0).is_some(), "there is no other");
-        assert!(!endpoint.try_acquire_again(), "two at once is the limit");
+        assert!(!endpoint.try_acquire_sticky(), "two at once is the limit");
         assert_eq!((endpoint.in_flight(), endpoint.close_if_idle()), (2, false));
         endpoint.release(Mono(1));
         endpoint.set_retiring(false);
@@ -132,21 +132,21 @@ mod tests {
         endpoint.release(Mono(2));
         endpoint.release(Mono(2));
         endpoint.set_retiring(true);
-        assert!(endpoint.close_if_idle() && !endpoint.try_acquire_again());
+        assert!(endpoint.close_if_idle() && !endpoint.try_acquire_sticky());
     }
 
     #[test]
-    fn while_pages_are_connected_a_draining_instance_serves_them_and_nobody_else() {
+    fn draining_instance_serves_only_sticky_clients_while_connected() {
         let endpoints = EndpointSet::new("api".parse().expect("a name"));
         let endpoint = Arc::new(endpoint(2));
         endpoints.set_live(vec![Arc::clone(&endpoint)]);
         assert!(endpoint.try_connect(9));
         endpoint.drain();
         assert!(endpoint.is_ending() && !endpoint.is_closed() && !endpoint.try_connect(9));
-        assert!(endpoints.acquire_waiting(0).is_none() && endpoint.try_acquire_again());
+        assert!(endpoints.acquire_waiting(0).is_none() && endpoint.try_acquire_sticky());
         endpoint.release(Mono(1));
         endpoint.disconnect(Mono(1));
-        assert!(endpoint.close_if_idle() && !endpoint.try_acquire_again());
+        assert!(endpoint.close_if_idle() && !endpoint.try_acquire_sticky());
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_overtakes_the_queue() {
+    fn new_events_do_not_bypass_queue() {
         let endpoints = EndpointSet::new("api".parse().expect("a name"));
         endpoints.set_live(vec![Arc::new(endpoint(1))]);
         endpoints.set_waiting(1);

@@ -159,7 +159,7 @@ impl Instance {
     }
 
     /// Whether existing sticky sessions can still be routed to the instance.
-    pub(super) fn is_known(&self) -> bool {
+    pub(super) fn accepts_sticky_sessions(&self) -> bool {
         let endpoint = self.endpoint.as_ref();
         match self.state {
             State::Stopping => false,
@@ -173,7 +173,7 @@ impl Instance {
     }
 
     /// Whether the instance is draining or stopping.
-    pub(super) fn is_leaving(&self) -> bool {
+    pub(super) fn is_terminating(&self) -> bool {
         matches!(self.state, State::Draining { .. } | State::Stopping)
     }
 
@@ -207,7 +207,7 @@ impl Instance {
     }
 
     /// Whether the instance is retiring and has no requests in flight, only idle connections.
-    pub(super) fn is_only_open(&self) -> bool {
+    pub(super) fn has_only_idle_connections(&self) -> bool {
         let endpoint = self.endpoint.as_ref();
         endpoint.is_some_and(|one| one.is_retiring()) && self.in_flight() == 0
     }
@@ -218,13 +218,18 @@ impl Instance {
     }
 
     /// Whether an operator requested the stop.
-    pub(super) fn is_ordered(&self) -> bool {
-        self.stop_reason.as_ref().is_some_and(StopReason::is_order)
+    pub(super) fn is_stopped_by_operator(&self) -> bool {
+        self.stop_reason
+            .as_ref()
+            .is_some_and(StopReason::is_operator_initiated)
     }
 
     /// The drain deadline: `until`, or later if a job's timeout was extended.
     pub(super) fn drain_end(&self, until: Mono) -> Mono {
-        let endpoint = self.endpoint.as_ref().filter(|_| !self.is_ordered());
+        let endpoint = self
+            .endpoint
+            .as_ref()
+            .filter(|_| !self.is_stopped_by_operator());
         endpoint.map_or(until, |endpoint| until.max(endpoint.held_until()))
     }
 

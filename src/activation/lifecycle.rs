@@ -7,33 +7,33 @@ use std::time::Duration;
 
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
-use super::{Activation, Effect, Problem};
+use super::{Activation, Effect, StartFailureDetails};
 use crate::activation::endpoints::Endpoint;
 use crate::base::id::InstanceId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::Phase;
-use crate::model::instance::Usage;
+use crate::model::instance::ResourceUsage;
 use crate::model::units::round_bytes;
 
-const ENDED_ADVICE: &str = "; a service keeps running and listens on $PORT. If this command is meant \
+const EARLY_EXIT_HINT: &str = "; a service keeps running and listens on $PORT. If this command is meant \
                             to end, put it with --kind job";
 
 /// An instance that exits within this time of becoming ready counts as a failed start (crash loop).
 const MIN_UPTIME: Duration = Duration::from_secs(10);
 
 /// An instance without requests counts as busy if it uses more than 1/N of a CPU.
-const BUSY_SHARE: u32 = 10;
+const BUSY_CPU_DIVISOR: u32 = 10;
 
 /// Maximum time that CPU activity alone keeps an instance alive; otherwise a spinning process would
 /// never stop.
 const BUSY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Minimum interval between event log entries about oversized requests.
-const TOO_LARGE_PAUSE: Duration = Duration::from_secs(600);
+const TOO_LARGE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Activation {
     pub(super) fn set_phase(&mut self, id: &InstanceId, phase: Phase, now: Now) {
@@ -71,7 +71,7 @@ impl Activation {
             && let Some(endpoint) = &instance.endpoint
         {
             // An adopted job that is still waiting for its event.
-            endpoint.give_back();
+            endpoint.release_claim();
             return endpoint.release(now.mono);
         }
         let (State::Starting(_), Some(address)) = (instance.state, instance.address) else {
@@ -84,7 +84,7 @@ impl Activation {
         // Jobs are not health-checked; they run to completion.
         instance.checking = instance.component.kind == Kind::Job;
         let mut limit = instance.component.concurrency.get();
-        if mutants::is(Bug::JobReused) {
+        if mutants::is(Mutant::JobReused) {
             limit += 1;
         }
         let (timings, meter) = (
@@ -110,19 +110,19 @@ impl Activation {
         let all = timings.ready.since(timings.asked).as_millis();
         let [pull, start, ready] = phases.map(|phase| phase.as_millis());
         let text = format!("ready after {all} ms (pull {pull}, start {start}, ready {ready})");
-        out.push(Effect::Note(Some(id.clone()), event, text));
+        out.push(Effect::Log(Some(id.clone()), event, text));
     }
 
     /// Logs an oversized request, rate-limited.
     pub(super) fn too_large(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        let is_known = |at: Mono| now.since(at) < TOO_LARGE_PAUSE;
+        let is_known = |at: Mono| now.since(at) < TOO_LARGE_LOG_INTERVAL;
         if self.too_large_at.is_some_and(is_known) {
             return;
         }
         self.too_large_at = Some(now);
         let limit = self.component.max_body.map(round_bytes).unwrap_or_default();
         let text = format!("a request body of more than {limit} was refused; max_body allows more");
-        out.push(Effect::Note(None, Some(EventKind::Refused), text));
+        out.push(Effect::Log(None, Some(EventKind::Refused), text));
     }
 
     /// Handles a start failure. Returns false if it is ignored because the start is unknown or was
@@ -130,7 +130,7 @@ impl Activation {
     pub(super) fn start_failed(
         &mut self,
         id: InstanceId,
-        problem: Problem,
+        problem: StartFailureDetails,
         now: Now,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
@@ -142,12 +142,8 @@ impl Activation {
             "start failed in phase {}: {}",
             problem.phase, problem.reason
         );
-        out.push(Effect::Note(
-            Some(id.clone()),
-            Some(EventKind::Failed),
-            text,
-        ));
-        if instance.is_leaving() && problem.phase != Phase::Ready {
+        out.push(Effect::Log(Some(id.clone()), Some(EventKind::Failed), text));
+        if instance.is_terminating() && problem.phase != Phase::Ready {
             // The start was already abandoned; the failure confirms that there is nothing to clean
             // up.
             self.instances.remove(&id);
@@ -168,12 +164,18 @@ impl Activation {
 
     /// Records a failed start or early exit and backs off. Rejects all queued events unless another
     /// instance may still serve them.
-    fn start_backoff(&mut self, problem: Problem, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
+    fn start_backoff(
+        &mut self,
+        problem: StartFailureDetails,
+        now: Now,
+        rng: &mut Rng,
+        out: &mut Vec<Effect>,
+    ) {
         self.starts.failed(problem, now.mono, rng);
-        if self.instances.values().all(Instance::is_leaving)
+        if self.instances.values().all(Instance::is_terminating)
             && let Some(failure) = self.starts.failure(&self.component.name, now.mono)
         {
-            self.refuse_all(&failure, out);
+            self.reject_all(&failure, out);
         }
     }
 
@@ -194,10 +196,10 @@ impl Activation {
         if let Some(endpoint) = &instance.endpoint {
             endpoint.close();
         }
-        out.push(Effect::Note(Some(id.clone()), None, how.clone()));
+        out.push(Effect::Log(Some(id.clone()), None, how.clone()));
         let is_ended_job = instance.component.kind == Kind::Job && instance.endpoint.is_some();
         self.reset_failures(&instance, now.mono);
-        if is_ended_job && !instance.is_ordered() {
+        if is_ended_job && !instance.is_stopped_by_operator() {
             self.job_ended(&instance, &how, is_success, &log, out);
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             return out.push(Effect::Forget(id));
@@ -210,11 +212,16 @@ impl Activation {
                 // A worker may exit when it has no work.
                 let is_success = is_success && instance.component.kind != Kind::Worker;
                 if is_success {
-                    reason.push_str(ENDED_ADVICE);
+                    reason.push_str(EARLY_EXIT_HINT);
                 }
                 // Prevent other nodes from repeating the work as well.
                 let phase = if is_success { Phase::Ready } else { phase };
-                self.start_backoff(Problem::new(phase, reason, log, now), now, rng, out);
+                self.start_backoff(
+                    StartFailureDetails::new(phase, reason, log, now),
+                    now,
+                    rng,
+                    out,
+                );
                 if is_success {
                     self.starts.pause_after_success(now.mono);
                 }
@@ -225,7 +232,7 @@ impl Activation {
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
                     let reason = format!("the instance {how} soon after its start");
                     self.start_backoff(
-                        Problem::new(Phase::Handler, reason, log, now),
+                        StartFailureDetails::new(Phase::Handler, reason, log, now),
                         now,
                         rng,
                         out,
@@ -278,7 +285,7 @@ impl Activation {
             }
             Ok(()) => {
                 instance.state = State::Frozen;
-                out.push(Effect::Note(
+                out.push(Effect::Log(
                     Some(id.clone()),
                     None,
                     "frozen: idle".to_owned(),
@@ -290,7 +297,7 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.open();
                 }
-                out.push(Effect::Note(
+                out.push(Effect::Log(
                     Some(id.clone()),
                     None,
                     format!("could not be frozen and keeps running: {reason}"),
@@ -320,11 +327,11 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.open();
                 }
-                out.push(Effect::Note(Some(id.clone()), None, "thawed".to_owned()));
+                out.push(Effect::Log(Some(id.clone()), None, "thawed".to_owned()));
             }
             Err(reason) => {
                 instance.state = State::Stopping;
-                out.push(Effect::Note(
+                out.push(Effect::Log(
                     Some(id.clone()),
                     None,
                     format!("could not be thawed and will be replaced: {reason}"),
@@ -337,7 +344,13 @@ impl Activation {
 
     /// Records a resource usage sample. A CPU-busy instance is not idle even without requests: a
     /// notebook may keep training a model after its tab is closed.
-    pub(super) fn used(&mut self, id: &InstanceId, usage: Usage, now: Mono, out: &mut Vec<Effect>) {
+    pub(super) fn used(
+        &mut self,
+        id: &InstanceId,
+        usage: ResourceUsage,
+        now: Mono,
+        out: &mut Vec<Effect>,
+    ) {
         let (time, idle_timeout) = (usage.processor, self.component.idle_timeout);
         let Some(instance) = self.instances.get_mut(id) else {
             return;
@@ -351,14 +364,15 @@ impl Activation {
         // The previous daemon already accounted for an adopted instance's earlier CPU time.
         if known.is_some() || !instance.is_adopted {
             let meter = self.endpoints.meter(&instance.fingerprint);
-            meter.count_processor(time.saturating_sub(before));
+            meter.record_cpu_time(time.saturating_sub(before));
         }
         if self.component.kind == Kind::Worker {
             // Workers are kept running by their minimum count, regardless of activity.
             return;
         }
         let unused = now.since(instance.last_request());
-        if time.saturating_sub(before) * BUSY_SHARE <= now.since(since) || unused >= BUSY_MAX {
+        if time.saturating_sub(before) * BUSY_CPU_DIVISOR <= now.since(since) || unused >= BUSY_MAX
+        {
             return;
         }
         let was_noted = instance.last_busy.since(instance.last_request()) >= idle_timeout;
@@ -366,7 +380,7 @@ impl Activation {
             let text = "no request for a while, but it uses the processor: it stops when that ends, \
                         or after a day";
             let kept = Some(EventKind::Kept);
-            out.push(Effect::Note(Some(id.clone()), kept, text.to_owned()));
+            out.push(Effect::Log(Some(id.clone()), kept, text.to_owned()));
         }
         instance.last_busy = now;
     }
@@ -389,7 +403,7 @@ impl Activation {
         match result {
             Ok(()) => {
                 if instance.is_unhealthy() {
-                    out.push(Effect::Note(
+                    out.push(Effect::Log(
                         Some(id),
                         None,
                         "health check passes again".to_owned(),
@@ -403,7 +417,7 @@ impl Activation {
                 // Past the threshold the instance is replaced, so further log lines are redundant.
                 if count <= of.get() {
                     let text = format!("health check failed, {count} of {of}: {reason}");
-                    out.push(Effect::Note(Some(id), None, text));
+                    out.push(Effect::Log(Some(id), None, text));
                 }
             }
         }
@@ -461,7 +475,7 @@ impl Activation {
             ));
         }
         let text = "adopted: it was running when this daemon started".to_owned();
-        out.push(Effect::Note(
+        out.push(Effect::Log(
             Some(id.clone()),
             Some(EventKind::Adopted),
             text,

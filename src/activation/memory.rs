@@ -1,12 +1,12 @@
 //! Memory accounting for one component: observed usage and unmet requirements of the next start.
 
-use super::Room;
+use super::Headroom;
 use crate::model::failure::Failure;
 use crate::model::units::round_bytes;
 
 /// Memory accounting state. All sizes are in bytes.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryAccounting {
     /// Observed usage of one instance of the current definition.
     used: u64,
     /// Reservation of the next start, if it does not fit.
@@ -17,7 +17,7 @@ pub(super) struct Memory {
     no_room: Option<Failure>,
 }
 
-impl Memory {
+impl MemoryAccounting {
     pub(super) fn used(&self) -> u64 {
         self.used
     }
@@ -28,7 +28,7 @@ impl Memory {
 
     /// Whether an instance with reservation `reserve` and expected usage `size` fits. Records any
     /// unmet requirement.
-    pub(super) fn fits(&mut self, reserve: u64, size: u64, room: Room) -> bool {
+    pub(super) fn fits(&mut self, reserve: u64, size: u64, room: Headroom) -> bool {
         self.missing_reserve = (reserve > room.memory).then_some(reserve);
         self.missing_size = (size > room.unused).then_some(size);
         !self.is_short()
@@ -59,12 +59,12 @@ impl Memory {
         Some(format!("{} of memory, which {which}", round_bytes(bytes)))
     }
 
-    pub(super) fn no_room(&self) -> Option<&Failure> {
+    pub(super) fn insufficient_memory(&self) -> Option<&Failure> {
         self.no_room.as_ref()
     }
 
     /// Sets the insufficient-memory error, or clears it once an instance has started.
-    pub(super) fn set_no_room(&mut self, failure: Option<Failure>) {
+    pub(super) fn set_memory_failure(&mut self, failure: Option<Failure>) {
         self.no_room = failure;
     }
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::queue::{Ticket, Waiter};
+use super::queue::{Waiter, WaiterId};
 use super::stop_reason::last_output;
 use crate::activation::endpoints::Endpoint;
 use crate::base::id::{ComponentName, InstanceId};
@@ -11,12 +11,12 @@ use crate::base::time::{Mono, Now, Wall};
 use crate::model::Component;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::{Failure, Phase};
-use crate::model::instance::{InstanceState, Usage};
+use crate::model::instance::{InstanceState, ResourceUsage};
 use crate::model::node_target::NodeTarget;
 
 /// A node's remaining capacity for new instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct Headroom {
     /// Estimated bytes of memory not used by any instance.
     pub unused: u64,
     /// Memory available to new instances, in bytes.
@@ -28,7 +28,7 @@ pub struct Room {
 /// An input event. Many report the result of an effect: `Started` through `StartFailed` follow
 /// [`Effect::Start`], for example.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fact {
+pub enum ActivationInput {
     /// The definition was created or updated. The fingerprint covers everything whose change
     /// requires replacing instances.
     Define(Arc<Component>, String),
@@ -36,9 +36,9 @@ pub enum Fact {
     /// An event requests a permit.
     Wait(Waiter),
     /// A queued event was cancelled.
-    Cancel(Ticket),
+    Cancel(WaiterId),
     /// A permit was released.
-    Freed,
+    PermitReleased,
     /// The image of a starting instance is being fetched.
     Pulling(InstanceId),
     /// The image is available; the instance is being created.
@@ -46,7 +46,7 @@ pub enum Fact {
     /// The instance is running. Carries its listen address and its process or container id.
     Started(InstanceId, SocketAddr, String),
     /// The instance listens on an address other than the assigned one.
-    Moved(InstanceId, SocketAddr),
+    AddressChanged(InstanceId, SocketAddr),
     /// The instance can take events.
     Ready(InstanceId),
     /// The start failed. In [`Phase::Ready`] the instance is still running; in other phases there
@@ -61,9 +61,9 @@ pub enum Fact {
     /// The runtime was unavailable, for the given reason. Does not count against the definition.
     NoRuntime(InstanceId, Phase, String),
     /// A starting instance is not ready yet, with a user-facing reason. It may still become ready.
-    Obstacle(InstanceId, String),
+    NotReady(InstanceId, String),
     /// The instance is running but unreachable. Carries a user-facing reason, as in
-    /// [`Self::Obstacle`].
+    /// [`Self::NotReady`].
     Unreachable(InstanceId, String),
     /// The instance exited.
     Exited {
@@ -84,7 +84,7 @@ pub enum Fact {
     /// The result of a health check.
     Checked(InstanceId, Result<(), String>),
     /// A resource usage sample, taken with each health check.
-    Used(InstanceId, Usage),
+    UsageSampled(InstanceId, ResourceUsage),
     /// The data plane could not reach the instance.
     Suspect(InstanceId),
     /// An instance that was started before this daemon.
@@ -109,11 +109,11 @@ pub enum Fact {
     /// An event was rejected because its body exceeds the component's limit.
     TooLarge,
     /// An operator requested termination of this instance.
-    End(InstanceId),
+    Terminate(InstanceId),
     /// Stop an unused instance: the named component needs its memory.
     Evict(InstanceId, ComponentName),
     /// The memory for the next start will not become free soon.
-    NoRoom {
+    InsufficientMemory {
         /// Unreserved memory, in bytes.
         left: u64,
         /// Total allocatable memory on this node, in bytes.
@@ -146,15 +146,15 @@ pub enum Effect {
     /// is left (`false`).
     RequestLease(bool),
     /// Hand this endpoint, with a permit already acquired, to a waiting event.
-    Grant(Ticket, Arc<Endpoint>),
+    Grant(WaiterId, Arc<Endpoint>),
     /// Reject a queued event.
-    Refuse(Ticket, Failure),
+    Reject(WaiterId, Failure),
     /// Forward a queued event, because another node has a free permit or all instances are on other
-    /// nodes. Completion is reported by [`Fact::ForwardEnded`].
-    Forward(Ticket),
+    /// nodes. Completion is reported by [`ActivationInput::ForwardEnded`].
+    Forward(WaiterId),
     /// A line for the component's log. If it has an event kind, it goes into the cluster's event
     /// log as well.
-    Note(Option<InstanceId>, Option<EventKind>, String),
+    Log(Option<InstanceId>, Option<EventKind>, String),
     /// The instance is gone for good: drop its connections.
     Forget(InstanceId),
     /// Stop an instance whose component no longer exists.
@@ -190,7 +190,7 @@ pub struct InstanceView {
 
 /// Details of the last start failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct StartFailureDetails {
     pub phase: Phase,
     pub reason: String,
     /// Tail of the instance's output.
@@ -198,7 +198,7 @@ pub struct Problem {
     pub at: Wall,
 }
 
-impl Problem {
+impl StartFailureDetails {
     pub(super) fn new(phase: Phase, reason: String, log: Vec<String>, now: Now) -> Self {
         Self {
             phase,

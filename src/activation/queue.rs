@@ -14,7 +14,7 @@ use crate::base::id::InstanceId;
 use crate::base::time::Mono;
 
 /// Identifies one waiting event to the caller.
-pub type Ticket = u64;
+pub type WaiterId = u64;
 
 /// Limit on the total size of a component's queued events. Bodies are not read while queued, so
 /// only request heads count: at 1 KiB each, 65,536 events fit.
@@ -25,7 +25,7 @@ pub const AFFINITY_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
-    pub ticket: Ticket,
+    pub ticket: WaiterId,
     /// Arrival time.
     pub since: Mono,
     pub deadline: Mono,
@@ -45,12 +45,12 @@ pub struct Waiter {
 
 /// The queue is full. Describes the limit that was reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Full(pub String);
+pub struct QueueFullError(pub String);
 
 /// Sort key of an event without affinity. Within each class (internal or client), late events sort
 /// last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
+struct QueuePosition {
     is_internal: bool,
     /// Set when the event reaches the head of the queue with less than half of its timeout left.
     is_late: bool,
@@ -64,14 +64,14 @@ pub struct Queue {
     /// Arrival number to waiter.
     order: BTreeMap<u64, Waiter>,
     /// Ticket to arrival number.
-    arrivals: BTreeMap<Ticket, u64>,
+    arrivals: BTreeMap<WaiterId, u64>,
     deadlines: BTreeSet<(Mono, u64)>,
     /// The arrival numbers of the events that may be forwarded.
     movable: BTreeSet<u64>,
     /// Events pinned to an instance.
     bound: BTreeMap<u64, InstanceId>,
     /// Events that any instance may serve.
-    unbound: BTreeSet<Position>,
+    unbound: BTreeSet<QueuePosition>,
     /// Number of queued internal events.
     internal: usize,
     /// Whether the last event that got a permit was internal.
@@ -80,7 +80,7 @@ pub struct Queue {
     bytes: u64,
 }
 
-impl Position {
+impl QueuePosition {
     fn new(is_internal: bool, is_late: bool, arrival: u64) -> Self {
         Self {
             is_internal,
@@ -95,17 +95,17 @@ impl Queue {
     ///
     /// # Errors
     /// Fails if the count or byte limit is reached.
-    pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), Full> {
+    pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), QueueFullError> {
         let alike = if waiter.is_internal {
             self.internal
         } else {
             self.order.len() - self.internal
         };
         if alike >= limit as usize {
-            return Err(Full(format!("{limit} requests are waiting")));
+            return Err(QueueFullError(format!("{limit} requests are waiting")));
         }
         if self.bytes.saturating_add(waiter.bytes) > MAX_BYTES {
-            return Err(Full(format!(
+            return Err(QueueFullError(format!(
                 "{} bytes are waiting, the limit is {MAX_BYTES}",
                 self.bytes
             )));
@@ -120,7 +120,7 @@ impl Queue {
             self.bound.insert(arrival, instance.clone());
         } else {
             self.unbound
-                .insert(Position::new(waiter.is_internal, false, arrival));
+                .insert(QueuePosition::new(waiter.is_internal, false, arrival));
             if !waiter.must_not_forward {
                 self.movable.insert(arrival);
             }
@@ -141,7 +141,7 @@ impl Queue {
 
     /// Returns the pinned events as (arrival time, ticket, instance). Clients with fewer queued
     /// events come first, so a client that floods an instance delays only itself.
-    pub fn bound(&self) -> Vec<(Mono, Ticket, InstanceId)> {
+    pub fn bound(&self) -> Vec<(Mono, WaiterId, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
         let mut counts = BTreeMap::<_, usize>::new();
@@ -161,7 +161,7 @@ impl Queue {
     }
 
     /// Clears the event's instance affinity.
-    pub fn unbind(&mut self, ticket: Ticket) {
+    pub fn unbind(&mut self, ticket: WaiterId) {
         let arrival = self.arrivals.get(&ticket).copied();
         if let Some(arrival) = arrival.filter(|arrival| self.bound.remove(arrival).is_some()) {
             let is_internal = self
@@ -169,7 +169,7 @@ impl Queue {
                 .get(&arrival)
                 .is_some_and(|waiter| waiter.is_internal);
             self.unbound
-                .insert(Position::new(is_internal, false, arrival));
+                .insert(QueuePosition::new(is_internal, false, arrival));
             self.movable.insert(arrival);
         }
     }
@@ -182,7 +182,7 @@ impl Queue {
         // Each event is marked late at most once, so the loop takes amortized O(1) iterations.
         loop {
             // Falls back to the other class if the preferred one is empty.
-            let in_turn = Position::new(!self.was_internal, false, 0);
+            let in_turn = QueuePosition::new(!self.was_internal, false, 0);
             let in_turn = self.unbound.range(in_turn..).next();
             let mut first = *in_turn.or_else(|| self.unbound.first())?;
             let waiter = self.order.get(&first.arrival)?;
@@ -203,19 +203,19 @@ impl Queue {
     }
 
     /// Dequeues the oldest forwardable event.
-    pub fn pop_movable(&mut self) -> Option<Waiter> {
+    pub fn pop_forwardable(&mut self) -> Option<Waiter> {
         self.take(*self.movable.first()?)
     }
 
     /// Dequeues the oldest event that is not waiting for memory.
-    pub fn pop_impatient(&mut self) -> Option<Waiter> {
+    pub fn pop_not_waiting_for_memory(&mut self) -> Option<Waiter> {
         let mut order = self.order.iter();
         let (&arrival, _) = order.find(|(_, waiter)| !waiter.waits_for_memory)?;
         self.take(arrival)
     }
 
     /// Removes a cancelled event. Returns `None` if it is not queued.
-    pub fn cancel(&mut self, ticket: Ticket) -> Option<Waiter> {
+    pub fn cancel(&mut self, ticket: WaiterId) -> Option<Waiter> {
         let arrival = *self.arrivals.get(&ticket)?;
         self.take(arrival)
     }
@@ -256,7 +256,7 @@ impl Queue {
         self.bound.remove(&arrival);
         for is_late in [false, true] {
             self.unbound
-                .remove(&Position::new(waiter.is_internal, is_late, arrival));
+                .remove(&QueuePosition::new(waiter.is_internal, is_late, arrival));
         }
         self.bytes -= waiter.bytes;
         self.internal -= usize::from(waiter.is_internal);
@@ -268,7 +268,7 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn waiter(ticket: Ticket, deadline: u64, bytes: u64) -> Waiter {
+    fn waiter(ticket: WaiterId, deadline: u64, bytes: u64) -> Waiter {
         Waiter {
             ticket,
             since: Mono(0),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn events_leave_in_the_order_they_came() {
+    fn events_are_dequeued_in_fifo_order() {
         let mut queue = Queue::default();
         for ticket in [5, 3, 9] {
             queue
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_full_of_requests_leaves_schedules_every_other_permit() {
+    fn internal_events_alternate_with_client_requests() {
         let mut queue = Queue::default();
         for ticket in 1..=6 {
             let waiter = Waiter {
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn late_events_come_last_also_while_the_other_kind_waits_for_a_certain_instance() {
+    fn late_events_go_last_while_other_class_is_pinned() {
         let mut queue = Queue::default();
         let bound = Waiter {
             instance: Some(InstanceId::new(&"api".parse().expect("a name"), 7)),
@@ -357,12 +357,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_says_which_bound_is_reached() {
+    fn full_queue_reports_which_limit_was_reached() {
         let mut queue = Queue::default();
         queue.push(waiter(1, 1, 0), 1).expect("room");
         assert_eq!(
             queue.push(waiter(2, 1, 0), 1),
-            Err(Full("1 requests are waiting".into()))
+            Err(QueueFullError("1 requests are waiting".into()))
         );
         assert!(queue.push(waiter(2, 1, MAX_BYTES + 1), 10).is_err());
         assert_eq!(queue.len(), 1);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_waits_for_a_certain_instance_is_passed_by_others_until_it_takes_any() {
+    fn pinned_event_is_skipped_until_unpinned() {
         let mut queue = Queue::default();
         let instance = InstanceId::new(&"api".parse().expect("a name"), 7);
         let bound = Waiter {
@@ -396,21 +396,21 @@ mod tests {
             queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket),
             Some(3)
         );
-        assert!(queue.pop_unbound(Mono(0)).is_none() && queue.pop_movable().is_none());
+        assert!(queue.pop_unbound(Mono(0)).is_none() && queue.pop_forwardable().is_none());
         assert!(!queue.has_unforwardable());
         queue.unbind(1);
         assert!(queue.bound().is_empty() && queue.next_unbound().is_none());
-        assert_eq!(queue.pop_movable().map(|waiter| waiter.ticket), Some(1));
+        assert_eq!(queue.pop_forwardable().map(|waiter| waiter.ticket), Some(1));
     }
 
     #[test]
-    fn only_those_that_may_be_sent_elsewhere_are() {
+    fn only_forwardable_events_are_forwarded() {
         let mut queue = Queue::default();
         for ticket in 1..=4 {
             queue.push(waiter(ticket, 9, 1), 10).expect("there is room");
         }
-        assert_eq!(queue.pop_movable().map(|waiter| waiter.ticket), Some(1));
+        assert_eq!(queue.pop_forwardable().map(|waiter| waiter.ticket), Some(1));
         assert_eq!(queue.cancel(3).map(|waiter| waiter.ticket), Some(3));
-        assert_eq!((queue.pop_movable(), queue.len()), (None, 2));
+        assert_eq!((queue.pop_forwardable(), queue.len()), (None, 2));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::instance::{Instance, State};
-use super::scale_up::ORDER_PAUSE;
+use super::scale_up::OPERATOR_STOP_COOLDOWN;
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
 use crate::base::id::InstanceId;
@@ -16,22 +16,22 @@ use crate::model::node_target::NodeTarget;
 
 /// Minimum drain timeout, regardless of the request timeout, which does not apply to upgraded
 /// connections.
-const DRAIN_LEAST: Duration = Duration::from_secs(60);
+const MIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Drain timeout for an unhealthy instance with no CPU activity whose replacement cannot start
 /// until it exits. The component is unavailable meanwhile. Matches the Kubernetes default.
-const DRAIN_STUCK: Duration = Duration::from_secs(30);
+const STUCK_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum drain timeout after an operator terminates an instance. Covers nearly all requests
 /// without letting a hung one block termination.
-const ORDER_GRACE: Duration = Duration::from_secs(60);
+const OPERATOR_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Minimum lifetime of a last-resort instance that the plan places elsewhere. Prevents flapping,
 /// since the next event that cannot reach that node would restart it. Matches the demand window.
-const LAST_RESORT: Duration = Duration::from_secs(30);
+const LAST_RESORT_RETENTION: Duration = Duration::from_secs(30);
 
 /// Instance attributes passed to a drain selection predicate.
-pub(super) struct Candidate<'a> {
+pub(super) struct DrainCandidate<'a> {
     pub(super) id: &'a InstanceId,
     pub(super) old: bool,
     pub(super) unhealthy: bool,
@@ -81,7 +81,7 @@ impl Activation {
             ..
         } = self.target;
         if leave && self.queue.is_empty() {
-            self.drain_where(now, &StopReason::NodeEmptied, out, |candidate| {
+            self.drain_where(now, &StopReason::NodeDrained, out, |candidate| {
                 candidate.frozen
             });
         }
@@ -95,7 +95,7 @@ impl Activation {
         }
         if self.is_strict() && count == 0 && placed > 0 {
             // The other node cannot start its instance until this one has stopped.
-            self.drain_where(now, &StopReason::Elsewhere, out, |_| true);
+            self.drain_where(now, &StopReason::Rescheduled, out, |_| true);
             return 0;
         }
         let ready = self.count(|instance| instance.state == State::Ready);
@@ -114,15 +114,16 @@ impl Activation {
             return 0;
         }
         let why = match (leave, count) {
-            (true, _) => StopReason::NodeEmptied,
-            (false, 0) => StopReason::Elsewhere,
+            (true, _) => StopReason::NodeDrained,
+            (false, 0) => StopReason::Rescheduled,
             (false, _) => StopReason::LowDemand,
         };
         self.drain_some(spare, now, &why, out, |this, instance| {
-            let stays = instance.is_last_resort && now.since(instance.timings.ready) < LAST_RESORT;
+            let stays = instance.is_last_resort
+                && now.since(instance.timings.ready) < LAST_RESORT_RETENTION;
             // Connected clients would lose their session state.
-            let is_free = instance.connections() == 0 || why == StopReason::NodeEmptied;
-            this.is_current(instance) && is_free && (!stays || why != StopReason::Elsewhere)
+            let is_free = instance.connections() == 0 || why == StopReason::NodeDrained;
+            this.is_current(instance) && is_free && (!stays || why != StopReason::Rescheduled)
         });
         let stopped = ready - self.count(|instance| instance.state == State::Ready);
         spare - stopped
@@ -170,7 +171,7 @@ impl Activation {
         let (component, needed) = (Arc::clone(&self.component), self.needed_awake());
         let mut ready =
             self.count(|instance| instance.state == State::Ready && !instance.is_unhealthy());
-        let mut present = self.count(|instance| !instance.is_leaving());
+        let mut present = self.count(|instance| !instance.is_terminating());
         for instance in self.instances.values_mut() {
             let Some(endpoint) = &instance.endpoint else {
                 continue;
@@ -191,7 +192,7 @@ impl Activation {
                 present -= counts;
                 instance.state = State::Stopping;
                 let why = StopReason::Unused(unused);
-                out.push(Effect::Note(
+                out.push(Effect::Log(
                     Some(instance.id.clone()),
                     None,
                     format!("stopping: {why}"),
@@ -233,10 +234,12 @@ impl Activation {
                 if let Some(endpoint) = endpoint {
                     endpoint.close();
                 }
-                if held > 0 && !(instance.is_ordered() && self.component.kind == Kind::Job) {
+                if held > 0
+                    && !(instance.is_stopped_by_operator() && self.component.kind == Kind::Job)
+                {
                     let text =
                         format!("stopping with {held} open requests: the drain timeout is over");
-                    out.push(Effect::Note(Some(instance.id.clone()), None, text));
+                    out.push(Effect::Log(Some(instance.id.clone()), None, text));
                 }
                 instance.state = State::Stopping;
                 out.push(Effect::Stop(
@@ -252,29 +255,33 @@ impl Activation {
         now: Mono,
         why: &StopReason,
         out: &mut Vec<Effect>,
-        chosen: impl Fn(&Candidate<'_>) -> bool,
+        chosen: impl Fn(&DrainCandidate<'_>) -> bool,
     ) {
         let request_timeout = self.component.request_timeout;
-        let until = match (why.is_order(), self.component.kind) {
+        let until = match (why.is_operator_initiated(), self.component.kind) {
             // A job may never finish, and a worker has no events to drain.
             (true, Kind::Job | Kind::Worker) => now,
-            (true, Kind::Service | Kind::Function) => now.after(request_timeout.min(ORDER_GRACE)),
-            (false, _) => now.after(request_timeout.max(DRAIN_LEAST)),
+            (true, Kind::Service | Kind::Function) => {
+                now.after(request_timeout.min(OPERATOR_DRAIN_TIMEOUT))
+            }
+            (false, _) => now.after(request_timeout.max(MIN_DRAIN_TIMEOUT)),
         };
-        if why.is_order() {
-            self.starts_unasked = now.after(ORDER_PAUSE);
+        if why.is_operator_initiated() {
+            self.start_cooldown_until = now.after(OPERATOR_STOP_COOLDOWN);
         }
         // A single-instance service usually shares state between its clients, so migrate them all
         // together.
-        let is_only = self.component.max_instances.get() == 1 && why.is_patient();
+        let is_only = self.component.max_instances.get() == 1 && why.is_graceful();
         let disconnects_now = is_only
             || matches!(why, StopReason::Unneeded(_))
-            || why.is_order()
-            || matches!(why, StopReason::Replaced | StopReason::NoRoomForSuccessor)
-                && self.is_exclusive();
+            || why.is_operator_initiated()
+            || matches!(
+                why,
+                StopReason::Replaced | StopReason::NoMemoryForReplacement
+            ) && self.is_exclusive();
         let is_exclusive = self.is_exclusive();
         for instance in self.instances.values_mut() {
-            let candidate = Candidate {
+            let candidate = DrainCandidate {
                 id: &instance.id,
                 old: instance.fingerprint != self.fingerprint,
                 unhealthy: instance.state == State::Ready && instance.is_unhealthy(),
@@ -287,19 +294,21 @@ impl Activation {
                 None
             };
             // An operator stop also shortens a drain that is already in progress.
-            let is_overruled = why.is_order() && !instance.is_ordered() && drains_until.is_some();
-            if (instance.is_leaving() && !is_overruled) || !chosen(&candidate) {
+            let is_overruled = why.is_operator_initiated()
+                && !instance.is_stopped_by_operator()
+                && drains_until.is_some();
+            if (instance.is_terminating() && !is_overruled) || !chosen(&candidate) {
                 continue;
             }
             if let Some(endpoint) = &instance.endpoint
-                && why.is_order()
+                && why.is_operator_initiated()
             {
                 endpoint.end();
             }
             match &instance.endpoint {
                 Some(endpoint) if candidate.unhealthy => endpoint.give_up(),
                 Some(endpoint) if disconnects_now => endpoint.close_and_disconnect(),
-                Some(endpoint) if why.is_patient() && endpoint.connections() > 0 => {
+                Some(endpoint) if why.is_graceful() && endpoint.connections() > 0 => {
                     endpoint.drain();
                 }
                 Some(endpoint) => endpoint.close(),
@@ -318,7 +327,7 @@ impl Activation {
                 () if !instance.is_in_use() => None,
                 () => Some(EventKind::Draining),
             };
-            out.push(Effect::Note(
+            out.push(Effect::Log(
                 Some(instance.id.clone()),
                 what,
                 format!("draining: {why}"),
@@ -329,7 +338,7 @@ impl Activation {
             }
             let is_stuck = candidate.unhealthy && is_exclusive && !instance.was_busy(now);
             let until = if is_stuck {
-                until.min(now.after(DRAIN_STUCK))
+                until.min(now.after(STUCK_DRAIN_TIMEOUT))
             } else {
                 until
             };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
-use super::{Activation, Effect, Room};
+use super::{Activation, Effect, Headroom};
 use crate::activation::endpoints::StartTimings;
 use crate::base::id::InstanceId;
 use crate::base::rng::Rng;
@@ -16,25 +16,31 @@ use crate::model::event_kind::EventKind;
 
 /// Time for which a start is assumed to be CPU-bound and occupies a start slot. A slower start is
 /// blocked on something else and must not delay others.
-pub const START_SHARE: Duration = Duration::from_secs(1);
+pub const START_SLOT_DURATION: Duration = Duration::from_secs(1);
 
 /// Lower bound of the shortened start timeout used in a stop-first replacement.
-const START_LEAST: Duration = Duration::from_secs(60);
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hint added to the event log when a second instance starts.
-const SECOND_ADVICE: &str = "; if clients must always come back to the same instance, set affinity: \
+const AFFINITY_HINT: &str = "; if clients must always come back to the same instance, set affinity: \
                              cookie";
 
 /// Cooldown after an eviction, during which only queued events trigger starts. Otherwise stale
 /// demand in the plan would reclaim the freed memory.
-pub(super) const EVICTED_PAUSE: Duration = Duration::from_secs(10);
+pub(super) const EVICTION_COOLDOWN: Duration = Duration::from_secs(10);
 
 /// Start cooldown after an operator terminates an instance. Longer than the plan's demand window.
-pub(super) const ORDER_PAUSE: Duration = Duration::from_secs(60);
+pub(super) const OPERATOR_STOP_COOLDOWN: Duration = Duration::from_secs(60);
 
 impl Activation {
     /// Thaws and starts instances to satisfy demand, placement and pending replacements.
-    pub(super) fn scale_up(&mut self, now: Now, room: Room, rng: &mut Rng, out: &mut Vec<Effect>) {
+    pub(super) fn scale_up(
+        &mut self,
+        now: Now,
+        room: Headroom,
+        rng: &mut Rng,
+        out: &mut Vec<Effect>,
+    ) {
         if !self.has_lease(now.mono) {
             return;
         }
@@ -49,7 +55,7 @@ impl Activation {
             if self
                 .instances
                 .values()
-                .any(|instance| !self.is_current(instance) || instance.is_leaving())
+                .any(|instance| !self.is_current(instance) || instance.is_terminating())
             {
                 return;
             }
@@ -90,12 +96,12 @@ impl Activation {
 
     /// Starts instances up to this node's target. A queued event with no instance triggers a start
     /// ahead of the plan, since it was routed to the node that the plan would choose.
-    fn start(&mut self, now: Now, mut room: Room, rng: &mut Rng, out: &mut Vec<Effect>) {
+    fn start(&mut self, now: Now, mut room: Headroom, rng: &mut Rng, out: &mut Vec<Effect>) {
         let want = self.target_count();
         let mut present = self.present();
         let reserve = self.component.memory_reserve;
         let is_asked = !self.queue.is_empty() || self.target.is_awaited;
-        let is_unasked = now.mono < self.starts_unasked && !is_asked;
+        let is_unasked = now.mono < self.start_cooldown_until && !is_asked;
         while present < want && now.mono >= self.starts.next_try() {
             if is_unasked && present >= self.min_awake() {
                 return;
@@ -115,7 +121,7 @@ impl Activation {
                 return;
             }
             if room.starts == 0 {
-                self.next_start = Some(now.mono.after(START_SHARE));
+                self.next_start = Some(now.mono.after(START_SLOT_DURATION));
                 return;
             }
             let id = InstanceId::new(&self.component.name, rng.next_u64());
@@ -135,9 +141,9 @@ impl Activation {
             let is_second = !replaces && present + self.target.serving_elsewhere == 1;
             let is_service = self.component.kind == Kind::Service;
             if is_second && is_service && self.component.affinity == Affinity::Auto {
-                why.push_str(SECOND_ADVICE);
+                why.push_str(AFFINITY_HINT);
             }
-            out.push(Effect::Note(
+            out.push(Effect::Log(
                 Some(id.clone()),
                 Some(EventKind::Starting),
                 why,
@@ -150,7 +156,7 @@ impl Activation {
             instance.expected_memory = size;
             instance.is_last_resort = is_served_elsewhere && self.queue.has_unforwardable();
             self.instances.insert(id, instance);
-            self.memory.set_no_room(None);
+            self.memory.set_memory_failure(None);
             room.memory -= reserve;
             room.unused = room.unused.saturating_sub(size);
             room.starts -= 1;
@@ -173,9 +179,9 @@ impl Activation {
         };
         let StartTimings { asked, ready, .. } = first.timings;
         if let State::Starting(_) = first.state {
-            (1, asked.after(START_SHARE))
+            (1, asked.after(START_SLOT_DURATION))
         } else {
-            let took = ready.since(asked).min(START_SHARE);
+            let took = ready.since(asked).min(START_SLOT_DURATION);
             (usize::MAX, ready.after(took / 10))
         }
     }
@@ -184,10 +190,10 @@ impl Activation {
     /// default start timeout is shortened to twice the previous start's duration.
     fn component_to_start(&self) -> Arc<Component> {
         let is_usual = self.component.start_timeout == START_TIMEOUT;
-        match self.starts.took_before(&self.fingerprint) {
+        match self.starts.previous_start_duration(&self.fingerprint) {
             Some(took) if is_usual && self.is_exclusive() => {
                 let mut component = Component::clone(&self.component);
-                component.start_timeout = (took * 2).clamp(START_LEAST, START_TIMEOUT);
+                component.start_timeout = (took * 2).clamp(MIN_START_TIMEOUT, START_TIMEOUT);
                 Arc::new(component)
             }
             Some(_) | None => Arc::clone(&self.component),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Problem;
+use super::StartFailureDetails;
 use crate::base::id::ComponentName;
 use crate::base::rng::Rng;
 use crate::base::time::Mono;
@@ -17,22 +17,22 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Backoff for a service that exited with code 0 before becoming ready. It is a one-shot command,
 /// and each restart would repeat its work.
-const ENDED_PAUSE: Duration = Duration::from_secs(3600);
+const CLEAN_EXIT_BACKOFF: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
-pub(super) struct Starts {
+pub(super) struct StartBackoff {
     /// Consecutive failed starts.
     failures: u32,
     /// The subset of `failures` caused by an unavailable runtime.
     runtime_failures: u32,
     /// Earliest time of the next start.
     next_try: Mono,
-    problem: Option<Problem>,
+    problem: Option<StartFailureDetails>,
     /// Fingerprint and duration of the last successful start.
     last: Option<(String, Duration)>,
 }
 
-impl Starts {
+impl StartBackoff {
     /// Records a successful start.
     pub(super) fn succeeded(&mut self, fingerprint: String, took: Duration) {
         self.last = Some((fingerprint, took));
@@ -40,7 +40,7 @@ impl Starts {
     }
 
     /// Records a failed start or early exit, and backs off.
-    pub(super) fn failed(&mut self, problem: Problem, now: Mono, rng: &mut Rng) {
+    pub(super) fn failed(&mut self, problem: StartFailureDetails, now: Mono, rng: &mut Rng) {
         let pause = BACKOFF_MAX.min(BACKOFF_FIRST * 2_u32.saturating_pow(self.failures.min(16)));
         // ±25% jitter, so components that failed for a common cause do not retry in lockstep.
         let jitter = pause / 4 * u32::try_from(rng.below(201)).unwrap_or(100) / 100;
@@ -56,11 +56,11 @@ impl Starts {
 
     /// Applies the long backoff for a command that exited with code 0.
     pub(super) fn pause_after_success(&mut self, now: Mono) {
-        self.next_try = now.after(ENDED_PAUSE);
+        self.next_try = now.after(CLEAN_EXIT_BACKOFF);
     }
 
     /// Records why a start is blocked, without counting a failure.
-    pub(super) fn hindered(&mut self, problem: Problem) {
+    pub(super) fn set_blocked(&mut self, problem: StartFailureDetails) {
         self.problem = Some(problem);
     }
 
@@ -83,12 +83,12 @@ impl Starts {
         self.next_try
     }
 
-    pub(super) fn problem(&self) -> Option<&Problem> {
+    pub(super) fn problem(&self) -> Option<&StartFailureDetails> {
         self.problem.as_ref()
     }
 
     /// Duration of the last successful start, if its fingerprint differs from the given one.
-    pub(super) fn took_before(&self, fingerprint: &str) -> Option<Duration> {
+    pub(super) fn previous_start_duration(&self, fingerprint: &str) -> Option<Duration> {
         let (last, took) = self.last.as_ref()?;
         (last != fingerprint).then_some(*took)
     }
@@ -106,7 +106,8 @@ impl Starts {
 
     /// Describes the current backoff, if any.
     pub(super) fn waits_for(&self, now: Mono) -> Option<String> {
-        let Problem { phase, reason, .. } = self.problem().filter(|_| self.next_try > now)?;
+        let StartFailureDetails { phase, reason, .. } =
+            self.problem().filter(|_| self.next_try > now)?;
         let wait = self.next_try.since(now).as_millis();
         Some(format!(
             "{wait} ms after a failed start (phase {phase}): {reason}"

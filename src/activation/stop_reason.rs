@@ -15,7 +15,7 @@ pub(super) enum StopReason {
     /// Its component was removed.
     Removed,
     /// An operator stopped it, or its component.
-    Ordered,
+    OperatorRequest,
     /// An operator is moving the instance's volume to another node.
     VolumeMoves,
     /// Replaced by an instance of the current definition.
@@ -23,11 +23,11 @@ pub(super) enum StopReason {
     /// Replaced because its health checks fail.
     Unhealthy,
     /// There is not enough memory to start its replacement alongside it.
-    NoRoomForSuccessor,
+    NoMemoryForReplacement,
     /// The instance was rescheduled to another node.
-    Elsewhere,
+    Rescheduled,
     /// Its node is being drained.
-    NodeEmptied,
+    NodeDrained,
     /// Demand is low: fewer instances are enough.
     LowDemand,
     /// The instance was idle for this long.
@@ -45,19 +45,22 @@ pub(super) enum StopReason {
 impl StopReason {
     /// Whether the stop is operator-initiated, which overrides every rule that keeps an instance
     /// running.
-    pub(super) fn is_order(&self) -> bool {
-        matches!(self, Self::Removed | Self::Ordered | Self::VolumeMoves)
+    pub(super) fn is_operator_initiated(&self) -> bool {
+        matches!(
+            self,
+            Self::Removed | Self::OperatorRequest | Self::VolumeMoves
+        )
     }
 
     /// Whether connected clients are allowed to finish gracefully.
-    pub(super) fn is_patient(&self) -> bool {
-        let is_update = matches!(self, Self::Replaced | Self::NoRoomForSuccessor);
+    pub(super) fn is_graceful(&self) -> bool {
+        let is_update = matches!(self, Self::Replaced | Self::NoMemoryForReplacement);
         is_update || self.is_move() || *self == Self::LowDemand
     }
 
     /// Whether the instance is stopping because it was rescheduled to another node.
     pub(super) fn is_move(&self) -> bool {
-        matches!(self, Self::Elsewhere | Self::NodeEmptied)
+        matches!(self, Self::Rescheduled | Self::NodeDrained)
     }
 }
 
@@ -65,15 +68,15 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Removed => f.write_str("component removed"),
-            Self::Ordered => f.write_str("an operator stopped it"),
+            Self::OperatorRequest => f.write_str("an operator stopped it"),
             Self::VolumeMoves => f.write_str("its volume moves to another node"),
             Self::Replaced => f.write_str("replaced by the current revision"),
             Self::Unhealthy => f.write_str("replaced, because its health checks fail"),
-            Self::NoRoomForSuccessor => {
+            Self::NoMemoryForReplacement => {
                 f.write_str("there is not enough memory to start its replacement first")
             }
-            Self::Elsewhere => f.write_str("moved to another node"),
-            Self::NodeEmptied => f.write_str("its node is being drained"),
+            Self::Rescheduled => f.write_str("moved to another node"),
+            Self::NodeDrained => f.write_str("its node is being drained"),
             Self::LowDemand => f.write_str("fewer instances are needed"),
             Self::Unused(unused) => write!(f, "idle for {unused:.0?}"),
             Self::Evicted(unused, by) => {
@@ -99,7 +102,7 @@ impl Activation {
             None if self.draining => "its node is stopping".to_owned(),
             None => return,
         };
-        out.push(Effect::Note(
+        out.push(Effect::Log(
             Some(instance.id.clone()),
             Some(EventKind::Stopped),
             format!("stopped: {why}"),
@@ -115,7 +118,7 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         // On daemon shutdown, instances are stopped outside this state machine.
-        if self.draining || instance.is_leaving() {
+        if self.draining || instance.is_terminating() {
             return self.report_stopped(instance, out);
         }
         let last = last_output(log);
@@ -124,7 +127,7 @@ impl Activation {
         } else {
             (EventKind::Crashed, "")
         };
-        out.push(Effect::Note(
+        out.push(Effect::Log(
             Some(instance.id.clone()),
             Some(what),
             format!("{how}{when}{last}"),
@@ -142,7 +145,7 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         if !is_success {
-            out.push(Effect::Note(
+            out.push(Effect::Log(
                 Some(instance.id.clone()),
                 Some(EventKind::Failed),
                 format!("the job {how}{}", last_output(log)),

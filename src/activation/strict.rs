@@ -61,7 +61,7 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.close();
                 }
-                out.push(Effect::Note(
+                out.push(Effect::Log(
                     Some(instance.id.clone()),
                     None,
                     format!("stopping: {}", StopReason::NoLease),
@@ -81,12 +81,12 @@ impl Activation {
             && !self
                 .instances
                 .values()
-                .any(|instance| !instance.is_leaving())
+                .any(|instance| !instance.is_terminating())
         {
             let reason =
                 "it is a strict singleton, and this node sees no more than half of the nodes"
                     .to_owned();
-            self.refuse_all(
+            self.reject_all(
                 &Failure::Nowhere {
                     component: self.component.name.clone(),
                     reason,

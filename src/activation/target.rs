@@ -52,7 +52,7 @@ impl Activation {
     /// Target count for a job, which needs exactly one instance per event. One instance beyond the
     /// busy ones starts immediately; the plan limits further parallelism on this node.
     fn wanted_for_jobs(&self) -> u32 {
-        let busy = self.count(|instance| !instance.is_leaving() && instance.is_running_job());
+        let busy = self.count(|instance| !instance.is_terminating() && instance.is_running_job());
         if self.queue.is_empty() {
             return busy;
         }
@@ -82,8 +82,8 @@ impl Activation {
         if self.component.kind != Kind::Job {
             return 0;
         }
-        let busy = self.count(|instance| !instance.is_leaving() && instance.is_running_job());
-        let present = self.count(|instance| !instance.is_leaving());
+        let busy = self.count(|instance| !instance.is_terminating() && instance.is_running_job());
+        let present = self.count(|instance| !instance.is_terminating());
         self.target.count.max(present).saturating_sub(busy)
     }
 
@@ -93,7 +93,7 @@ impl Activation {
         let stays = self
             .instances
             .values()
-            .filter(|instance| !instance.is_leaving());
+            .filter(|instance| !instance.is_terminating());
         let demand = stays
             .map(Instance::in_flight)
             .sum::<u32>()
@@ -130,7 +130,7 @@ impl Activation {
             is_rollout_held && instance.state == State::Ready && !self.is_current(instance)
         };
         let held = u32::try_from(self.instances.values().filter(held).count()).unwrap_or(u32::MAX);
-        self.count(|instance| !instance.is_leaving() && !instance.is_unhealthy())
+        self.count(|instance| !instance.is_terminating() && !instance.is_unhealthy())
             .saturating_add(held)
     }
 

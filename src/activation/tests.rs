@@ -11,7 +11,7 @@ mod changes;
 mod failures;
 mod idle;
 mod memory;
-mod orders;
+mod overrides;
 mod strict;
 mod waiting;
 
@@ -19,10 +19,10 @@ use super::*;
 use crate::activation::endpoints::Endpoint;
 use crate::base::time::Wall;
 use crate::model::component::{Kind, RestartOrder};
-use crate::model::instance::{InstanceState, Usage};
+use crate::model::instance::{InstanceState, ResourceUsage};
 
 /// Test harness: an activation, a virtual clock and the pending effects.
-struct World {
+struct Harness {
     activation: Activation,
     now: Now,
     rng: Rng,
@@ -43,7 +43,7 @@ fn component(change: impl FnOnce(&mut Component)) -> Arc<Component> {
     Arc::new(component)
 }
 
-impl World {
+impl Harness {
     fn new(change: impl FnOnce(&mut Component)) -> Self {
         let mut world = Self {
             activation: Activation::new(
@@ -61,12 +61,12 @@ impl World {
             free: u64::MAX,
             free_starts: usize::MAX,
         };
-        world.fact(Fact::Tick);
+        world.handle_input(ActivationInput::Tick);
         world
     }
 
-    fn fact(&mut self, fact: Fact) {
-        let room = Room {
+    fn handle_input(&mut self, fact: ActivationInput) {
+        let room = Headroom {
             memory: self.free,
             unused: self.free,
             starts: self.free_starts,
@@ -75,17 +75,17 @@ impl World {
             .handle(fact, self.now, room, &mut self.rng, &mut self.out);
         self.notes
             .extend(self.out.iter().filter_map(|effect| match effect {
-                Effect::Note(_, _, text) => Some(text.clone()),
+                Effect::Log(_, _, text) => Some(text.clone()),
                 _ => None,
             }));
         self.out
-            .retain(|effect| !matches!(effect, Effect::Note(..) | Effect::Forget(_)));
+            .retain(|effect| !matches!(effect, Effect::Log(..) | Effect::Forget(_)));
     }
 
     /// Sets the target as in a cluster of one node: `count` instances here, `warm` of them always
     /// warm.
     fn target(&mut self, count: u32, warm: u32) {
-        self.fact(Fact::SetTarget(NodeTarget {
+        self.handle_input(ActivationInput::SetTarget(NodeTarget {
             count,
             warm,
             placed_total: count,
@@ -93,9 +93,9 @@ impl World {
         }));
     }
 
-    fn wait(&mut self, ticket: Ticket) {
+    fn wait(&mut self, ticket: WaiterId) {
         let deadline = self.now.mono.after(Duration::from_secs(60));
-        self.fact(Fact::Wait(Waiter {
+        self.handle_input(ActivationInput::Wait(Waiter {
             ticket,
             since: self.now.mono,
             deadline,
@@ -109,8 +109,8 @@ impl World {
     }
 
     /// Queues an event pinned to `instance`.
-    fn wait_for(&mut self, ticket: Ticket, instance: &InstanceId) {
-        self.fact(Fact::Wait(Waiter {
+    fn wait_for(&mut self, ticket: WaiterId, instance: &InstanceId) {
+        self.handle_input(ActivationInput::Wait(Waiter {
             ticket,
             since: self.now.mono,
             deadline: self.now.mono.after(Duration::from_secs(60)),
@@ -130,13 +130,13 @@ impl World {
             match self.activation.poll_timeout() {
                 Some(next) if next <= end => {
                     self.now.mono = next.max(Mono(self.now.mono.0 + 1));
-                    self.fact(Fact::Tick);
+                    self.handle_input(ActivationInput::Tick);
                 }
                 _ => break,
             }
         }
         self.now.mono = end;
-        self.fact(Fact::Tick);
+        self.handle_input(ActivationInput::Tick);
     }
 
     /// Takes the pending `Start` effects.
@@ -165,7 +165,7 @@ impl World {
     }
 
     /// Takes the pending `Grant` effects.
-    fn grants(&mut self) -> Vec<(Ticket, Arc<Endpoint>)> {
+    fn grants(&mut self) -> Vec<(WaiterId, Arc<Endpoint>)> {
         let mut grants = Vec::new();
         self.out.retain(|effect| match effect {
             Effect::Grant(ticket, endpoint) => {
@@ -177,10 +177,10 @@ impl World {
         grants
     }
 
-    fn refusals(&mut self) -> Vec<(Ticket, Failure)> {
+    fn rejections(&mut self) -> Vec<(WaiterId, Failure)> {
         let mut refusals = Vec::new();
         self.out.retain(|effect| match effect {
-            Effect::Refuse(ticket, failure) => {
+            Effect::Reject(ticket, failure) => {
                 refusals.push((*ticket, failure.clone()));
                 false
             }
@@ -190,7 +190,7 @@ impl World {
     }
 
     /// Takes the pending `Forward` effects.
-    fn forwards(&mut self) -> Vec<Ticket> {
+    fn forwards(&mut self) -> Vec<WaiterId> {
         let mut forwards = Vec::new();
         self.out.retain(|effect| match effect {
             Effect::Forward(ticket) => {
@@ -203,13 +203,13 @@ impl World {
     }
 
     fn up(&mut self, id: &InstanceId) {
-        self.fact(Fact::Creating(id.clone()));
-        self.fact(Fact::Started(
+        self.handle_input(ActivationInput::Creating(id.clone()));
+        self.handle_input(ActivationInput::Started(
             id.clone(),
             ([127, 0, 0, 1], 1).into(),
             "1".into(),
         ));
-        self.fact(Fact::Ready(id.clone()));
+        self.handle_input(ActivationInput::Ready(id.clone()));
     }
 
     /// A component with one ready, unused instance.
@@ -226,7 +226,7 @@ impl World {
         for (_, endpoint) in self.grants() {
             endpoint.release(self.now.mono);
         }
-        self.fact(Fact::Freed);
+        self.handle_input(ActivationInput::PermitReleased);
     }
 
     /// Whether a `Freeze` effect is pending.
@@ -249,8 +249,8 @@ impl World {
     }
 }
 
-fn several(count: u32, change: impl FnOnce(&mut Component)) -> (World, Vec<InstanceId>) {
-    let mut world = World::new(change);
+fn several(count: u32, change: impl FnOnce(&mut Component)) -> (Harness, Vec<InstanceId>) {
+    let mut world = Harness::new(change);
     world.target(count, 0);
     let ids = world.starts();
     assert_eq!(ids.len(), count as usize);

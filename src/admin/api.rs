@@ -22,14 +22,14 @@ mod view;
 mod volume_move;
 
 pub use access::{ApiToken, NodeChange, Role, RotationSpec, RotationView, TokenSpec, TokenView};
-pub use alert::{AlertSpec, AlertTested, AlertView};
+pub use alert::{AlertSpec, AlertTestResult, AlertView};
 pub use certificate::{CertificateSpec, CertificateState, CertificateView};
 pub use definition::{ComponentDefinition, SourceDefinition};
-pub use error::{ApiError, Code};
+pub use error::{ApiError, ErrorCode};
 pub(crate) use invoke::{ARGUMENTS, CALL, STATUS, TIMING, arguments, pack, unpack};
-pub use invoke::{CallView, Invoke, OUTPUTS, Timing};
+pub use invoke::{CallView, InvokeRequest, MULTIPLEXED_STREAM, Timing};
 pub use overview::{
-    ComponentSummary, EventSummary, History, HistoryPoint, HistoryQuery, InstanceSummary,
+    ComponentSummary, EventSummary, HistoryPoint, HistoryQuery, InstanceSummary, MetricsHistory,
     NodeSummary, Overview, ProblemView, QueueSummary, Rates, RecentRates, RunSummary,
     ScheduleSummary, Usage,
 };
@@ -39,18 +39,18 @@ pub use project::{
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
-    LogQuery, ModeQuery, NEXT_MAX, NextQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery,
-    PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
+    LogQuery, ModeQuery, NEXT_MAX, NextRunsQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery,
+    PutQuery, PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
 };
-pub use queue::{MessageView, PEEK_BODY, Peeked, Purged, QueueView, Redriven};
+pub use queue::{MessageView, PEEK_BODY, PeekResponse, PurgeResponse, QueueView, RedriveResponse};
 pub use rollout::{
-    PlanNode, PlanView, RevisionOutcome, RevisionView, RolloutNode, RolloutView, TrialView,
+    BakeView, PlanNode, PlanView, RevisionOutcome, RevisionView, RolloutNode, RolloutView,
 };
-pub use schedule::{NextView, RunView};
+pub use schedule::{NextRunsView, RunView};
 pub use view::{
-    API_VERSION, CfgView, Change, ComponentView, ConflictView, ControllerErrorView, EventView,
-    HomeView, InstanceView, List, LogLine, NodeMemory, NodeView, PollerView, Problem, PutAnswer,
-    Removed, SourceView, VersionView, VolumeView,
+    API_VERSION, CfgView, Change, ComponentView, ConflictView, ControllerErrorView, DeleteResponse,
+    EventView, InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView,
+    PutResponse, SourceView, StartFailureView, VersionView, VolumeView,
 };
 pub use volume_move::{MoveQuery, MoveState, MoveView};
 
@@ -73,7 +73,7 @@ pub const TCP_PROTOCOL: &str = "tcp";
 
 /// Version precondition of a write, for optimistic concurrency control.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Expect {
+pub enum VersionPrecondition {
     /// Any version, or none.
     #[default]
     Any,
@@ -83,11 +83,11 @@ pub enum Expect {
     Version(String),
 }
 
-impl Expect {
+impl VersionPrecondition {
     /// Checks the precondition against `current`, the version of the resource `what` if it exists.
     ///
     /// # Errors
-    /// A [`Code::Conflict`] with the current version.
+    /// A [`ErrorCode::Conflict`] with the current version.
     pub fn check(&self, what: &str, current: Option<&str>) -> Result<(), ApiError> {
         match (self, current) {
             (Self::Any, _) | (Self::Absent, None) => Ok(()),
@@ -118,23 +118,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_based_on_another_version_is_a_conflict_that_names_the_current_one() {
-        assert!(Expect::Any.check("component a", Some("2")).is_ok());
-        assert!(Expect::Absent.check("component a", None).is_ok());
+    fn version_mismatch_is_conflict_with_current_version() {
         assert!(
-            Expect::Version("2".into())
+            VersionPrecondition::Any
+                .check("component a", Some("2"))
+                .is_ok()
+        );
+        assert!(
+            VersionPrecondition::Absent
+                .check("component a", None)
+                .is_ok()
+        );
+        assert!(
+            VersionPrecondition::Version("2".into())
                 .check("component a", Some("2"))
                 .is_ok()
         );
         for (expect, current) in [
-            (Expect::Absent, Some("2")),
-            (Expect::Version("1".into()), Some("2")),
-            (Expect::Version("1".into()), None),
+            (VersionPrecondition::Absent, Some("2")),
+            (VersionPrecondition::Version("1".into()), Some("2")),
+            (VersionPrecondition::Version("1".into()), None),
         ] {
             let error = expect
                 .check("component a", current)
                 .expect_err("a conflict");
-            assert_eq!(error.code, Code::Conflict);
+            assert_eq!(error.code, ErrorCode::Conflict);
             assert_eq!(error.current.as_deref(), current);
         }
     }

@@ -9,12 +9,12 @@ use http::{Method, StatusCode};
 use serde_json::Value;
 
 use crate::admin::api::{
-    self, ApiError, CallView, CfgView, ComponentQuery, ComponentView, DeleteSettingQuery,
-    EventQuery, Expect, InstanceView, Invoke, InvokeQuery, List, LogQuery, ModeQuery, MoveQuery,
-    MoveView, NextQuery, NextView, NodeView, PeekQuery, Peeked, PlanView, PurgeQuery, Purged,
-    PutAnswer, PutQuery, PutSettingQuery, QueueView, RedriveQuery, Redriven, Removed, RevisionView,
-    RolloutView, RunView, STATUS, SourceView, TIMING, Timing, UndoQuery, VersionView, VolumeQuery,
-    VolumeView,
+    self, ApiError, CallView, CfgView, ComponentQuery, ComponentView, DeleteResponse,
+    DeleteSettingQuery, EventQuery, InstanceView, InvokeQuery, InvokeRequest, List, LogQuery,
+    ModeQuery, MoveQuery, MoveView, NextRunsQuery, NextRunsView, NodeView, PeekQuery, PeekResponse,
+    PlanView, PurgeQuery, PurgeResponse, PutQuery, PutResponse, PutSettingQuery, QueueView,
+    RedriveQuery, RedriveResponse, RevisionView, RolloutView, RunView, STATUS, SourceView, TIMING,
+    Timing, UndoQuery, VersionPrecondition, VersionView, VolumeQuery, VolumeView,
 };
 use crate::base::id::{CallId, ComponentName};
 use crate::model::cfg::CfgKey;
@@ -47,7 +47,7 @@ const INVOKE_GRACE: Duration = Duration::from_secs(2);
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Client timeout for an `invoke` without an explicit one. Covers the server's maximum.
-const INVOKE_LONGEST: Duration = Duration::from_secs(3605);
+const INVOKE_DEFAULT_TIMEOUT: Duration = Duration::from_secs(3605);
 
 /// An error from an admin API request.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ pub enum ClientError {
     Protocol { target: Target, what: String },
     /// The node returned an error response.
     #[error(transparent)]
-    Refused(#[from] ApiError),
+    Api(#[from] ApiError),
 }
 
 impl ClientError {
@@ -83,7 +83,7 @@ impl ClientError {
 
 /// A component's response to an invocation.
 #[derive(Debug)]
-pub struct Answered {
+pub struct InvokeResponse {
     pub status: StatusCode,
     pub headers: http::HeaderMap,
     /// Latency breakdown up to the response head.
@@ -93,12 +93,12 @@ pub struct Answered {
 
 /// The resource kind of a definition, which determines its URL path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum DefinitionKind {
     Component,
     Source,
 }
 
-impl Kind {
+impl DefinitionKind {
     fn path(self) -> &'static str {
         match self {
             Self::Component => "components",
@@ -112,12 +112,12 @@ impl Client {
     /// Creates or replaces a definition; with `dry_run` only checks it.
     pub async fn put(
         &self,
-        kind: Kind,
+        kind: DefinitionKind,
         name: &str,
         doc: &Value,
-        expect: &Expect,
+        expect: &VersionPrecondition,
         dry_run: bool,
-    ) -> Result<PutAnswer, ClientError> {
+    ) -> Result<PutResponse, ClientError> {
         let query = PutQuery {
             dry_run,
             ..PutQuery::default()
@@ -132,9 +132,9 @@ impl Client {
         &self,
         name: &str,
         changes: &Value,
-        expect: &Expect,
+        expect: &VersionPrecondition,
         query: &PutQuery,
-    ) -> Result<PutAnswer, ClientError> {
+    ) -> Result<PutResponse, ClientError> {
         let path = ["components", name];
         self.edit(Method::PATCH, &path, query, changes.to_string(), expect)
             .await
@@ -145,12 +145,12 @@ impl Client {
         &self,
         name: &str,
         is_stopped: bool,
-    ) -> Result<PutAnswer, ClientError> {
+    ) -> Result<PutResponse, ClientError> {
         let path = ["components", name, "stop"];
         if is_stopped {
             self.post(&path, &()).await
         } else {
-            self.edit(Method::DELETE, &path, &(), "", &Expect::Any)
+            self.edit(Method::DELETE, &path, &(), "", &VersionPrecondition::Any)
                 .await
         }
     }
@@ -163,16 +163,16 @@ impl Client {
     /// Deletes a definition. Deleting a component cascades to its event sources.
     pub async fn delete(
         &self,
-        kind: Kind,
+        kind: DefinitionKind,
         name: &str,
-        expect: &Expect,
-    ) -> Result<Removed, ClientError> {
+        expect: &VersionPrecondition,
+    ) -> Result<DeleteResponse, ClientError> {
         self.edit(Method::DELETE, &[kind.path(), name], &(), "", expect)
             .await
     }
 
     /// Purges a component's asset cache. Returns the nodes that did not respond.
-    pub async fn forget_files(&self, name: &str) -> Result<List<String>, ClientError> {
+    pub async fn purge_assets(&self, name: &str) -> Result<List<String>, ClientError> {
         self.post(&["components", name, "forget-files"], &()).await
     }
 
@@ -205,7 +205,7 @@ impl Client {
     }
 
     /// Rolls back to the given revision, or to the previous one.
-    pub async fn undo(&self, name: &str, to: Option<u32>) -> Result<PutAnswer, ClientError> {
+    pub async fn undo(&self, name: &str, to: Option<u32>) -> Result<PutResponse, ClientError> {
         self.post(&["components", name, "undo"], &UndoQuery { to })
             .await
     }
@@ -222,7 +222,7 @@ impl Client {
         &self,
         name: &str,
         enabled: bool,
-    ) -> Result<PutAnswer, ClientError> {
+    ) -> Result<PutResponse, ClientError> {
         let action = if enabled { "enable" } else { "disable" };
         self.post(&["sources", name, action], &()).await
     }
@@ -233,13 +233,13 @@ impl Client {
     }
 
     /// Returns a schedule's upcoming run times.
-    pub async fn next_runs(&self, name: &str, count: u32) -> Result<NextView, ClientError> {
+    pub async fn next_runs(&self, name: &str, count: u32) -> Result<NextRunsView, ClientError> {
         let (path, count) = (["sources", name, "next"], Some(count));
-        self.get(&path, &NextQuery { count }).await
+        self.get(&path, &NextRunsQuery { count }).await
     }
 
     /// Requests a run of a schedule now.
-    pub async fn ask_run(&self, name: &str) -> Result<RunView, ClientError> {
+    pub async fn trigger_run(&self, name: &str) -> Result<RunView, ClientError> {
         self.post(&["sources", name, "run"], &()).await
     }
 
@@ -249,9 +249,9 @@ impl Client {
         key: &CfgKey,
         value: impl Into<Bytes>,
         secret: bool,
-        expect: &Expect,
+        expect: &VersionPrecondition,
         dry_run: bool,
-    ) -> Result<PutAnswer, ClientError> {
+    ) -> Result<PutResponse, ClientError> {
         let query = PutSettingQuery {
             component: key.component.clone(),
             secret,
@@ -282,8 +282,8 @@ impl Client {
         &self,
         key: &CfgKey,
         force: bool,
-        expect: &Expect,
-    ) -> Result<Removed, ClientError> {
+        expect: &VersionPrecondition,
+    ) -> Result<DeleteResponse, ClientError> {
         let component = key.component.clone();
         let query = DeleteSettingQuery { component, force };
         self.edit(
@@ -302,7 +302,11 @@ impl Client {
     }
 
     /// Peeks at a queue's messages.
-    pub async fn peek_queue(&self, name: &str, query: &PeekQuery) -> Result<Peeked, ClientError> {
+    pub async fn peek_queue(
+        &self,
+        name: &str,
+        query: &PeekQuery,
+    ) -> Result<PeekResponse, ClientError> {
         self.post(&["queues", name, "peek"], query).await
     }
 
@@ -311,12 +315,16 @@ impl Client {
         &self,
         name: &str,
         query: &RedriveQuery,
-    ) -> Result<Redriven, ClientError> {
+    ) -> Result<RedriveResponse, ClientError> {
         self.post(&["queues", name, "redrive"], query).await
     }
 
     /// Deletes all messages of a queue.
-    pub async fn purge_queue(&self, name: &str, query: &PurgeQuery) -> Result<Purged, ClientError> {
+    pub async fn purge_queue(
+        &self,
+        name: &str,
+        query: &PurgeQuery,
+    ) -> Result<PurgeResponse, ClientError> {
         self.post(&["queues", name, "purge"], query).await
     }
 
@@ -338,7 +346,7 @@ impl Client {
             &path,
             &VolumeQuery { node },
             "",
-            &Expect::Any,
+            &VersionPrecondition::Any,
         )
         .await
     }
@@ -350,15 +358,27 @@ impl Client {
         node: Option<&str>,
     ) -> Result<VolumeView, ClientError> {
         let (path, node) = (["volumes", name, "accept"], node.map(str::to_owned));
-        self.edit(Method::POST, &path, &VolumeQuery { node }, "", &Expect::Any)
-            .await
+        self.edit(
+            Method::POST,
+            &path,
+            &VolumeQuery { node },
+            "",
+            &VersionPrecondition::Any,
+        )
+        .await
     }
 
     /// Starts an asynchronous move of a volume to a node.
     pub async fn move_volume(&self, name: &str, node: &str) -> Result<MoveView, ClientError> {
         let (path, node) = (["volumes", name, "move"], node.to_owned());
-        self.edit(Method::POST, &path, &MoveQuery { node }, "", &Expect::Any)
-            .await
+        self.edit(
+            Method::POST,
+            &path,
+            &MoveQuery { node },
+            "",
+            &VersionPrecondition::Any,
+        )
+        .await
     }
 
     /// The last move of a volume.
@@ -388,7 +408,7 @@ impl Client {
     /// Removes a node that is down or has left.
     pub async fn remove_node(&self, name: &str) -> Result<NodeView, ClientError> {
         let path = ["nodes", name];
-        self.edit(Method::DELETE, &path, &(), "", &Expect::Any)
+        self.edit(Method::DELETE, &path, &(), "", &VersionPrecondition::Any)
             .await
     }
 
@@ -451,7 +471,7 @@ impl Client {
     /// Terminates the job started under this client's call id.
     pub async fn end_call(&self) -> Result<CallView, ClientError> {
         let path = ["calls", self.call_id()?];
-        self.edit(Method::DELETE, &path, &(), "", &Expect::Any)
+        self.edit(Method::DELETE, &path, &(), "", &VersionPrecondition::Any)
             .await
     }
 
@@ -464,7 +484,7 @@ impl Client {
     pub async fn exec(&self, name: &str, exec: &Exec) -> Result<Connection, ClientError> {
         let body = serde_json::json!(exec).to_string();
         let request = self.request(Method::POST, &["exec", name], &(), body)?;
-        let limit = http_client::ANSWER_TIMEOUT;
+        let limit = http_client::RESPONSE_TIMEOUT;
         self.upgrade(request, api::EXEC_PROTOCOL, limit).await
     }
 
@@ -477,12 +497,16 @@ impl Client {
         let port = Some(port.get().into());
         let path = ["components", name, "connect"];
         let request = self.request(Method::POST, &path, &api::PortQuery { port }, "")?;
-        self.upgrade(request, api::TCP_PROTOCOL, INVOKE_LONGEST)
+        self.upgrade(request, api::TCP_PROTOCOL, INVOKE_DEFAULT_TIMEOUT)
             .await
     }
 
     /// Sends an event to a component.
-    pub async fn invoke(&self, component: &str, event: &Invoke) -> Result<Answered, ClientError> {
+    pub async fn invoke(
+        &self,
+        component: &str,
+        event: &InvokeRequest,
+    ) -> Result<InvokeResponse, ClientError> {
         let timeout = event.timeout.map(|timeout| timeout.as_millis());
         let query = InvokeQuery {
             method: Some(event.method.to_string()),
@@ -498,7 +522,7 @@ impl Client {
         }
         let limit = event
             .timeout
-            .map_or(INVOKE_LONGEST, |timeout| timeout + INVOKE_GRACE);
+            .map_or(INVOKE_DEFAULT_TIMEOUT, |timeout| timeout + INVOKE_GRACE);
         let response = self.send(request, limit).await?;
         let header = |name| {
             response
@@ -516,7 +540,7 @@ impl Client {
             ));
         };
         let headers = api::unpack(response.headers())?;
-        Ok(Answered {
+        Ok(InvokeResponse {
             status,
             headers,
             timing,
@@ -533,7 +557,7 @@ mod tests {
     fn the_token_is_not_shown() {
         let token = api::ApiToken {
             secret: [77; 32],
-            authority: crate::model::authority::Authority([1; 32]),
+            authority: crate::model::authority::CaPublicKey([1; 32]),
             addresses: Vec::new(),
         };
         let (target, token) = (

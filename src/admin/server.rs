@@ -1,7 +1,7 @@
 //! HTTP server that serves a given router on listening sockets.
 //!
-//! Handlers use the extractors [`Name`], [`Query`], [`Content`], [`Document`], [`Lasting`],
-//! [`Upgrade`] and [`crate::admin::api::Expect`].
+//! Handlers use the extractors [`Name`], [`Query`], [`LimitedBody`], [`JsonBody`], [`StreamPermit`],
+//! [`Upgrade`] and [`crate::admin::api::VersionPrecondition`].
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -25,8 +25,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::api::{ApiError, Code};
-use crate::base::connections::{Connections, Limits, Seats, Server, Usage};
+use crate::admin::api::{ApiError, ErrorCode};
+use crate::base::connections::{ConnectionActivity, ConnectionSlots, Connections, Limits, Server};
 
 mod origin_check;
 mod query;
@@ -37,14 +37,14 @@ mod streaming;
 mod upgrade;
 
 pub use query::Query;
-pub use remote::{Origin, Remote};
-pub use request::{Content, Document, Name};
+pub use remote::{Origin, RemoteConnection};
+pub use request::{JsonBody, LimitedBody, Name};
 pub use response::{Json, etag};
-pub use streaming::Lasting;
-pub use upgrade::{Pending, Upgrade};
+pub use streaming::StreamPermit;
+pub use upgrade::{PendingUpgrade, Upgrade};
 
-use remote::Cuttable;
-use streaming::LastingLimit;
+use remote::AbortableStream;
+use streaming::StreamLimit;
 
 /// Timeout from request head to response head, including reading the request body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// Limit on concurrent long-running requests: `invoke`, `exec`, port forwarding, and log and event
 /// streams. Leaves a quarter of the connections for troubleshooting.
-const LASTING_MAX: usize = CONNECTIONS_MAX / 4 * 3;
+const MAX_STREAMS: usize = CONNECTIONS_MAX / 4 * 3;
 
 /// Server configuration.
 #[derive(Debug, Clone)]
@@ -114,13 +114,13 @@ pub fn serve(
     stop: CancellationToken,
 ) -> Server {
     let limits = Limits {
-        connections: Seats::room(options.limits.connections),
+        connections: ConnectionSlots::accept_limit(options.limits.connections),
         ..options.limits
     };
     let connections = Connections::new(limits, stop.clone());
     let shared = Shared {
         options,
-        router: router.layer(Extension(LastingLimit::new(stop))),
+        router: router.layer(Extension(StreamLimit::new(stop))),
         connections: Arc::clone(&connections),
     };
     Server::spawn(connections, run(Arc::new(shared), tcp, unix))
@@ -140,18 +140,18 @@ async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixLis
     // Close each listener on shutdown, without waiting for its requests to drain.
     let tcp = async {
         if let Some(tcp) = tcp {
-            let seats = Seats::new(shared.options.limits.connections);
+            let slots = ConnectionSlots::new(shared.options.limits.connections);
             let serve = |(stream, peer): (TcpStream, SocketAddr)| {
                 // Disable Nagle's algorithm: terminals send single keystrokes.
                 let _ = stream.set_nodelay(true);
-                let usage = Arc::<Usage>::default();
+                let usage = Arc::<ConnectionActivity>::default();
                 // All local users share the loopback address, so treat it like a proxy.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
-                let seat = seats.take(peer.ip().into(), is_proxy, &usage);
+                let slot = slots.take(peer.ip().into(), is_proxy, &usage);
                 let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&usage));
                 async move {
                     usage.unless_closed(pin!(served)).await;
-                    drop(seat);
+                    drop(slot);
                 }
             };
             shared.connections.accept(|| tcp.accept(), serve).await;
@@ -177,7 +177,7 @@ struct Shared {
     connections: Arc<Connections>,
 }
 
-async fn tcp_connection(shared: Arc<Shared>, stream: TcpStream, usage: Arc<Usage>) {
+async fn tcp_connection(shared: Arc<Shared>, stream: TcpStream, usage: Arc<ConnectionActivity>) {
     let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
         return;
     };
@@ -198,20 +198,24 @@ async fn tcp_connection(shared: Arc<Shared>, stream: TcpStream, usage: Arc<Usage
     }
 }
 
-async fn connection<S>(shared: Arc<Shared>, stream: S, origin: Origin, usage: Arc<Usage>)
-where
+async fn connection<S>(
+    shared: Arc<Shared>,
+    stream: S,
+    origin: Origin,
+    usage: Arc<ConnectionActivity>,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let router = TowerToHyperService::new(shared.router.clone());
-    let remote = Remote {
+    let remote = RemoteConnection {
         origin,
         end: CancellationToken::new(),
     };
-    let stream = Cuttable::new(stream, &remote.end);
+    let stream = AbortableStream::new(stream, &remote.end);
     let is_public = shared.options.is_public || matches!(origin, Origin::Tls(_));
     let service = service_fn(|mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
-        let answer = answer(request, router.clone(), is_public);
+        let answer = handle_request(request, router.clone(), is_public);
         let active = usage.begin();
         async {
             let mut response = answer.await;
@@ -247,7 +251,7 @@ where
 
 /// Handles a request, converting errors to responses. Not a middleware, because the router sets the
 /// `Allow` header after all middleware has run.
-async fn answer(
+async fn handle_request(
     request: http::Request<Incoming>,
     router: TowerToHyperService<Router>,
     is_public: bool,
@@ -279,7 +283,7 @@ fn wrong_method(method: &Method, path: &str, allowed: Option<&HeaderValue>) -> R
     let allowed = allowed.and_then(|allowed| allowed.to_str().ok());
     let allowed = allowed.unwrap_or_default().replace(',', ", ");
     let message = format!("{path} does not support {method}; use {allowed}");
-    let refusal = ApiError::new(Code::MethodNotAllowed, message);
+    let refusal = ApiError::new(ErrorCode::MethodNotAllowed, message);
     ([(ALLOW, allowed)], refusal).into_response()
 }
 
@@ -288,6 +292,6 @@ pub async fn deadline(request: Request, next: Next) -> Result<Response, ApiError
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
     answer.map_err(|_| {
         let message = format!("the request was not answered within {REQUEST_TIMEOUT:?}");
-        ApiError::new(Code::Timeout, message)
+        ApiError::new(ErrorCode::Timeout, message)
     })
 }

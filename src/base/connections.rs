@@ -19,12 +19,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::base::telemetry;
-pub use quota::{Client, Share, Taken};
-pub use slots::{ActiveRequest, Seat, Seats, Usage};
+pub use quota::{ClientKey, Quota, QuotaPermit};
+pub use slots::{ActiveRequest, ConnectionActivity, ConnectionSlot, ConnectionSlots};
 
 /// Backoff after a failed `accept` (out of file descriptors or memory). Avoids spinning while
 /// recovering promptly.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Connection limits and shutdown timeouts of a server.
 #[derive(Debug, Clone, Copy)]
@@ -91,7 +91,7 @@ impl Connections {
                 }
                 Some((_, Err(error))) => {
                     tracing::warn!(%error, server = self.limits.name, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
                 None => return,
             }
@@ -191,7 +191,7 @@ impl Server {
     }
 
     /// Waits for the connections that predate [`Self::close_connections`] to close.
-    pub async fn early_ended(&self) {
+    pub async fn old_connections_closed(&self) {
         self.connections.early.close();
         self.connections.early.wait().await;
     }

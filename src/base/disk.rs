@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 /// work while the disk hangs.
 const THREADS: usize = 128;
 
-static PLACES: Semaphore = Semaphore::const_new(THREADS);
+static PERMITS: Semaphore = Semaphore::const_new(THREADS);
 
 /// Runs `work` on the blocking pool. Returns `None` if it panics. The wait queue is bounded by the
 /// callers, which submit one operation per instance or request.
@@ -16,7 +16,7 @@ static PLACES: Semaphore = Semaphore::const_new(THREADS);
 pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let place = PLACES.acquire().await.ok()?;
+    let place = PERMITS.acquire().await.ok()?;
     let work = move || {
         let _place = place;
         work()

@@ -48,13 +48,13 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_that_of_the_specification() {
+    fn hash_matches_specification() {
         assert_eq!(hash64(b""), 0x2d06_8005_38d3_94c2);
         assert_eq!(of(&[b"maelstrom"]), hash64(b"maelstrom"));
     }
 
     #[test]
-    fn the_order_of_fields_and_their_borders_count() {
+    fn field_order_and_boundaries_affect_hash() {
         let all: [&[&[u8]]; 5] = [
             &[b"ab"],
             &[b"a", b"b"],

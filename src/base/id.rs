@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_of_sixty_bytes_is_taken_and_one_of_sixty_one_is_refused() {
+    fn name_length_limit_is_sixty_bytes() {
         assert!("a".repeat(60).parse::<ComponentName>().is_ok());
         assert_eq!(
             "a".repeat(61).parse::<ComponentName>(),
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_name_says_which_character_is_wrong() {
+    fn name_error_reports_invalid_character() {
         assert_eq!(
             "aB".parse::<SourceName>(),
             Err(NameError::Character { found: 'B', at: 1 })

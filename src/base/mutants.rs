@@ -11,11 +11,11 @@ macro_rules! bugs {
     ($($(#[$doc:meta])+ $bug:ident = $name:literal;)+) => {
         /// A mutant.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Bug {
+        pub enum Mutant {
             $($(#[$doc])+ $bug,)+
         }
 
-        impl Bug {
+        impl Mutant {
             /// All mutants.
             pub const ALL: &[Self] = &[$(Self::$bug,)+];
 
@@ -89,7 +89,7 @@ bugs! {
     NamesDecide = "names-decide";
 }
 
-impl fmt::Display for Bug {
+impl fmt::Display for Mutant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.name())
     }
@@ -98,40 +98,40 @@ impl fmt::Display for Bug {
 /// The text is not the name of a mutant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not the name of a mutant")]
-pub struct UnknownBug(String);
+pub struct UnknownMutant(String);
 
-impl FromStr for Bug {
-    type Err = UnknownBug;
-    fn from_str(text: &str) -> Result<Self, UnknownBug> {
+impl FromStr for Mutant {
+    type Err = UnknownMutant;
+    fn from_str(text: &str) -> Result<Self, UnknownMutant> {
         Self::ALL
             .iter()
             .find(|bug| bug.name() == text)
             .copied()
-            .ok_or_else(|| UnknownBug(text.to_owned()))
+            .ok_or_else(|| UnknownMutant(text.to_owned()))
     }
 }
 
 #[cfg(feature = "planted")]
 std::thread_local! {
-    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    static PLANTED: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
 }
 
 /// Sets the active mutant of the current thread.
 #[cfg(feature = "planted")]
-pub fn plant(bug: Option<Bug>) {
+pub fn activate(bug: Option<Mutant>) {
     PLANTED.set(bug);
 }
 
 /// Whether this mutant is active on the current thread.
 #[cfg(feature = "planted")]
-pub fn is(bug: Bug) -> bool {
+pub fn is(bug: Mutant) -> bool {
     PLANTED.get() == Some(bug)
 }
 
 /// Always false without the feature `planted`.
 #[cfg(not(feature = "planted"))]
 #[inline]
-pub const fn is(_: Bug) -> bool {
+pub const fn is(_: Mutant) -> bool {
     false
 }
 
@@ -141,8 +141,8 @@ mod tests {
 
     #[test]
     fn names_round_trip() {
-        for bug in Bug::ALL {
-            assert_eq!(bug.to_string().parse::<Bug>(), Ok(*bug));
+        for bug in Mutant::ALL {
+            assert_eq!(bug.to_string().parse::<Mutant>(), Ok(*bug));
             assert!(
                 bug.name()
                     .bytes()
@@ -150,6 +150,6 @@ mod tests {
                 "{bug}"
             );
         }
-        assert!("no-such-bug".parse::<Bug>().is_err());
+        assert!("no-such-bug".parse::<Mutant>().is_err());
     }
 }

@@ -36,7 +36,7 @@ pub enum TracingError {
     },
     /// Tracing is already initialized.
     #[error("tracing is set up already")]
-    Twice,
+    AlreadyInitialized,
 }
 
 /// Whether the log lines of a module at this level never contain secrets of users. bollard writes
@@ -101,7 +101,7 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
             .with(no_secrets)
             .try_init(),
     }
-    .map_err(|_| TracingError::Twice)?;
+    .map_err(|_| TracingError::AlreadyInitialized)?;
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string);
         let message = panic.payload_as_str().unwrap_or("(not a text)");
@@ -125,16 +125,16 @@ where
     F::Output: Send + 'static,
 {
     let guarded = async move {
-        let _name = PanicName(name);
+        let _name = PanicLogGuard(name);
         future.await
     };
     tokio::spawn(guarded.instrument(tracing::debug_span!("task", name)))
 }
 
 /// Drop guard that logs the name of a panicking task, which the panic hook cannot see.
-struct PanicName(&'static str);
+struct PanicLogGuard(&'static str);
 
-impl Drop for PanicName {
+impl Drop for PanicLogGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             tracing::error!(task = self.0, "a task ended by a panic");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bodies_of_calls_to_docker_are_in_no_log() {
+    fn docker_request_bodies_are_never_logged() {
         for level in [Level::DEBUG, Level::TRACE] {
             assert!(!is_free_of_secrets("bollard::docker", level));
             assert!(is_free_of_secrets("maelstrom::runtime::docker", level));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_of_the_search_for_aws_credentials_are_logged_only_if_someone_asks() {
+    fn aws_credential_warnings_are_logged_only_when_enabled() {
         let region = "aws_config::imds::region";
         for (filter, is_logged) in [
             ("info", false),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_filter_is_refused() {
+    fn invalid_filter_is_rejected() {
         assert!(matches!(
             init_tracing(Format::Text, "a=b=c"),
             Err(TracingError::Filter { .. })

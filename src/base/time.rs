@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_written_in_utc_with_or_without_milliseconds_and_read_back() {
+    fn wall_time_round_trips_through_rfc3339() {
         let at = Wall(1_700_000_000_120);
         assert_eq!(format!("{at:.3}"), "2023-11-14T22:13:20.120Z");
         assert_eq!(Wall::parse(&at.to_string()), Some(at));
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_half_of_each_is_random() {
+    fn backoff_doubles_up_to_cap_with_equal_jitter() {
         let backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
         for (failures, most) in [
             (0, 100),

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_message_are_those_of_earlier_releases() {
+    fn encoding_is_stable_across_releases() {
         assert_eq!(encode(&Message::Ping), Ok(vec![1, 0]));
         let golden = vec![1, 1, 251, 44, 1, 2, 2, b'a', b'b', 1, 2, 7, 8, 0, 0];
         assert_eq!(encode(&sample()), Ok(golden.clone()));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_another_version_is_named_as_such() {
+    fn version_mismatch_is_reported() {
         assert_eq!(
             decode::<Message, 64>(&[2, 0]),
             Err(WireError::Version { found: 2 })
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_after_the_message_are_refused() {
+    fn trailing_bytes_are_rejected() {
         assert_eq!(
             decode::<Message, 64>(&[1, 0, 9, 9]),
             Err(WireError::Trailing(2))
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_over_the_limit_is_refused_before_it_is_read() {
+    fn oversized_message_is_rejected_before_decoding() {
         let bytes = encode(&"x".repeat(100)).expect("a text");
         assert_eq!(
             decode::<String, 64>(&bytes),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_lies_is_refused_without_taking_memory() {
+    fn forged_length_is_rejected_without_allocating() {
         // A string with a length prefix of 2^63.
         let bomb = [1, 253, 0, 0, 0, 0, 0, 0, 0, 128];
         assert!(matches!(
@@ -179,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_decode_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode::<Message, 128>(&bytes);
             let mut versioned = vec![VERSION];
             versioned.extend(bytes);
@@ -187,7 +187,7 @@ mod tests {
         }
 
         #[test]
-        fn what_was_encoded_is_decoded_and_every_cut_of_it_is_refused(
+        fn messages_round_trip_and_truncations_are_rejected(
             from in any::<u64>(), rows in proptest::collection::vec((".{0,9}", any::<Option<Vec<u8>>>()), 0..5),
         ) {
             let message = Message::Rows { from, rows };

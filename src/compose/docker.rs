@@ -46,7 +46,7 @@ pub enum DockerError {
 
 /// Build parameters of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Build {
+pub struct BuildSpec {
     /// The arguments of `docker build`, without the name of the image.
     pub(super) arguments: Vec<String>,
     /// The values of `--build-arg`, which other users must not see on a command line.
@@ -54,7 +54,7 @@ pub struct Build {
     pub(super) platform: Option<String>,
 }
 
-impl Build {
+impl BuildSpec {
     /// Passes a build argument in the environment of `docker`, where other users cannot read it.
     /// Returns false, and adds nothing, if the variable could change what `docker` runs.
     pub(super) fn try_add_secret(&mut self, name: &str, value: &str) -> bool {
@@ -90,7 +90,7 @@ impl LocalImage {
 
 /// Cached metadata of a saved image. Avoids another `docker save` while the cluster has its blobs.
 #[derive(Debug, Serialize, Deserialize)]
-struct Saved {
+struct CachedImage {
     manifest: Digest,
     sizes: BTreeMap<Digest, u64>,
 }
@@ -144,7 +144,7 @@ impl Docker {
     pub fn build(
         &self,
         image: &str,
-        build: &Build,
+        build: &BuildSpec,
         processor: Option<&str>,
     ) -> Result<(), DockerError> {
         let own = run(&["version", "--format", "{{.Server.Arch}}"], |_| {})?;
@@ -181,7 +181,8 @@ impl Docker {
 
     /// The cached manifest digest and blob sizes of a previously saved image.
     pub fn remembered(&self, image: &LocalImage) -> Option<(Digest, BTreeMap<Digest, u64>)> {
-        let saved: Saved = serde_json::from_slice(&fs::read(self.cache_file(image)?).ok()?).ok()?;
+        let saved: CachedImage =
+            serde_json::from_slice(&fs::read(self.cache_file(image)?).ok()?).ok()?;
         Some((saved.manifest, saved.sizes))
     }
 
@@ -196,7 +197,7 @@ impl Docker {
         let (manifest, blobs) = split(&Arc::new(file)).map_err(DockerError::Archive)?;
         if let Some((dir, path)) = self.cache.as_ref().zip(self.cache_file(image)) {
             let sizes = blobs.iter().map(|blob| (blob.digest, blob.size)).collect();
-            let saved = serde_json::to_vec(&Saved { manifest, sizes }).unwrap_or_default();
+            let saved = serde_json::to_vec(&CachedImage { manifest, sizes }).unwrap_or_default();
             // Best effort: a cache miss only costs another save.
             let _ = fs::create_dir_all(dir).and_then(|()| fs::write(path, saved));
         }

@@ -2,50 +2,50 @@
 //!
 //! Unlisted keys are errors, so none is silently dropped.
 
-use super::notes::Notes;
+use super::diagnostics::Diagnostics;
 use super::yaml::{Node, Value};
 use crate::model::suggest::nearest;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Treatment {
+pub(super) enum KeySupport {
     /// Supported; describes what the key maps to.
-    Taken(&'static str),
+    Supported(&'static str),
     /// Not applicable, and safe to ignore.
     Harmless,
     /// Ignored with a warning that gives the consequence and an alternative.
     Ignored(&'static str),
     /// Rejected, because the project would not work without it.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
-use Treatment::{Harmless, Ignored, Refused, Taken};
+use KeySupport::{Harmless, Ignored, Supported, Unsupported};
 
 /// The keys of a service. `[]` stands for the items of a list, and `*` for any name.
 #[rustfmt::skip]
-pub(super) const SERVICE: &[(&str, Treatment)] = &[
-    ("image", Taken("`image`; sent from this machine if no registry has it")),
-    ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache platform", Taken("built by the Docker of this machine, and sent")),
-    ("pull_policy", Taken("a tag is looked up at each `apply`, whatever this says")),
-    ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Taken("the field of that name")),
-    ("working_dir", Taken("`cwd`")),
-    ("environment env_file env_file[].path env_file[].required env_file[].format", Taken("`env`; passwords, tokens and keys become secrets")),
-    ("ports ports[].target ports[].published ports[].host_ip ports[].protocol ports[].app_protocol", Taken("a host name, or a TCP port of every node")),
-    ("expose", Taken("`expose`")),
-    ("volumes volumes[].type volumes[].source volumes[].target volumes[].read_only volumes[].tmpfs volumes[].tmpfs.size volumes[].tmpfs.mode volumes[].bind volumes[].bind.create_host_path volumes[].volume tmpfs", Taken("`volumes`")),
-    ("secrets secrets[].source secrets[].target", Taken("a secret, as a file")),
-    ("configs configs[].source configs[].target", Taken("a file that is sent with the release")),
-    ("depends_on depends_on.*.condition depends_on.*.required", Taken("the order of a release")),
-    ("networks networks.*.aliases container_name links", Taken("`uses`: the names by which others call it")),
-    ("healthcheck healthcheck.test healthcheck.interval healthcheck.timeout healthcheck.retries healthcheck.start_period healthcheck.disable", Taken("`health`")),
-    ("restart deploy.restart_policy deploy.restart_policy.condition", Taken("tells a one-time job from a service, which is always restarted")),
-    ("deploy deploy.mode deploy.replicas scale", Taken("`instances`")),
-    ("deploy.resources deploy.resources.limits deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations deploy.resources.reservations.memory mem_limit mem_reservation cpus", Taken("`memory`, `cpu`, `pids_limit`")),
-    ("deploy.placement deploy.placement.constraints", Taken("`constraints`")),
-    ("deploy.update_config deploy.update_config.order", Taken("`restart`")),
-    ("stop_signal stop_grace_period", Taken("`stop`")),
-    ("logging logging.driver logging.options", Taken("`log`")),
-    ("profiles extends", Taken("as in docker compose")),
-    ("privileged network_mode", Taken("only if `x-maelstrom` repeats it")),
+pub(super) const SERVICE: &[(&str, KeySupport)] = &[
+    ("image", Supported("`image`; sent from this machine if no registry has it")),
+    ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache platform", Supported("built by the Docker of this machine, and sent")),
+    ("pull_policy", Supported("a tag is looked up at each `apply`, whatever this says")),
+    ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Supported("the field of that name")),
+    ("working_dir", Supported("`cwd`")),
+    ("environment env_file env_file[].path env_file[].required env_file[].format", Supported("`env`; passwords, tokens and keys become secrets")),
+    ("ports ports[].target ports[].published ports[].host_ip ports[].protocol ports[].app_protocol", Supported("a host name, or a TCP port of every node")),
+    ("expose", Supported("`expose`")),
+    ("volumes volumes[].type volumes[].source volumes[].target volumes[].read_only volumes[].tmpfs volumes[].tmpfs.size volumes[].tmpfs.mode volumes[].bind volumes[].bind.create_host_path volumes[].volume tmpfs", Supported("`volumes`")),
+    ("secrets secrets[].source secrets[].target", Supported("a secret, as a file")),
+    ("configs configs[].source configs[].target", Supported("a file that is sent with the release")),
+    ("depends_on depends_on.*.condition depends_on.*.required", Supported("the order of a release")),
+    ("networks networks.*.aliases container_name links", Supported("`uses`: the names by which others call it")),
+    ("healthcheck healthcheck.test healthcheck.interval healthcheck.timeout healthcheck.retries healthcheck.start_period healthcheck.disable", Supported("`health`")),
+    ("restart deploy.restart_policy deploy.restart_policy.condition", Supported("tells a one-time job from a service, which is always restarted")),
+    ("deploy deploy.mode deploy.replicas scale", Supported("`instances`")),
+    ("deploy.resources deploy.resources.limits deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations deploy.resources.reservations.memory mem_limit mem_reservation cpus", Supported("`memory`, `cpu`, `pids_limit`")),
+    ("deploy.placement deploy.placement.constraints", Supported("`constraints`")),
+    ("deploy.update_config deploy.update_config.order", Supported("`restart`")),
+    ("stop_signal stop_grace_period", Supported("`stop`")),
+    ("logging logging.driver logging.options", Supported("`log`")),
+    ("profiles extends", Supported("as in docker compose")),
+    ("privileged network_mode", Supported("only if `x-maelstrom` repeats it")),
     ("tty stdin_open attach develop annotations cpu_shares cpu_count cpu_percent domainname deploy.labels deploy.endpoint_mode deploy.rollback_config deploy.placement.preferences deploy.update_config.parallelism deploy.update_config.delay deploy.update_config.failure_action deploy.update_config.monitor deploy.update_config.max_failure_ratio deploy.restart_policy.delay deploy.restart_policy.max_attempts deploy.restart_policy.window deploy.resources.reservations.cpus depends_on.*.restart healthcheck.start_interval ports[].mode ports[].name volumes[].consistency volumes[].bind.selinux networks.*.priority networks.*.gw_priority build.cache_from build.cache_to build.tags build.labels build.platforms build.provenance build.sbom secrets[].uid secrets[].gid secrets[].mode configs[].uid configs[].gid configs[].mode", Harmless),
     ("dns dns_search dns_opt", Ignored("containers use the resolver of their node's Docker; set it in /etc/docker/daemon.json")),
     ("networks.*.ipv4_address networks.*.ipv6_address networks.*.link_local_ips networks.*.mac_address networks.*.driver_opts networks.*.interface_name mac_address", Ignored("an instance has no fixed address; call the service by its name")),
@@ -56,25 +56,25 @@ pub(super) const SERVICE: &[(&str, Treatment)] = &[
     ("deploy.placement.max_replicas_per_node", Ignored("instances may share a node; write `x-maelstrom: {instances: {per_node: N}}`")),
     ("volumes[].volume.nocopy volumes[].bind.propagation volumes[].bind.recursive label_file", Ignored("Docker's default applies; leave the key out")),
     ("post_start pre_stop", Ignored("the hook does not run; move it into the command, or into a job")),
-    ("volumes_from", Refused("a service cannot take the mounts of another one; list the same named volumes in both")),
-    ("volumes[].volume.subpath volumes[].image", Refused("only whole volumes are mounted; use a volume of its own")),
-    ("pid ipc uts userns_mode isolation credential_spec device_cgroup_rules use_api_socket", Refused("a container has namespaces of its own, and Docker's defaults; run this one with docker itself")),
-    ("gpus runtime deploy.resources.reservations.devices deploy.resources.reservations.generic_resources models provider", Refused("instances use the default runtime of their node's Docker; list the files of a GPU under `devices`")),
-    ("build.dockerfile_inline build.additional_contexts build.secrets build.ssh build.extra_hosts build.shm_size build.ulimits build.privileged build.entitlements build.isolation", Refused("the build would lack it; run `docker compose build`, and then `maelctl apply --no-build`")),
+    ("volumes_from", Unsupported("a service cannot take the mounts of another one; list the same named volumes in both")),
+    ("volumes[].volume.subpath volumes[].image", Unsupported("only whole volumes are mounted; use a volume of its own")),
+    ("pid ipc uts userns_mode isolation credential_spec device_cgroup_rules use_api_socket", Unsupported("a container has namespaces of its own, and Docker's defaults; run this one with docker itself")),
+    ("gpus runtime deploy.resources.reservations.devices deploy.resources.reservations.generic_resources models provider", Unsupported("instances use the default runtime of their node's Docker; list the files of a GPU under `devices`")),
+    ("build.dockerfile_inline build.additional_contexts build.secrets build.ssh build.extra_hosts build.shm_size build.ulimits build.privileged build.entitlements build.isolation", Unsupported("the build would lack it; run `docker compose build`, and then `maelctl apply --no-build`")),
 ];
 
 /// The top-level keys.
 #[rustfmt::skip]
-pub(super) const TOP: &[(&str, Treatment)] = &[
-    ("name", Taken("the name of the project")),
-    ("services", Taken("components named `PROJECT-service`")),
-    ("volumes volumes.*.name volumes.*.external volumes.*.driver volumes.*.driver_opts", Taken("volumes named `PROJECT_volume`")),
-    ("networks networks.*.external networks.*.name networks.*.internal", Taken("who may call whom")),
-    ("secrets secrets.*.file secrets.*.environment secrets.*.external secrets.*.name", Taken("secrets")),
-    ("configs configs.*.file configs.*.content configs.*.environment configs.*.external configs.*.name", Taken("files")),
+pub(super) const TOP: &[(&str, KeySupport)] = &[
+    ("name", Supported("the name of the project")),
+    ("services", Supported("components named `PROJECT-service`")),
+    ("volumes volumes.*.name volumes.*.external volumes.*.driver volumes.*.driver_opts", Supported("volumes named `PROJECT_volume`")),
+    ("networks networks.*.external networks.*.name networks.*.internal", Supported("who may call whom")),
+    ("secrets secrets.*.file secrets.*.environment secrets.*.external secrets.*.name", Supported("secrets")),
+    ("configs configs.*.file configs.*.content configs.*.environment configs.*.external configs.*.name", Supported("files")),
     ("version volumes.*.labels networks.*.driver networks.*.driver_opts networks.*.attachable networks.*.labels networks.*.ipam networks.*.enable_ipv4 networks.*.enable_ipv6 secrets.*.labels configs.*.labels", Harmless),
-    ("include", Refused("other files are not read; name each with -f")),
-    ("models", Refused("no model is run; add its server as a service")),
+    ("include", Unsupported("other files are not read; name each with -f")),
+    ("models", Unsupported("no model is run; add its server as a service")),
 ];
 
 /// Keys whose value must be a scalar.
@@ -112,11 +112,11 @@ fn choices(path: &str, value: &Node) -> Option<&'static str> {
 /// Reports unknown, unsupported and malformed keys under `node`. `builds` is whether images will be
 /// built.
 pub(super) fn check(
-    table: &[(&str, Treatment)],
+    table: &[(&str, KeySupport)],
     node: &Node,
     prefix: &str,
     builds: bool,
-    notes: &Notes,
+    notes: &Diagnostics,
 ) {
     let all = || {
         table
@@ -144,22 +144,24 @@ pub(super) fn check(
                 );
             }
             Some(_) if matches!(value.value, Value::Null) => {}
-            Some(Refused(_)) if prefix == "build." && !builds => {}
+            Some(Unsupported(_)) if prefix == "build." && !builds => {}
             Some(Harmless) => notes.harmless(&shown),
             Some(Ignored(why)) => notes.warn(value, format!("{shown} is ignored: {why}")),
-            Some(Refused(why)) => notes.error(value, format!("{shown} is not supported: {why}")),
-            Some(Taken(_))
+            Some(Unsupported(why)) => {
+                notes.error(value, format!("{shown} is not supported: {why}"))
+            }
+            Some(Supported(_))
                 if SINGLE.split(' ').any(|key| key == path) && value.text().is_none() =>
             {
                 notes.error(value, format!("{shown} must be a single value"));
             }
-            Some(Taken(_)) if MAPS.split(' ').any(|key| key == path) && !value.is_map() => {
+            Some(Supported(_)) if MAPS.split(' ').any(|key| key == path) && !value.is_map() => {
                 notes.error(value, format!("{shown} must be a map"));
             }
-            Some(Taken(_)) if let Some(allowed) = choices(&path, value) => {
+            Some(Supported(_)) if let Some(allowed) = choices(&path, value) => {
                 notes.error(value, format!("{shown} must be one of {allowed}"));
             }
-            Some(Taken(_)) => {
+            Some(Supported(_)) => {
                 let below = |node, prefix: String| check(table, node, &prefix, builds, notes);
                 if has_below(&format!("{path}[].")) {
                     value

@@ -8,10 +8,10 @@ use std::path::{Component as Part, Path, PathBuf};
 
 use serde_json::json;
 
-use super::notes::Notes;
+use super::diagnostics::Diagnostics;
 use super::service::{Service, bytes};
 use super::yaml::{Node, read_text};
-use super::{Blob, Files, Project};
+use super::{Blob, ComposeFiles, Project};
 use crate::base::hash::hash64;
 use crate::model::cfg::VALUE_MAX;
 use crate::model::component::CREATE;
@@ -88,7 +88,7 @@ impl<'a> Mount<'a> {
     }
 
     /// The local path. `None` for volumes and for host paths on the nodes.
-    fn local_path(&self, files: &Files) -> Option<PathBuf> {
+    fn local_path(&self, files: &ComposeFiles) -> Option<PathBuf> {
         let source = self.source.filter(|_| self.is_path)?;
         let path = normal(&match source.strip_prefix('~') {
             Some(rest) => PathBuf::from(format!("{}{rest}", files.variables.get("HOME")?)),
@@ -100,7 +100,7 @@ impl<'a> Mount<'a> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Content {
+enum MountContent {
     Files,
     Data,
     Sources,
@@ -125,14 +125,14 @@ fn has_entries(path: &Path) -> bool {
 }
 
 /// The build context of a service's image, even if another service builds it.
-fn build_context(service: &Service<'_>, files: &Files) -> Option<PathBuf> {
+fn build_context(service: &Service<'_>, files: &ComposeFiles) -> Option<PathBuf> {
     let all = files
         .root
         .get("services")
         .map(Node::entries)
         .unwrap_or_default();
     let builds_it = |(name, other): &(String, Node)| {
-        let other = files.variables.filled(other, &Notes::default());
+        let other = files.variables.interpolated(other, &Diagnostics::default());
         let usual = format!("{}-{name}", files.name);
         let is_same = service.node.get_text("image") == other.get_text("image").or(Some(&usual));
         other.get("build").filter(|_| is_same).cloned()
@@ -144,36 +144,41 @@ fn build_context(service: &Service<'_>, files: &Files) -> Option<PathBuf> {
 }
 
 /// Classifies a local path mounted by a service.
-fn content(service: &Service<'_>, mount: &Mount<'_>, path: &Path, files: &Files) -> Content {
+fn content(
+    service: &Service<'_>,
+    mount: &Mount<'_>,
+    path: &Path,
+    files: &ComposeFiles,
+) -> MountContent {
     let (context, target) = (build_context(service, files), &mount.target);
     let is_config =
         target.ends_with(".d") || target.contains("initdb") || target.contains("/conf.d/");
     if path.is_file() {
-        Content::Files
+        MountContent::Files
     } else if context
         .as_ref()
         .is_some_and(|context| context.starts_with(path))
     {
-        Content::Sources
+        MountContent::Sources
     } else if has_entries(path) && (mount.read_only || is_config || files.dir.starts_with(path)) {
-        Content::Files
+        MountContent::Files
     } else if context.is_some_and(|context| path.starts_with(context))
         && has_entries(path)
         && !mount.is_named_data()
     {
-        Content::Sources
+        MountContent::Sources
     } else {
-        Content::Data
+        MountContent::Data
     }
 }
 
 /// Directories in which at least one service stores data. Read-only users mount the same volume.
-pub(super) fn data_folders(services: &[Service<'_>], files: &Files) -> BTreeSet<PathBuf> {
+pub(super) fn data_dirs(services: &[Service<'_>], files: &ComposeFiles) -> BTreeSet<PathBuf> {
     let of = |service: &Service<'_>| {
         let mounts = service.node.list("volumes").iter().filter_map(Mount::parse);
         let paths = mounts.filter_map(|mount| Some((mount.local_path(files)?, mount)));
-        let data =
-            paths.filter(|(path, mount)| content(service, mount, path, files) == Content::Data);
+        let data = paths
+            .filter(|(path, mount)| content(service, mount, path, files) == MountContent::Data);
         Vec::from_iter(data.map(|(path, _)| path))
     };
     services.iter().flat_map(of).collect()
@@ -192,17 +197,17 @@ fn plain(text: &str) -> String {
 }
 
 /// Reads the mounts of the services of one project.
-pub(super) struct Mounts<'a> {
-    pub(super) files: &'a Files,
+pub(super) struct MountTranslator<'a> {
+    pub(super) files: &'a ComposeFiles,
     /// The top-level keys, after interpolation.
     pub(super) top: &'a Node,
-    pub(super) data_folders: BTreeSet<PathBuf>,
+    pub(super) data_dirs: BTreeSet<PathBuf>,
     /// The source directory of each volume generated so far.
     pub(super) folders: BTreeMap<String, PathBuf>,
     pub(super) project: &'a mut Project,
 }
 
-impl Mounts<'_> {
+impl MountTranslator<'_> {
     pub(super) fn read(&mut self, service: &mut Service<'_>) {
         let node = service.node.clone();
         let mut mounts: Vec<Mount<'_>> = Vec::new();
@@ -254,7 +259,7 @@ impl Mounts<'_> {
                     volume(service, mount, &name);
                 }
                 (Some(source), Some(path)) => {
-                    if self.local(service, mount, source, &path) == Content::Sources {
+                    if self.local(service, mount, source, &path) == MountContent::Sources {
                         left_out.push(mount.target.clone());
                     }
                 }
@@ -313,14 +318,14 @@ impl Mounts<'_> {
         mount: &Mount<'_>,
         source: &str,
         path: &Path,
-    ) -> Content {
+    ) -> MountContent {
         let (notes, node) = (service.notes, mount.node);
         let content = match content(service, mount, path, self.files) {
-            Content::Files if self.data_folders.contains(path) => Content::Data,
-            content @ (Content::Files | Content::Data | Content::Sources) => content,
+            MountContent::Files if self.data_dirs.contains(path) => MountContent::Data,
+            content @ (MountContent::Files | MountContent::Data | MountContent::Sources) => content,
         };
         match content {
-            Content::Sources => {
+            MountContent::Sources => {
                 let text = format!("{source} is source code, which the image has, and is left out");
                 if build_context(service, self.files)
                     .is_some_and(|context| context.starts_with(path))
@@ -333,7 +338,7 @@ impl Mounts<'_> {
                     )
                 }
             }
-            Content::Files => {
+            MountContent::Files => {
                 if !mount.read_only {
                     let text = "is sent with each release, and is read-only; what the program changes needs a volume";
                     notes.note(node, format!("{source} {text}"));
@@ -346,7 +351,7 @@ impl Mounts<'_> {
                 }
                 self.send(service, node, path, &mount.target);
             }
-            Content::Data => {
+            MountContent::Data => {
                 let relative = path
                     .strip_prefix(&self.files.dir)
                     .unwrap_or_else(|_| Path::new(source));
@@ -523,7 +528,10 @@ fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         ..
     } = mount;
     if source.ends_with("docker.sock") {
-        let own = service.own("volumes").map(Node::items).unwrap_or_default();
+        let own = service
+            .extension("volumes")
+            .map(Node::items)
+            .unwrap_or_default();
         if !own
             .iter()
             .filter_map(Mount::parse)
@@ -544,7 +552,7 @@ fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         .any(|one| source.starts_with(one));
     if !is_system
         && service
-            .own("constraints")
+            .extension("constraints")
             .or_else(|| service.node.get("deploy.placement"))
             .is_none()
     {

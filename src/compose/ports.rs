@@ -28,7 +28,7 @@ const RANGE_MAX: u16 = 32;
 
 /// One port in `ports`.
 #[derive(Debug, Clone)]
-pub(super) struct Published {
+pub(super) struct PublishedPort {
     node: Node,
     /// The container port.
     pub(super) target: u16,
@@ -47,7 +47,7 @@ fn range(text: &str) -> Option<Vec<u16>> {
     (first > 0 && last.checked_sub(first)? < RANGE_MAX).then(|| Vec::from_iter(first..=last))
 }
 
-fn parse(node: &Node) -> Option<Vec<Published>> {
+fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
     let (address, published, target, protocol) = match node.text() {
         Some(text) => {
             let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -66,7 +66,7 @@ fn parse(node: &Node) -> Option<Vec<Published>> {
         Some(text) => range(text)?,
         None => Vec::new(),
     };
-    let port = |(index, target)| Published {
+    let port = |(index, target)| PublishedPort {
         node: node.clone(),
         target,
         published: published.get(index).copied(),
@@ -90,7 +90,7 @@ impl Service<'_> {
     }
 
     /// The service's published TCP ports, deduplicated.
-    pub(super) fn published(&self) -> Vec<Published> {
+    pub(super) fn published(&self) -> Vec<PublishedPort> {
         let mut all = Vec::new();
         for node in self.node.list("ports") {
             let text = format!(
@@ -114,7 +114,8 @@ impl Service<'_> {
             }
         }
         let (udp, mut tcp): (Vec<_>, Vec<_>) = all.into_iter().partition(|port| port.is_udp);
-        for Published { node, .. } in udp.iter().filter(|_| self.own("network").is_none()) {
+        for PublishedPort { node, .. } in udp.iter().filter(|_| self.extension("network").is_none())
+        {
             let text = "the nodes pass on no UDP; to listen on the node itself, add `x-maelstrom: {network: host}`";
             if tcp.is_empty() {
                 self.notes.error(node, text)
@@ -136,11 +137,11 @@ impl Service<'_> {
             .flatten()
     }
 
-    fn is_private(&self, port: &Published) -> bool {
+    fn is_private(&self, port: &PublishedPort) -> bool {
         STORE_PORTS.contains(&port.target) || (self.is_store() && port.target != 15672)
     }
 
-    fn speaks_http(&self, port: &Published) -> bool {
+    fn speaks_http(&self, port: &PublishedPort) -> bool {
         match port.node.get_text("app_protocol") {
             Some(protocol) => protocol.eq_ignore_ascii_case("http"),
             None => !self.is_private(port) && !TCP_PORTS.contains(&port.target),
@@ -152,7 +153,7 @@ impl Service<'_> {
 /// project's host name.
 pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String, Json> {
     let published = Vec::from_iter(services.iter().map(Service::published));
-    let http = |(service, ports): (&Service<'_>, &Vec<Published>)| {
+    let http = |(service, ports): (&Service<'_>, &Vec<PublishedPort>)| {
         Vec::from_iter(
             ports
                 .iter()
@@ -161,7 +162,7 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
         )
     };
     let mut http = Vec::from_iter(services.iter().zip(&published).map(http));
-    let is_public = |ports: &&Vec<Published>| ports.iter().any(|port| !port.is_loopback);
+    let is_public = |ports: &&Vec<PublishedPort>| ports.iter().any(|port| !port.is_loopback);
     // A loopback port is assumed to be meant for a reverse proxy, unless the project has public
     // HTTP ports.
     if http.iter().any(|ports| is_public(&ports)) || http.iter().flatten().count() > 1 {
@@ -186,7 +187,7 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
             format!("{label}.{host}")
         };
         for port in ports {
-            let Published { node, target, .. } = &port;
+            let PublishedPort { node, target, .. } = &port;
             let position = http.iter().position(|one| one.target == *target);
             let kind = if position.is_some() { "http" } else { "tcp" };
             if position == Some(0) {
@@ -197,7 +198,7 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
             let (name, section) = match (position, port.published) {
                 _ if service.has_own_source(kind)
                     || service
-                        .own("network")
+                        .extension("network")
                         .is_some_and(|one| one.text() == Some("host")) =>
                 {
                     continue;

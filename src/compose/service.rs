@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
-use super::Files;
-use super::docker::Build;
-use super::notes::Notes;
+use super::ComposeFiles;
+use super::diagnostics::Diagnostics;
+use super::docker::BuildSpec;
 use super::variables::{COMMANDS, argument_setting};
 use super::yaml::{Node, Value, read_text};
 use crate::model::cfg::{CfgName, VALUE_MAX};
@@ -69,7 +69,7 @@ pub(super) struct Service<'a> {
     pub(super) component: String,
     /// The service's YAML, after interpolation.
     pub(super) node: Node,
-    pub(super) notes: &'a Notes,
+    pub(super) notes: &'a Diagnostics,
     /// The definition being built. `origins` maps each field to its source key.
     pub(super) doc: Json,
     pub(super) origins: BTreeMap<String, Node>,
@@ -104,7 +104,7 @@ impl Service<'_> {
     }
 
     /// Looks up a key under `x-maelstrom`.
-    pub(super) fn own(&self, path: &str) -> Option<&Node> {
+    pub(super) fn extension(&self, path: &str) -> Option<&Node> {
         self.node.get("x-maelstrom")?.get(path)
     }
 
@@ -120,7 +120,7 @@ impl Service<'_> {
     }
 
     /// Translates the keys that do not depend on other services.
-    pub(super) fn read(&mut self, files: &Files) {
+    pub(super) fn read(&mut self, files: &ComposeFiles) {
         let node = self.node.clone();
         for (key, field) in PLAIN {
             let is_limit = ["pids_limit", "cpu"].contains(&field);
@@ -282,7 +282,7 @@ impl Service<'_> {
         }
     }
 
-    fn read_environment(&mut self, node: &Node, files: &Files) {
+    fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
         for one in node.list("env_file") {
             let path = one.get("path").unwrap_or(one).text().unwrap_or_default();
             match read_text(&files.dir.join(path)) {
@@ -335,7 +335,7 @@ impl Service<'_> {
             }
         }
         let kept = self
-            .own("secrets")
+            .extension("secrets")
             .map(Node::items)
             .unwrap_or_default()
             .iter()
@@ -346,7 +346,7 @@ impl Service<'_> {
 
     /// Returns the variables that interpolate a secret. Secrets in commands become settings, or
     /// produce a warning if that is impossible.
-    fn find_secrets(&mut self, files: &Files) -> Vec<String> {
+    fn find_secrets(&mut self, files: &ComposeFiles) -> Vec<String> {
         let written = files
             .root
             .get("services")
@@ -377,7 +377,7 @@ impl Service<'_> {
     fn read_privileges(&self, node: &Node) {
         if let Some(one) = node
             .get("privileged")
-            .filter(|one| one.is_true() && self.own("privileged").is_none())
+            .filter(|one| one.is_true() && self.extension("privileged").is_none())
         {
             let text = "privileged gives the container all of whichever node it runs on; if that is meant, add \
                         `x-maelstrom: {privileged: true}`, else use cap_add and devices";
@@ -385,7 +385,7 @@ impl Service<'_> {
         }
         let Some(mode) = node
             .get("network_mode")
-            .filter(|_| self.own("network").is_none())
+            .filter(|_| self.extension("network").is_none())
         else {
             return;
         };
@@ -408,14 +408,19 @@ impl Service<'_> {
     }
 
     /// Sets the image and returns its build parameters, if any.
-    pub(super) fn read_image(&mut self, files: &Files) -> Option<Build> {
+    pub(super) fn read_image(&mut self, files: &ComposeFiles) -> Option<BuildSpec> {
         let node = self.node.clone();
         let image = node.get("image").filter(|image| image.text() != Some(""));
         image
             .iter()
             .for_each(|image| self.set("image", image, image.json()));
         let Some(build) = node.get("build") else {
-            if image.is_none() && self.own("image").or_else(|| self.own("command")).is_none() {
+            if image.is_none()
+                && self
+                    .extension("image")
+                    .or_else(|| self.extension("command"))
+                    .is_none()
+            {
                 let lack = format!("service {} has neither image nor build", self.name);
                 match node.get("command") {
                     Some(command) => self.notes.note(
@@ -447,7 +452,7 @@ impl Service<'_> {
         if image.is_none() {
             self.set("image", build, self.component.clone());
         }
-        let mut new = Build::default();
+        let mut new = BuildSpec::default();
         new.platform = node.get_text("platform").map(str::to_owned);
         let named = build.get_text("dockerfile").map(|name| {
             if is_remote {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::keys::{SERVICE, TOP, Treatment};
+use super::keys::{KeySupport, SERVICE, TOP};
 use super::*;
 use crate::model::blob::Manifest;
 
@@ -22,9 +22,9 @@ fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
         working_dir: dir.path().to_owned(),
         ..Options::default()
     };
-    let notes = Notes::default();
+    let notes = Diagnostics::default();
     let project =
-        Files::open(&options, &notes).and_then(|files| files.translate(None, true, &notes));
+        ComposeFiles::open(&options, &notes).and_then(|files| files.translate(None, true, &notes));
     (
         project,
         String::from_iter(notes.take().iter().map(|note| format!("{note}\n"))),
@@ -41,16 +41,16 @@ fn doc<'a>(project: &'a Project, service: &str) -> &'a Json {
 }
 
 #[test]
-fn the_manual_has_the_table_of_keys() {
-    let row = |(keys, how): &(&str, Treatment)| {
+fn docs_match_key_table() {
+    let row = |(keys, how): &(&str, KeySupport)| {
         let keys = keys
             .split(' ')
             .map(|key| format!("`{}`", key.replace("[]", "").replace(".*", "")));
         let text = match how {
-            Treatment::Taken(text) => (*text).to_owned(),
-            Treatment::Harmless => "not needed".to_owned(),
-            Treatment::Ignored(text) => format!("**warning:** {text}"),
-            Treatment::Refused(text) => format!("**error:** {text}"),
+            KeySupport::Supported(text) => (*text).to_owned(),
+            KeySupport::Harmless => "not needed".to_owned(),
+            KeySupport::Ignored(text) => format!("**warning:** {text}"),
+            KeySupport::Unsupported(text) => format!("**error:** {text}"),
         };
         format!("| {} | {text} |\n", Vec::from_iter(keys).join(", "))
     };
@@ -67,7 +67,7 @@ fn the_manual_has_the_table_of_keys() {
 }
 
 #[test]
-fn variables_have_the_values_that_docker_compose_gives_them() {
+fn interpolation_matches_docker_compose() {
     let env = "A=1 # note\nexport B = 'x $A # y'\nC=\"${A}\\n\\$A\"\nD=\"two\nlines\"\nEMPTY=\nFROM_SHELL=file\r\nE=a#b\n";
     let cases = [
         ("$A ${B}", "1 x $A # y"),
@@ -90,7 +90,7 @@ fn variables_have_the_values_that_docker_compose_gives_them() {
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_line() {
+fn errors_include_line_numbers() {
     let bomb = (1..30).map(|n| format!("x-{n}: &a{n} [*a{0}, *a{0}]\n", n - 1));
     let bomb = format!("x-0: &a0 x\n{}", String::from_iter(bomb));
     let service = |more: &str| format!("services:\n  a:\n    image: x\n    {more}\n");
@@ -235,7 +235,7 @@ fn a_second_file_and_extends_are_merged_as_by_docker_compose() {
 }
 
 #[test]
-fn a_service_is_a_server_a_worker_or_a_job_by_what_the_others_say_of_it() {
+fn service_role_is_inferred_from_references() {
     let file = "services:
   web: {image: app, restart: always, ports: ['80:3000'], depends_on: [queue, search], environment: {API: 'http://api:9000'}}
   api: {image: api, command: serve}
@@ -295,7 +295,7 @@ fn http_gets_host_names_other_protocols_a_port_and_a_database_nothing() {
 }
 
 #[test]
-fn a_path_beside_the_file_is_sent_becomes_a_volume_or_is_left_out() {
+fn local_path_is_uploaded_becomes_volume_or_is_omitted() {
     let file = "services:
   app:
     build: .
@@ -343,7 +343,7 @@ fn a_path_beside_the_file_is_sent_becomes_a_volume_or_is_left_out() {
 }
 
 #[test]
-fn passwords_leave_the_definition_and_sizes_count_as_in_docker() {
+fn passwords_become_secrets_and_sizes_match_docker() {
     let file = "services:
   a:
     image: x
@@ -367,7 +367,7 @@ fn passwords_leave_the_definition_and_sizes_count_as_in_docker() {
 }
 
 #[test]
-fn what_is_made_of_a_secret_is_a_secret_or_gets_a_warning() {
+fn value_derived_from_secret_is_secret_or_warns() {
     let file = "services:
   a:
     image: x

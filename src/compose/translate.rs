@@ -6,26 +6,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value as Json, json};
 
-use super::calls::{Calls, Role};
-use super::mounts::{self, Mounts};
-use super::notes::Notes;
+use super::call_graph::{CallGraph, ServiceRole};
+use super::diagnostics::Diagnostics;
+use super::mounts::{self, MountTranslator};
 use super::service::Service;
 use super::yaml::{Node, Value};
-use super::{Files, Project, keys, ports};
+use super::{ComposeFiles, Project, keys, ports};
 use crate::admin::api::ComponentSpec;
-use crate::deploy::release::circle;
+use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
 use crate::model::component::merge;
 use crate::model::source::Trigger;
-use crate::model::{Component, Invalid, Source};
+use crate::model::{Component, Source, ValidationErrors};
 
 /// `x-maelstrom` lists that are appended to the service's. Other values override.
 const JOINED: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
 
-impl Files {
+impl ComposeFiles {
     /// Translates the project. `host` overrides the host name in the file; `builds` is whether
     /// images will be built. On failure, records an error in `notes` and returns `None`.
-    pub fn translate(&self, host: Option<&str>, builds: bool, notes: &Notes) -> Option<Project> {
+    pub fn translate(
+        &self,
+        host: Option<&str>,
+        builds: bool,
+        notes: &Diagnostics,
+    ) -> Option<Project> {
         keys::check(keys::TOP, &self.root, "", builds, notes);
         let kept = ["volumes", "networks", "secrets", "configs", "x-maelstrom"];
         let top = self
@@ -35,7 +40,7 @@ impl Files {
             .filter(|(key, _)| kept.contains(&&**key));
         let top = self
             .variables
-            .filled(&self.root.with(Value::Map(top.cloned().collect())), notes);
+            .interpolated(&self.root.with(Value::Map(top.cloned().collect())), notes);
         for (key, node) in top
             .get("x-maelstrom")
             .map(Node::entries)
@@ -61,24 +66,24 @@ impl Files {
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
         }
-        let data_folders = mounts::data_folders(&services, self);
-        let mut mounts = Mounts {
+        let data_dirs = mounts::data_dirs(&services, self);
+        let mut mounts = MountTranslator {
             files: self,
             top: &top,
-            data_folders,
+            data_dirs,
             folders: BTreeMap::new(),
             project: &mut project,
         };
         services.iter_mut().for_each(|service| mounts.read(service));
         check_networks(&services, &top, notes);
-        let calls = Calls {
+        let calls = CallGraph {
             services: &services,
         };
         let roles = Vec::from_iter(services.iter().map(|service| calls.role(service)));
-        let runs = |(service, role): (&Service<'_>, &Role)| match service.own("run") {
+        let runs = |(service, role): (&Service<'_>, &ServiceRole)| match service.extension("run") {
             Some(run) => run.is_true(),
             None => {
-                *role == Role::Job
+                *role == ServiceRole::Job
                     && (calls.must_complete(service) || service.own_sources().is_empty())
             }
         };
@@ -115,7 +120,7 @@ impl Files {
     pub fn host(&self) -> Option<String> {
         let filled = self
             .variables
-            .filled(self.root.get("x-maelstrom.host")?, &Notes::default());
+            .interpolated(self.root.get("x-maelstrom.host")?, &Diagnostics::default());
         filled
             .text()
             .filter(|host| !host.is_empty())
@@ -123,7 +128,7 @@ impl Files {
     }
 
     /// The services enabled by the active profiles.
-    fn services<'a>(&'a self, builds: bool, notes: &'a Notes) -> Option<Vec<Service<'a>>> {
+    fn services<'a>(&'a self, builds: bool, notes: &'a Diagnostics) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
         for (name, node) in self
             .root
@@ -147,7 +152,7 @@ impl Files {
                 );
                 continue;
             }
-            let node = self.variables.filled_service(node, notes);
+            let node = self.variables.interpolated_service(node, notes);
             if ["deploy.replicas", "scale"]
                 .iter()
                 .any(|key| node.get_text(key) == Some("0"))
@@ -197,7 +202,11 @@ impl Files {
     }
 
     /// Maps each component to its dependencies, and reports cycles.
-    fn order(&self, services: &[Service<'_>], notes: &Notes) -> BTreeMap<String, BTreeSet<String>> {
+    fn order(
+        &self,
+        services: &[Service<'_>],
+        notes: &Diagnostics,
+    ) -> BTreeMap<String, BTreeSet<String>> {
         let mut after = BTreeMap::new();
         for service in services {
             let mut before = BTreeSet::new();
@@ -227,7 +236,7 @@ impl Files {
             }
             after.insert(service.component.clone(), before);
         }
-        if let Some(names) = circle(&after) {
+        if let Some(names) = find_cycle(&after) {
             let members =
                 Vec::from_iter(services.iter().filter(|one| names.contains(&one.component)));
             let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
@@ -243,7 +252,7 @@ impl Files {
     }
 }
 
-fn check_networks(services: &[Service<'_>], top: &Node, notes: &Notes) {
+fn check_networks(services: &[Service<'_>], top: &Node, notes: &Diagnostics) {
     for service in services
         .iter()
         .filter(|one| one.node.get("network_mode").is_none())
@@ -259,7 +268,9 @@ fn check_networks(services: &[Service<'_>], top: &Node, notes: &Notes) {
                     let external = network
                         .get("external")
                         .filter(|one| one.is_true() || one.is_map());
-                    if let Some(external) = external.filter(|_| service.own("network").is_none()) {
+                    if let Some(external) =
+                        external.filter(|_| service.extension("network").is_none())
+                    {
                         let text = format!(
                             "network {name} is made elsewhere, on one machine; remove it and call other projects with \
                              `x-maelstrom: {{uses: [NAME]}}`, or create it on each node and write `x-maelstrom: {{network: NAME}}`"
@@ -279,9 +290,9 @@ fn check_networks(services: &[Service<'_>], top: &Node, notes: &Notes) {
 
 impl Service<'_> {
     /// Applies Docker Compose's implicit defaults where Maelstrom's differ.
-    fn infer(&mut self, role: Role, uses: BTreeMap<String, String>, called: BTreeSet<u16>) {
+    fn infer(&mut self, role: ServiceRole, uses: BTreeMap<String, String>, called: BTreeSet<u16>) {
         let node = self.node.clone();
-        let is_function = self.own("kind").and_then(Node::text) == Some("function");
+        let is_function = self.extension("kind").and_then(Node::text) == Some("function");
         let is_container = self.doc.get("image").is_some();
         for (name, component) in uses {
             self.push("uses", &node, format!("{name}={component}"));
@@ -290,16 +301,16 @@ impl Service<'_> {
             _ if is_function => {
                 return drop(self.doc.as_object_mut().map(|doc| doc.remove("port")));
             }
-            Role::Server => self.set("kind", &node, "service"),
-            Role::Worker => {
+            ServiceRole::Server => self.set("kind", &node, "service"),
+            ServiceRole::Worker => {
                 self.set("kind", &node, "worker");
                 if node.get("stop_grace_period").is_none() {
                     self.set("stop.grace", &node, "10s");
                 }
             }
-            Role::Job => self.set("kind", &node, "job"),
-            Role::Unknown { .. } if self.doc.get("start_timeout").is_some() => {}
-            Role::Unknown { is_awaited } => {
+            ServiceRole::Job => self.set("kind", &node, "job"),
+            ServiceRole::Unknown { .. } if self.doc.get("start_timeout").is_some() => {}
+            ServiceRole::Unknown { is_awaited } => {
                 let time = if is_awaited { "2m" } else { "30s" };
                 self.set("start_timeout", &node, time);
                 let text = format!(
@@ -314,27 +325,27 @@ impl Service<'_> {
             self.set("port_variable", &node, false);
         }
         match role {
-            Role::Server => {
+            ServiceRole::Server => {
                 let published = self.published().into_iter().map(|port| port.target);
                 let mut ports = BTreeSet::from_iter(published.chain(self.exposed()).chain(called));
                 ports.retain(|port| self.doc["port"] != *port);
                 self.set("expose", &node, Json::from_iter(ports.into_iter().take(32)));
             }
-            Role::Job | Role::Worker => {
+            ServiceRole::Job | ServiceRole::Worker => {
                 let fields = self.doc.as_object_mut().into_iter();
                 fields.for_each(|doc| {
                     doc.retain(|field, _| {
-                        field != "port" && (field != "health" || role == Role::Worker)
+                        field != "port" && (field != "health" || role == ServiceRole::Worker)
                     })
                 });
             }
-            Role::Unknown { .. } => {}
+            ServiceRole::Unknown { .. } => {}
         }
         let replicas = self.infer_scale(role);
         // Docker resolves a container's host name to its own address.
         if is_container
             && replicas == Some(1)
-            && role != Role::Job
+            && role != ServiceRole::Job
             && self.doc.get("hostname").is_none()
             && self.name.len() < 64
         {
@@ -344,11 +355,11 @@ impl Service<'_> {
 
     /// Sets instance limits to match Docker Compose's static replica count. Returns the count if it
     /// is fixed.
-    fn infer_scale(&mut self, role: Role) -> Option<u32> {
+    fn infer_scale(&mut self, role: ServiceRole) -> Option<u32> {
         let node = self.node.clone();
         let own = |field: &str| {
-            self.own(field)
-                .or_else(|| self.own(&format!("instances.{field}")))
+            self.extension(field)
+                .or_else(|| self.extension(&format!("instances.{field}")))
                 .cloned()
         };
         let (min, max) = (own("min"), own("max"));
@@ -366,7 +377,7 @@ impl Service<'_> {
         let (replicas, at) =
             given.map_or_else(|| (json!("1"), &node), |given| (given.json(), given));
         let count = |value: &Json| value.as_str()?.parse::<u32>().ok();
-        if role != Role::Job && min.is_none() {
+        if role != ServiceRole::Job && min.is_none() {
             self.set("instances.min", at, replicas.clone());
         }
         let is_fixed =
@@ -376,7 +387,7 @@ impl Service<'_> {
         }
         let writes = |one: &Json| one["type"] == "volume" && one["read_only"] == false;
         let is_bound = self
-            .own("constraints")
+            .extension("constraints")
             .or_else(|| node.get("deploy.placement"))
             .is_some();
         if count(&replicas) > Some(1)
@@ -395,7 +406,7 @@ impl Service<'_> {
     /// The event sources in `x-maelstrom`, keyed either by kind or by name under `sources`.
     fn own_sources(&self) -> Vec<(String, Node)> {
         let direct = Trigger::NAMES.iter().filter_map(|kind| {
-            let section = self.own(kind)?;
+            let section = self.extension(kind)?;
             let name = if *kind == "http" { "" } else { kind };
             Some((
                 name.to_owned(),
@@ -403,7 +414,7 @@ impl Service<'_> {
             ))
         });
         let listed = self
-            .own("sources")
+            .extension("sources")
             .filter(|all| !all.is_map())
             .map(Node::items)
             .unwrap_or_default();
@@ -414,7 +425,7 @@ impl Service<'_> {
         direct
             .chain(listed)
             .chain(
-                self.own("sources")
+                self.extension("sources")
                     .map(Node::entries)
                     .unwrap_or_default()
                     .to_vec(),
@@ -440,7 +451,7 @@ impl Service<'_> {
             merge(&mut doc, &json!({"component": self.component}));
             match name.parse().map(|name| Source::parse(&name, &doc)) {
                 Ok(Ok(_)) => {}
-                Ok(Err(Invalid(errors))) => errors.iter().for_each(|error| {
+                Ok(Err(ValidationErrors(errors))) => errors.iter().for_each(|error| {
                     self.notes
                         .error(node.get(&error.field).unwrap_or(&node), error.to_string())
                 }),

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use super::Options;
-use super::notes::{Level, Notes, Place};
+use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 use super::service::is_secret;
 use super::yaml::{Node, Value, read_text};
 
@@ -33,7 +33,7 @@ pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
 pub(super) struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    pub(super) fn read(options: &Options, dir: &Path, notes: &Notes) -> Self {
+    pub(super) fn read(options: &Options, dir: &Path, notes: &Diagnostics) -> Self {
         let mut all = Self(options.environment.clone());
         let given = options
             .env_files
@@ -82,9 +82,9 @@ impl Variables {
         }
     }
 
-    /// [`Self::filled`] for a service. In its commands, a secret becomes `$(SETTING)` instead.
-    pub(super) fn filled_service(&self, service: &Node, notes: &Notes) -> Node {
-        let mut filled = self.filled(service, notes);
+    /// [`Self::interpolated`] for a service. In its commands, a secret becomes `$(SETTING)` instead.
+    pub(super) fn interpolated_service(&self, service: &Node, notes: &Diagnostics) -> Node {
+        let mut filled = self.interpolated(service, notes);
         for path in COMMANDS {
             let place = path
                 .split('.')
@@ -96,26 +96,32 @@ impl Variables {
                         hiding.0.insert(name, format!("$({setting})"));
                     }
                 }
-                *place = hiding.filled(written, &Notes::default());
+                *place = hiding.interpolated(written, &Diagnostics::default());
             }
         }
         filled
     }
 
     /// Returns a copy of the tree with variables interpolated.
-    pub(super) fn filled(&self, node: &Node, notes: &Notes) -> Node {
+    pub(super) fn interpolated(&self, node: &Node, notes: &Diagnostics) -> Node {
         node.with(match &node.value {
             Value::Null => Value::Null,
-            Value::Text(text) => {
-                Value::Text(fill(text, &|name| self.get(name), (notes, &node.place), 0))
-            }
-            Value::List(items) => {
-                Value::List(items.iter().map(|one| self.filled(one, notes)).collect())
-            }
+            Value::Text(text) => Value::Text(interpolate(
+                text,
+                &|name| self.get(name),
+                (notes, &node.place),
+                0,
+            )),
+            Value::List(items) => Value::List(
+                items
+                    .iter()
+                    .map(|one| self.interpolated(one, notes))
+                    .collect(),
+            ),
             Value::Map(entries) => Value::Map(
                 entries
                     .iter()
-                    .map(|(key, one)| (key.clone(), self.filled(one, notes)))
+                    .map(|(key, one)| (key.clone(), self.interpolated(one, notes)))
                     .collect(),
             ),
         })
@@ -126,13 +132,13 @@ impl Variables {
         &self,
         text: &str,
         shown: &str,
-        notes: &Notes,
+        notes: &Diagnostics,
     ) -> BTreeMap<String, String> {
         let (mut all, mut rest) = (
             BTreeMap::<String, String>::new(),
             text.trim_start_matches('\u{feff}'),
         );
-        let mut place = Place {
+        let mut place = SourceLocation {
             file: Rc::from(shown),
             line: 1,
         };
@@ -151,7 +157,7 @@ impl Variables {
             let value = if statement.is_empty() || statement.starts_with('#') {
                 None
             } else if name.is_empty() || !name.bytes().all(is_name) {
-                notes.add(Level::Error, Some(&place), "the line is not NAME=VALUE");
+                notes.add(Severity::Error, Some(&place), "the line is not NAME=VALUE");
                 None
             } else if value.is_empty() {
                 self.get(name).map(str::to_owned)
@@ -163,14 +169,14 @@ impl Variables {
                     Some(Ok((text, after))) => {
                         next = after.split_once('\n').map_or("", |(_, next)| next);
                         Some(if from.starts_with('"') {
-                            fill(&text, &lookup, (notes, &place), 0)
+                            interpolate(&text, &lookup, (notes, &place), 0)
                         } else {
                             text
                         })
                     }
                     Some(Err(())) => {
                         notes.add(
-                            Level::Error,
+                            Severity::Error,
                             Some(&place),
                             format!("the quote of {name} is not closed"),
                         );
@@ -178,7 +184,7 @@ impl Variables {
                     }
                     None => {
                         let text = value[1..].split(" #").next().unwrap_or_default().trim();
-                        Some(fill(text, &lookup, (notes, &place), 0))
+                        Some(interpolate(text, &lookup, (notes, &place), 0))
                     }
                 }
             };
@@ -195,7 +201,7 @@ pub fn read_env_file(
     text: &str,
     shown: &str,
     environment: BTreeMap<String, String>,
-    notes: &Notes,
+    notes: &Diagnostics,
 ) -> BTreeMap<String, String> {
     Variables(environment).env_file(text, shown, notes)
 }
@@ -230,10 +236,15 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
     Some(Err(()))
 }
 
-type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
+type VariableLookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
 
 /// Interpolates variables into a string.
-fn fill(text: &str, lookup: Lookup<'_, '_>, at: (&Notes, &Place), depth: usize) -> String {
+fn interpolate(
+    text: &str,
+    lookup: VariableLookup<'_, '_>,
+    at: (&Diagnostics, &SourceLocation),
+    depth: usize,
+) -> String {
     let tell = |level, text: String| at.0.add(level, Some(at.1), text);
     let (mut filled, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('$') {
@@ -243,7 +254,7 @@ fn fill(text: &str, lookup: Lookup<'_, '_>, at: (&Notes, &Place), depth: usize) 
                 Some(end) => (&inner[..end], &inner[end + 1..]),
                 None => {
                     tell(
-                        Level::Error,
+                        Severity::Error,
                         "a ${ is not closed; write $$ for a dollar sign".to_owned(),
                     );
                     return filled;
@@ -260,9 +271,11 @@ fn fill(text: &str, lookup: Lookup<'_, '_>, at: (&Notes, &Place), depth: usize) 
         let (name, operation) = expression.split_at(name_length(expression));
         let value = lookup(name).filter(|value| !value.is_empty() || !operation.starts_with(':'));
         let mut word = operation.strip_prefix(':').unwrap_or(operation).chars();
-        let (sign, word) = (word.next(), || fill(word.as_str(), lookup, at, depth + 1));
+        let (sign, word) = (word.next(), || {
+            interpolate(word.as_str(), lookup, at, depth + 1)
+        });
         match (sign, value) {
-            _ if name.is_empty() || operation == ":" => tell(Level::Error, FORMS.to_owned()),
+            _ if name.is_empty() || operation == ":" => tell(Severity::Error, FORMS.to_owned()),
             (None | Some('-' | '?'), Some(value)) => filled.push_str(value),
             (Some('-'), None) | (Some('+'), Some(_)) => filled.push_str(&word()),
             (Some('+'), None) => {}
@@ -270,21 +283,21 @@ fn fill(text: &str, lookup: Lookup<'_, '_>, at: (&Notes, &Place), depth: usize) 
                 let why = Some(word()).filter(|why| !why.is_empty());
                 let why = why.map(|why| format!(": {why}")).unwrap_or_default();
                 tell(
-                    Level::Error,
+                    Severity::Error,
                     format!("variable {name} has no value{why}; set it in .env or in the shell"),
                 );
             }
             (None, None) => tell(
-                Level::Warning,
+                Severity::Warning,
                 format!(
                     "variable {name} has no value, so it is empty; set it in .env, or write $$ for a dollar sign"
                 ),
             ),
-            (Some(_), _) => tell(Level::Error, FORMS.to_owned()),
+            (Some(_), _) => tell(Severity::Error, FORMS.to_owned()),
         }
         if filled.len() > VALUE_MAX {
             tell(
-                Level::Error,
+                Severity::Error,
                 format!("the value has more than {VALUE_MAX} bytes"),
             );
             return String::new();

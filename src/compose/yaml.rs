@@ -11,7 +11,7 @@ use std::rc::Rc;
 use serde_json::Value as Json;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
-use super::notes::{Level, Notes, Place};
+use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 
 /// Maximum file size in bytes. The largest of 98 sampled files (Sentry's) is 30 KiB.
 const FILE_MAX: u64 = 4 << 20;
@@ -39,7 +39,7 @@ const PAIRS: [&str; 6] = [
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     /// Source location. For a map value, this is the line of its key.
-    pub(super) place: Place,
+    pub(super) place: SourceLocation,
     pub(super) value: Value,
     /// Whether the value is tagged `!override` or `!reset`, and so replaces the value from an
     /// earlier file.
@@ -57,13 +57,13 @@ pub(super) enum Value {
 impl Node {
     /// Parses a file whose root is a map. On failure, records an error in `notes` and returns
     /// `None`.
-    pub(super) fn read(path: &Path, shown: &str, notes: &Notes) -> Option<Self> {
+    pub(super) fn read(path: &Path, shown: &str, notes: &Diagnostics) -> Option<Self> {
         let read =
             read_text(path).map_err(|error| notes.fail(format!("cannot read {shown}: {error}")));
         let text = read.ok()?;
-        let mut reader = Reader {
+        let mut reader = TreeBuilder {
             events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
-            place: Place {
+            place: SourceLocation {
                 file: Rc::from(shown),
                 line: 1,
             },
@@ -81,7 +81,7 @@ impl Node {
             } else {
                 &problem.to_string()
             };
-            notes.add(Level::Error, Some(&reader.place), problem);
+            notes.add(Severity::Error, Some(&reader.place), problem);
         });
         read.ok()
     }
@@ -295,14 +295,14 @@ enum ParseError {
 }
 
 /// Builds the tree from the events of the parser. Errors refer to `place`.
-struct Reader<'a> {
+struct TreeBuilder<'a> {
     events: Parser<'a, StrInput<'a>>,
-    place: Place,
+    place: SourceLocation,
     anchors: BTreeMap<usize, Node>,
     size: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> TreeBuilder<'a> {
     /// The next event that is part of a value. `None` at the end of the file.
     fn next(&mut self) -> Result<Option<Event<'a>>, ParseError> {
         for found in self.events.by_ref() {

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::Wall;
 
 /// Width of the logical counter in an [`Hlc`]. The other 48 bits hold milliseconds, up to the year
@@ -80,7 +80,7 @@ impl Clock {
     /// rows to be overwritten. More than 65,536 timestamps in one millisecond run into the next.
     /// Returns `None` beyond [`Hlc::LAST`]; the clock is unchanged then.
     pub fn tick(&mut self, now: Wall, seen: Hlc) -> Option<Hlc> {
-        if mutants::is(Bug::ClockNotRaised) {
+        if mutants::is(Mutant::ClockNotRaised) {
             self.last = Hlc(self.last.0 + 1).max(Hlc::from_wall(now));
             return Some(self.last);
         }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn it_never_goes_back_when_the_wall_clock_does() {
+    fn clock_is_monotonic_when_wall_clock_goes_back() {
         let mut clock = Clock::default();
         assert_eq!(
             (tick(&mut clock, 1000), tick(&mut clock, 1)),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_after_the_moment_that_was_made_durable() {
+    fn clock_resumes_after_high_water_mark() {
         assert_eq!(
             tick(&mut Clock::new(Hlc::from_wall(Wall(5000))), 10),
             "5000.1"
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_wall_clock_at_the_end_of_time_it_goes_on_where_it_was() {
+    fn clock_recovers_from_out_of_range_wall_time() {
         let mut clock = Clock::default();
         assert_eq!(clock.tick(Wall(u64::MAX), Hlc::default()), None);
         assert_eq!(clock.tick(Wall(1000), Hlc(u64::MAX)), None);

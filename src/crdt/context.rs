@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_covers_a_writer_up_to_its_moment_and_never_goes_back() {
+    fn covers_writes_up_to_timestamp_and_never_regresses() {
         let (writer, dot) = (NodeId(7), |at| Dot {
             at: Hlc(at),
             by: NodeId(7),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_that_cannot_be_is_not_covered() {
+    fn out_of_range_timestamp_is_not_covered() {
         let context: VersionVector = [(NodeId(7), Hlc(u64::MAX)), (NodeId(8), Hlc::LAST)]
             .into_iter()
             .collect();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_grow_beyond_its_bound() {
+    fn writer_count_is_bounded() {
         let mut context: VersionVector = (0..5000).map(|id| (NodeId(id), Hlc(1))).collect();
         assert_eq!(context.len(), WRITERS_MAX);
         assert!(context.raise(NodeId(0), Hlc(2)) && !context.raise(NodeId(4999), Hlc(2)));

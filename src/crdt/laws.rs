@@ -10,36 +10,36 @@ use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
 use crate::crdt::clock::Hlc;
-use crate::crdt::owned::{Owned, OwnedRow, OwnedVersion};
-use crate::crdt::registry::{Expect, Registry, Write};
+use crate::crdt::owned::{OwnedRow, OwnedRows, OwnedVersion};
+use crate::crdt::registry::{Registry, Write, WritePrecondition};
 use crate::crdt::row::{Dot, Key, Kind, Register, Row, SIBLINGS_MAX};
 
 const NODES: usize = 4;
 const KEYS: u64 = 3;
 
 /// The writes to a key that a node has seen, according to the model.
-type Seen = BTreeSet<Dot>;
+type CausalHistory = BTreeSet<Dot>;
 
 struct Message {
     to: usize,
     key: Key,
     bytes: Vec<u8>,
-    seen: Seen,
+    seen: CausalHistory,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     nodes: Vec<Registry>,
     /// Per-node wall clock skew, in milliseconds.
     skew: Vec<u64>,
-    seen: Vec<BTreeMap<Key, Seen>>,
+    seen: Vec<BTreeMap<Key, CausalHistory>>,
     /// Every write, with the writes that its writer had seen.
-    writes: BTreeMap<Key, BTreeMap<Dot, (Seen, Option<Row>)>>,
+    writes: BTreeMap<Key, BTreeMap<Dot, (CausalHistory, Option<Row>)>>,
     in_flight: Vec<Message>,
     now: u64,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::from_seed(seed);
         Self {
@@ -84,7 +84,7 @@ impl World {
         let write = Write {
             key: key.clone(),
             row: row.clone(),
-            expect: Expect::Any,
+            expect: WritePrecondition::Any,
         };
         let wall = self.wall(node);
         let written = self.nodes[node].write(vec![write], wall).expect("a write");
@@ -178,7 +178,7 @@ impl World {
         }
         for (key, writes) in &self.writes {
             // Expect exactly the writes that no other write causally supersedes.
-            let replaced: Seen = writes
+            let replaced: CausalHistory = writes
                 .values()
                 .flat_map(|(seen, _)| seen.iter().copied())
                 .collect();
@@ -208,9 +208,9 @@ impl World {
 }
 
 #[test]
-fn nodes_end_equal_with_no_put_lost_and_none_come_back() {
+fn nodes_converge_without_lost_or_resurrected_writes() {
     for seed in 0..500 {
-        let mut world = World::new(seed);
+        let mut world = Simulation::new(seed);
         for _ in 0..60 {
             world.step();
         }
@@ -264,8 +264,8 @@ fn owned_row() -> impl Strategy<Value = (u64, u64, OwnedRow)> {
     )
 }
 
-fn owned_of(rows: &[(u64, u64, OwnedRow)]) -> Owned {
-    let mut owned = Owned::default();
+fn owned_of(rows: &[(u64, u64, OwnedRow)]) -> OwnedRows {
+    let mut owned = OwnedRows::default();
     for (owner, name, row) in rows {
         owned.merge(
             NodeId(*owner),
@@ -278,7 +278,7 @@ fn owned_of(rows: &[(u64, u64, OwnedRow)]) -> Owned {
 
 proptest! {
     #[test]
-    fn merging_registers_commutes_associates_and_repeats(seed in any::<u64>()) {
+    fn register_merge_is_commutative_associative_and_idempotent(seed in any::<u64>()) {
         let all = registers(seed);
         for a in &all {
             prop_assert_eq!(&a.merge(a), a);
@@ -295,7 +295,7 @@ proptest! {
     }
 
     #[test]
-    fn owned_rows_end_equal_in_any_order_and_number(
+    fn owned_rows_converge_under_reordering_and_duplication(
         rows in proptest::collection::vec(owned_row(), 0..20), seed in any::<u64>(),
     ) {
         let mut rng = Rng::from_seed(seed);

@@ -38,9 +38,9 @@ impl OwnedRow {
 ///
 /// Invariant: all rows of one owner have the same epoch, the highest seen.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Owned(BTreeMap<NodeId, (u64, BTreeMap<Key, OwnedRow>)>);
+pub struct OwnedRows(BTreeMap<NodeId, (u64, BTreeMap<Key, OwnedRow>)>);
 
-impl Owned {
+impl OwnedRows {
     /// Merges a row. Returns whether that changed anything. A row of a higher epoch replaces all
     /// rows of the earlier one.
     pub fn merge(&mut self, owner: NodeId, key: Key, row: OwnedRow) -> bool {

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::Wall;
 use crate::crdt::clock::{Clock, Hlc};
 use crate::crdt::context::VersionVector;
 use crate::crdt::row::{Dot, Key, KeyError, Kind, ROW_MAX, Register, Row, RowError, Version};
-use crate::crdt::tree::{Tree, TreeKey};
+use crate::crdt::tree::{HashTree, TreeKey};
 
 /// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expect {
+pub enum WritePrecondition {
     /// No precondition. The write resolves a conflict if there is one.
     Any,
     /// The row does not exist. A conflict between a delete and a put counts as an existing row.
@@ -33,7 +33,7 @@ pub struct Write {
     pub key: Key,
     /// `None` deletes the row.
     pub row: Option<Row>,
-    pub expect: Expect,
+    pub expect: WritePrecondition,
 }
 
 /// A changed register, which must be persisted before it is replicated.
@@ -46,7 +46,7 @@ pub struct Change {
 
 /// An accepted write.
 #[derive(Debug)]
-pub struct Written {
+pub struct WriteReceipt {
     /// Changes to persist before the write is acknowledged; empty for a no-op.
     pub changed: Vec<Change>,
     /// The version of the batch's last key; `None` if the batch deletes that key and it never
@@ -57,7 +57,7 @@ pub struct Written {
     undo: Vec<(Key, Option<Register>, Version)>,
 }
 
-impl Written {
+impl WriteReceipt {
     #[must_use]
     pub fn is_unchanged(&self) -> bool {
         self.changed.is_empty()
@@ -69,13 +69,13 @@ impl Written {
 pub enum PutError {
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// [`Expect::Absent`], but the row exists.
+    /// [`WritePrecondition::Absent`], but the row exists.
     #[error("{key} exists already, version {found}")]
     Exists { key: Key, found: Version },
-    /// [`Expect::Version`], but the row does not exist.
+    /// [`WritePrecondition::Version`], but the row does not exist.
     #[error("{key} does not exist; expected was version {expected}")]
     Absent { key: Key, expected: Version },
-    /// [`Expect::Version`], but the row was changed since it was read.
+    /// [`WritePrecondition::Version`], but the row was changed since it was read.
     #[error(
         "{key} was changed in the meantime: it has version {found}, expected was {expected}; read \
          it again"
@@ -107,13 +107,13 @@ pub enum PutError {
 
 /// The result of merging a peer's register.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Merged {
+pub enum MergeOutcome {
     /// The remote register contained nothing new.
     Unchanged,
     /// The local register changed. Persist the change, then propagate it.
     Changed(Change),
     /// The merge failed; the local register is unchanged.
-    Refused(RowError),
+    Rejected(RowError),
 }
 
 #[derive(Debug, Clone)]
@@ -145,7 +145,7 @@ pub struct Registry {
     node: NodeId,
     clock: Clock,
     rows: BTreeMap<TreeKey, Entry>,
-    tree: Tree,
+    tree: HashTree,
     context: VersionVector,
 }
 
@@ -171,14 +171,14 @@ impl Registry {
             }
             is_same
         });
-        let mut tree = Tree::default();
+        let mut tree = HashTree::default();
         let rows = all.into_iter().map(|(tree_key, register)| {
             let entry = Entry::new(&tree_key.key, register);
             tree.change(tree_key.hash, None, Some(entry.digest));
             (tree_key, entry)
         });
         let rows = rows.collect();
-        if mutants::is(Bug::ClockForgotten) {
+        if mutants::is(Mutant::ClockForgotten) {
             clock = Clock::default();
         }
         Self {
@@ -199,9 +199,9 @@ impl Registry {
         kind: Kind,
         name: &str,
         row: Row,
-        expect: Expect,
+        expect: WritePrecondition,
         now: Wall,
-    ) -> Result<Written, PutError> {
+    ) -> Result<WriteReceipt, PutError> {
         let key = Key::new(kind, name)?;
         self.write(
             vec![Write {
@@ -213,7 +213,7 @@ impl Registry {
         )
     }
 
-    /// Deletes one row. With [`Expect::Any`], deleting a missing row succeeds and changes nothing.
+    /// Deletes one row. With [`WritePrecondition::Any`], deleting a missing row succeeds and changes nothing.
     ///
     /// # Errors
     /// See [`Registry::write`].
@@ -221,9 +221,9 @@ impl Registry {
         &mut self,
         kind: Kind,
         name: &str,
-        expect: Expect,
+        expect: WritePrecondition,
         now: Wall,
-    ) -> Result<Written, PutError> {
+    ) -> Result<WriteReceipt, PutError> {
         let key = Key::new(kind, name)?;
         self.write(
             vec![Write {
@@ -243,7 +243,7 @@ impl Registry {
     ///
     /// # Errors
     /// Names the first rejected key. Nothing was changed.
-    pub fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<Written, PutError> {
+    pub fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<WriteReceipt, PutError> {
         let mut keys = BTreeSet::new();
         for write in &batch {
             if !keys.insert(&write.key) {
@@ -288,7 +288,7 @@ impl Registry {
             undo.push((key, before, version));
         }
         let version = last.and_then(|key| self.register(&key).map(Register::version));
-        Ok(Written {
+        Ok(WriteReceipt {
             changed,
             version,
             hlc: self.clock.last(),
@@ -299,7 +299,7 @@ impl Registry {
     /// Reverts a write that could not be made durable and was not sent to anyone. If a peer's
     /// register was merged into a key since, that key keeps the write: the two can no longer be
     /// separated, and the merged register became durable.
-    pub fn undo(&mut self, written: Written) {
+    pub fn undo(&mut self, written: WriteReceipt) {
         for (key, before, version) in written.undo {
             if self.register(&key).map(Register::version) == Some(version) {
                 self.set(key.into(), before);
@@ -322,11 +322,11 @@ impl Registry {
             .filter(|register| !register.is_tombstone())
             .map(Register::version);
         match (write.expect, live) {
-            (Expect::Any, _) | (Expect::Absent, None) => Ok(()),
-            (Expect::Absent, Some(found)) => Err(PutError::Exists { key, found }),
-            (Expect::Version(expected), None) => Err(PutError::Absent { key, expected }),
-            (Expect::Version(expected), Some(found)) if expected == found => Ok(()),
-            (Expect::Version(expected), Some(found)) => Err(PutError::Stale {
+            (WritePrecondition::Any, _) | (WritePrecondition::Absent, None) => Ok(()),
+            (WritePrecondition::Absent, Some(found)) => Err(PutError::Exists { key, found }),
+            (WritePrecondition::Version(expected), None) => Err(PutError::Absent { key, expected }),
+            (WritePrecondition::Version(expected), Some(found)) if expected == found => Ok(()),
+            (WritePrecondition::Version(expected), Some(found)) => Err(PutError::Stale {
                 key,
                 found,
                 expected,
@@ -342,32 +342,32 @@ impl Registry {
     }
 
     /// Merges a register that a peer sent. Order, loss and duplication do not matter.
-    pub fn merge(&mut self, key: Key, remote: Register) -> Merged {
+    pub fn merge(&mut self, key: Key, remote: Register) -> MergeOutcome {
         let tree_key = TreeKey::from(key);
         let known = self.rows.get(&tree_key).map(|entry| &entry.register);
         if known == Some(&remote) {
-            return Merged::Unchanged;
+            return MergeOutcome::Unchanged;
         }
         let is_old = |dot| {
-            if mutants::is(Bug::OldValueAccepted) {
+            if mutants::is(Mutant::OldValueAccepted) {
                 return false;
             }
             self.context.covers(dot) && !known.is_some_and(|known| known.has(dot))
         };
         let Some(remote) = remote.without(is_old) else {
-            return Merged::Unchanged;
+            return MergeOutcome::Unchanged;
         };
         let merged = known.map_or_else(|| remote.clone(), |known| known.merge(&remote));
         if known == Some(&merged) {
-            return Merged::Unchanged;
+            return MergeOutcome::Unchanged;
         }
         let encoded = match merged.encode() {
             Ok(bytes) => bytes.into(),
-            Err(error) => return Merged::Refused(error),
+            Err(error) => return MergeOutcome::Rejected(error),
         };
         let key = tree_key.key.clone();
         self.set(tree_key, Some(merged));
-        Merged::Changed(Change { key, encoded })
+        MergeOutcome::Changed(Change { key, encoded })
     }
 
     /// The register of an existing row, which is one whose winner is not a delete.
@@ -430,7 +430,7 @@ impl Registry {
 
     /// The sums of digests over parts of the key space.
     #[must_use]
-    pub fn tree(&self) -> &Tree {
+    pub fn tree(&self) -> &HashTree {
         &self.tree
     }
 

@@ -17,33 +17,33 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now, Wall};
 use crate::crdt::clock::Hlc;
-use crate::crdt::registry::{Change, PutError, Registry, Write, Written};
+use crate::crdt::registry::{Change, PutError, Registry, Write, WriteReceipt};
 use crate::crdt::row::Key;
 use crate::crdt::tree::TreeKey;
 
-mod answer;
-mod collect;
 mod frame;
+mod gc;
 mod options;
 mod peers;
 mod pull;
 mod push;
 mod receive;
+mod responder;
 #[cfg(test)]
 mod tests;
 
-pub use frame::{BadFrame, FRAME_MAX, SyncState};
-pub use options::{Collect, Options};
-pub use peers::Lag;
+pub use frame::{FRAME_MAX, FrameError, SyncState};
+pub use options::{Options, TombstoneGc};
+pub use peers::ReplicationLag;
 
 use frame::{Frame, add_row};
 use peers::Peer;
-use pull::Pull;
-use push::Recent;
+use pull::PullSession;
+use push::RecentPushes;
 
 /// An action for the caller to execute, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,10 +107,10 @@ pub struct Replica {
     alive: BTreeSet<NodeId>,
     known: BTreeSet<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
-    pull: Option<Pull>,
+    pull: Option<PullSession>,
     /// Incremented whenever a fetch changes local state, so that earlier mismatches are rechecked.
     generation: u64,
-    recent: Recent,
+    recent: RecentPushes,
     out: VecDeque<(NodeId, Bytes)>,
     out_bytes: usize,
     /// Uncommitted rows, sorted in the store's optimal write order.
@@ -121,8 +121,8 @@ pub struct Replica {
     began: Mono,
     /// Timestamp of the last local write.
     own: Hlc,
-    /// Whether the version vector may cover this node's own writes; see [`Replica::vouch`].
-    vouches: bool,
+    /// Whether the version vector may cover this node's own writes; see [`Replica::cover_own_writes`].
+    covers_own_writes: bool,
     compare_at: Mono,
     collect_at: Mono,
     stats: Stats,
@@ -145,7 +145,7 @@ impl Replica {
             .max()
             .unwrap_or_default();
         registry.adopt(&saved.context);
-        let compare_at = now.mono.after(options.between_compares(&mut rng));
+        let compare_at = now.mono.after(options.anti_entropy_interval(&mut rng));
         Self {
             registry,
             node,
@@ -157,7 +157,7 @@ impl Replica {
             peers: BTreeMap::new(),
             pull: None,
             generation: 0,
-            recent: Recent::default(),
+            recent: RecentPushes::default(),
             out: VecDeque::new(),
             out_bytes: 0,
             dirty: BTreeMap::new(),
@@ -166,7 +166,7 @@ impl Replica {
             synced: saved.synced,
             began: now.mono,
             own,
-            vouches: false,
+            covers_own_writes: false,
             compare_at,
             collect_at: now.mono.after(options.collect_every),
             stats: Stats::default(),
@@ -189,16 +189,16 @@ impl Replica {
     ///
     /// # Errors
     /// See [`Registry::write`].
-    pub(super) fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<Written, PutError> {
+    pub(super) fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<WriteReceipt, PutError> {
         let written = self.registry.write(batch, now)?;
-        if mutants::is(Bug::ShownEarly) {
+        if mutants::is(Mutant::ShownEarly) {
             self.publish(&written.changed, self.now);
         }
         Ok(written)
     }
 
     /// Reverts a write that could not be made durable.
-    pub(super) fn undo(&mut self, written: Written) {
+    pub(super) fn undo(&mut self, written: WriteReceipt) {
         self.registry.undo(written);
     }
 
@@ -213,7 +213,7 @@ impl Replica {
             .max()
             .unwrap_or_default();
         self.own = self.own.max(own);
-        if self.vouches {
+        if self.covers_own_writes {
             self.registry.raise_own(self.own);
         }
         let mut rows = Vec::new();
@@ -248,7 +248,7 @@ impl Replica {
         if to.is_empty() {
             return;
         }
-        let count = frame::RowsIn(&rows).count() as u64;
+        let count = frame::RowIter(&rows).count() as u64;
         let frame = Frame::Push {
             origin: origin.0,
             id,
@@ -379,11 +379,13 @@ impl Replica {
         }
         if self.collect_at <= now.mono {
             self.collect_at = now.mono.after(self.options.collect_every);
-            self.vouch();
+            self.cover_own_writes();
             self.collect();
         }
         if self.compare_at <= now.mono {
-            self.compare_at = now.mono.after(self.options.between_compares(&mut self.rng));
+            self.compare_at = now
+                .mono
+                .after(self.options.anti_entropy_interval(&mut self.rng));
             let index = self.rng.below(self.alive.len() as u64);
             if let Some(peer) = self
                 .alive

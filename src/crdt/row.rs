@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::hash::Hash64;
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::crdt::clock::Hlc;
 use crate::crdt::context::VersionVector;
 
@@ -60,9 +60,9 @@ impl Kind {
     /// A block of a node's event log, reported by the node itself.
     pub const EVENTS: Self = Self(11);
     /// A component's node binding: the node that holds its volumes.
-    pub const HOME: Self = Self(12);
+    pub const NODE_BINDING: Self = Self(12);
     /// A component's operator overrides, such as being stopped.
-    pub const ORDERS: Self = Self(13);
+    pub const OVERRIDES: Self = Self(13);
     /// The volumes that the image of a component declares.
     pub const VOLUMES: Self = Self(14);
     /// The last move of a volume to another node.
@@ -70,7 +70,7 @@ impl Kind {
     /// The definition of an alert.
     pub const ALERT: Self = Self(18);
     /// An alert's notification log.
-    pub const ALERT_LEDGER: Self = Self(19);
+    pub const NOTIFICATION_LOG: Self = Self(19);
     /// A host name's certificate and ACME order.
     pub const CERTIFICATE: Self = Self(20);
     /// The key of the ACME account, or the keys of session tickets.
@@ -80,7 +80,7 @@ impl Kind {
     /// A node's events in flight and waiting for one component, reported to one peer.
     pub const DEMAND: Self = Self(40);
     /// A node's bake-time counters for one component, reported to the component's owner.
-    pub const TRIAL: Self = Self(41);
+    pub const BAKE: Self = Self(41);
 }
 
 impl fmt::Display for Kind {
@@ -97,17 +97,17 @@ impl fmt::Display for Kind {
             Self::PARTITIONS => f.pad("partitions"),
             Self::RUNS => f.pad("runs"),
             Self::EVENTS => f.pad("events"),
-            Self::ORDERS => f.pad("orders"),
-            Self::HOME => f.pad("home"),
+            Self::OVERRIDES => f.pad("orders"),
+            Self::NODE_BINDING => f.pad("home"),
             Self::VOLUMES => f.pad("volumes"),
             Self::MOVE => f.pad("move"),
             Self::ALERT => f.pad("alert"),
-            Self::ALERT_LEDGER => f.pad("alert ledger"),
+            Self::NOTIFICATION_LOG => f.pad("alert ledger"),
             Self::CERTIFICATE => f.pad("certificate"),
             Self::TLS_KEY => f.pad("TLS key"),
             Self::KEYRING => f.pad("keyring"),
             Self::DEMAND => f.pad("demand"),
-            Self::TRIAL => f.pad("trial"),
+            Self::BAKE => f.pad("trial"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }
@@ -324,7 +324,7 @@ impl Register {
             .collect();
         remaining.dedup_by_key(|sibling| sibling.dot);
         remaining.truncate(SIBLINGS_MAX);
-        if mutants::is(Bug::OneOfTwoKept) {
+        if mutants::is(Mutant::OneOfTwoKept) {
             remaining.truncate(1);
         }
         Self(remaining.into())
@@ -518,14 +518,14 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_does_not_bring_a_deleted_row_back() {
+    fn stale_copy_does_not_resurrect_deleted_row() {
         let old = Register::write(None, dot(5, 1), row("a"));
         let gone = Register::write(Some(&old), dot(6, 2), None);
         assert!(old.merge(&gone).is_tombstone() && gone.merge(&old).is_tombstone());
     }
 
     #[test]
-    fn a_key_made_again_after_its_tombstone_was_forgotten_is_newer_than_old_copies() {
+    fn key_recreated_after_tombstone_gc_wins_over_stale_copies() {
         let old = Register::write(None, dot(5, 1), row("a"));
         let again = Register::write(None, dot(9, 1), row("b"));
         assert_eq!(old.merge(&again), again);
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dot_used_twice_still_ends_equal_on_both_sides() {
+    fn duplicate_dot_still_converges() {
         let (a, b) = (
             Register::write(None, dot(5, 1), row("a")),
             Register::write(None, dot(5, 1), row("b")),
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_sort_as_their_bytes_do_and_come_back_from_them() {
+    fn key_encoding_preserves_order_and_round_trips() {
         let keys = [(1, "b"), (1, "ba"), (2, "a"), (300, "é")]
             .map(|(kind, name)| Key::new(Kind(kind), name));
         let keys = keys.map(|key| key.expect("a key"));

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
-use crate::crdt::owned::{Owned, OwnedRow, OwnedVersion};
+use crate::crdt::owned::{OwnedRow, OwnedRows, OwnedVersion};
 use crate::crdt::row::{Key, ROW_MAX, Row};
 
 /// Maximum tombstones retained for deltas; a peer that is further behind gets a snapshot. A
@@ -102,7 +102,7 @@ pub struct StatusReplica {
     tombstones: usize,
     /// The latest write whose tombstone was dropped. A peer that lacks it needs a snapshot.
     floor: u64,
-    peers: Owned,
+    peers: OwnedRows,
     /// The epoch and the last write that were applied for each owner.
     applied: BTreeMap<NodeId, (u64, u64)>,
 }
@@ -118,7 +118,7 @@ impl StatusReplica {
             order: BTreeMap::new(),
             tombstones: 0,
             floor: 0,
-            peers: Owned::default(),
+            peers: OwnedRows::default(),
             applied: BTreeMap::new(),
         }
     }
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lost_its_start_counter_is_believed_again() {
+    fn node_with_reset_start_counter_is_accepted_again() {
         let (mut owner, mut reader) = (StatusReplica::new(9), StatusReplica::new(1));
         owner.set(key("a"), row("before"));
         assert!(reader.apply(OWNER, all(&owner)).is_ok());
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_was_overtaken_reverts_nothing() {
+    fn reordered_snapshot_reverts_nothing() {
         let (mut owner, mut reader) = (StatusReplica::new(1), StatusReplica::new(1));
         owner.set(key("a"), row("old"));
         let late = all(&owner);
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_delta_is_refused_as_a_whole() {
+    fn invalid_delta_is_rejected_atomically() {
         let mut owner = StatusReplica::new(1);
         owner.set(key("a"), row("1"));
         owner.set(key("b"), row("1"));
@@ -545,7 +545,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reader_ends_with_the_rows_of_the_owner_whatever_is_lost_or_repeated(
+        fn reader_converges_despite_loss_and_duplication(
             steps in proptest::collection::vec((0..5_u8, any::<bool>(), 0..4_u8), 1..60),
         ) {
             let (mut owner, mut reader, mut cursor) = (StatusReplica::new(1), StatusReplica::new(1), Cursor::default());

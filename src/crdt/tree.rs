@@ -60,13 +60,13 @@ pub fn bucket_range(bucket: usize) -> (u64, u64) {
 /// Invariant: each sum is that of the digests below it; the root is the sum of all. A sum does not
 /// depend on the order, and unlike with xor two equal terms do not cancel out.
 #[derive(Debug, Clone)]
-pub struct Tree {
+pub struct HashTree {
     root: u64,
     groups: Box<[u64]>,
     buckets: Box<[u64]>,
 }
 
-impl Default for Tree {
+impl Default for HashTree {
     fn default() -> Self {
         Self {
             root: 0,
@@ -76,7 +76,7 @@ impl Default for Tree {
     }
 }
 
-impl Tree {
+impl HashTree {
     /// The sum of all digests.
     #[must_use]
     pub fn root(&self) -> u64 {
@@ -118,8 +118,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_sum_is_that_of_what_is_below_it_and_nothing_is_left_when_all_is_gone() {
-        let mut tree = Tree::default();
+    fn sums_match_children_and_return_to_zero() {
+        let mut tree = HashTree::default();
         let hashes: Vec<u64> = (0..500)
             .map(|n| key_hash(Kind(1), &n.to_string()))
             .collect();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_the_same_place_in_every_release() {
+    fn key_hash_is_stable_across_releases() {
         // The on-disk order depends on this hash, so changing it changes the storage format.
         assert_eq!(key_hash(Kind::COMPONENT, "api"), 2_174_464_212_535_720_153);
         assert_ne!(

@@ -13,10 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::{Mono, Now};
 use crate::crdt::replica::{self, Replica, SyncState};
-use crate::crdt::{Change, Hlc, Key, PutError, Write, Written};
+use crate::crdt::{Change, Hlc, Key, PutError, Write, WriteReceipt};
 
 #[cfg(test)]
 mod tests;
@@ -78,7 +78,7 @@ pub struct Commit<R> {
     pub hlc: Hlc,
     /// The new state of the replication, if it has changed.
     pub saved: Option<SyncState>,
-    edits: Vec<(R, Written)>,
+    edits: Vec<(R, WriteReceipt)>,
 }
 
 impl<R> Commit<R> {
@@ -113,7 +113,7 @@ pub enum WriteError {
 pub struct Writer<R> {
     replica: Replica,
     /// Edits applied in memory but not yet committed.
-    edits: Vec<(R, Written)>,
+    edits: Vec<(R, WriteReceipt)>,
     /// Inputs that are handled after these edits: [`BATCH_MAX`] at most.
     inputs: Vec<Input>,
     /// Whether a commit is in flight.
@@ -169,7 +169,7 @@ impl<R> Writer<R> {
         &mut self,
         writes: Vec<Write>,
         now: Now,
-        receipt: impl FnOnce(&Written, &Replica) -> R,
+        receipt: impl FnOnce(&WriteReceipt, &Replica) -> R,
     ) -> Result<Vec<Key>, WriteError> {
         if self.is_blocked() {
             return Err(WriteError::Blocked);
@@ -205,7 +205,7 @@ impl<R> Writer<R> {
             }
             (false, false) => {
                 let (edits, mut written): (_, Vec<_>) = commit.edits.into_iter().unzip();
-                if mutants::is(Bug::UndoneInOrder) {
+                if mutants::is(Mutant::UndoneInOrder) {
                     written.reverse();
                 }
                 for one in written.into_iter().rev() {

@@ -20,4 +20,4 @@ pub(crate) mod task;
 pub(crate) mod volume_guard;
 
 pub(crate) use runtime_events::open_runtime;
-pub(crate) use start::{Running, Services, start};
+pub(crate) use start::{AgentHandle, Services, start};

@@ -17,7 +17,7 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::api::{API_VERSION, ApiError, Code, List, VersionView};
+use crate::admin::api::{API_VERSION, ApiError, ErrorCode, List, VersionView};
 use crate::admin::server::{Json, Query, deadline};
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::millis;
@@ -27,7 +27,7 @@ use crate::daemon::config::Config;
 use crate::daemon::monitor::Monitor;
 use crate::gossip::State as MemberState;
 use crate::model::suggest::nearest;
-use crate::source::sqs::inspect::Queues;
+use crate::source::sqs::inspect::SqsClientCache;
 
 mod access;
 mod alerts;
@@ -73,7 +73,7 @@ struct ApiContext {
     engine: Option<PathBuf>,
     /// Staging file for backups. The lock allows one backup at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
-    queues: Queues,
+    queues: SqsClientCache,
     monitor: Arc<Monitor>,
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn routers(
             .as_ref()
             .map(|host| host.trim_start_matches("unix://").into()),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
-        queues: Queues::default(),
+        queues: SqsClientCache::default(),
         monitor: Arc::clone(monitor),
     });
     Routers {
@@ -123,7 +123,7 @@ pub(crate) fn routers(
 type Context = State<Arc<ApiContext>>;
 
 /// The result type of most handlers.
-type Answer<T> = Result<Json<T>, ApiError>;
+type ApiResult<T> = Result<Json<T>, ApiError>;
 
 /// Number of log lines or events buffered for a slow client: at most 4 MiB, at 16 KiB per line.
 const STREAM_QUEUE: usize = 256;
@@ -243,7 +243,7 @@ fn router(context: Arc<ApiContext>) -> Router {
     let (router, document) = routes().split_for_parts();
     let paths: Arc<[String]> = document.paths.paths.into_keys().collect();
     router
-        .merge(crate::admin::page::router())
+        .merge(crate::admin::dashboard::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
         .layer(middleware::from_fn_with_state(
             Arc::clone(&context),
@@ -261,7 +261,7 @@ fn unknown_path(path: &str, known: &[String]) -> ApiError {
     ApiError {
         suggestion: near.map(str::to_owned),
         ..ApiError::new(
-            Code::NotFound,
+            ErrorCode::NotFound,
             format!("the admin API has no path {path:?}"),
         )
         .hint(hint)
@@ -350,7 +350,7 @@ impl ApiContext {
 }
 
 fn stopping() -> ApiError {
-    ApiError::new(Code::Unavailable, "this node is stopping")
+    ApiError::new(ErrorCode::Unavailable, "this node is stopping")
         .hint("use another node, or try again later")
 }
 
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn the_openapi_document_in_docs_is_that_of_the_handlers() {
+    fn checked_in_openapi_document_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/openapi.json");
         let document = format!("{:#}\n", document());
         if std::env::var_os("MAELSTROM_WRITE_OPENAPI").is_some() {
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_path_is_refused_with_the_nearest() {
+    fn unknown_path_suggests_closest_match() {
         let known = ["/v1/components".to_owned(), "/v1/nodes".to_owned()];
         let error = unknown_path("/v1/component", &known);
         assert_eq!(error.suggestion.as_deref(), Some("/v1/components"));

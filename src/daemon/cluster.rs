@@ -15,9 +15,9 @@ use crate::gossip::{Member, Peer};
 use crate::node::KnownNodes;
 use crate::transport::{PeerInfo, Transport};
 
-pub(crate) mod copied;
+pub(crate) mod binding_resolver;
+pub(crate) mod clone_marker;
 mod discovery;
-pub(crate) mod homes;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod join_token;
@@ -27,7 +27,7 @@ mod seed_probe;
 mod start;
 
 pub(crate) use discovery::Discovery;
-pub(crate) use start::{Joining, start};
+pub(crate) use start::{JoinContext, start};
 
 /// Metadata key for the peer addresses to dial after a restart.
 pub(crate) const PEERS: &str = "peers";

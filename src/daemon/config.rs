@@ -20,7 +20,7 @@ pub use crate::admin::default_dir;
 use crate::base::id::NodeName;
 use crate::base::telemetry::Format;
 use crate::model::constraint::is_word;
-use crate::model::{Refusal, suggest, units};
+use crate::model::{ValueError, suggest, units};
 use crate::proxy::TrustedProxies;
 use crate::transport::join::AnyToken;
 
@@ -57,15 +57,15 @@ type AddressOrNone = Option<SocketAddr>;
 type PortOrNone = Option<u16>;
 
 /// Aliased because clap treats a literal `Vec` as a repeatable flag.
-type Roots = Vec<CertificateDer<'static>>;
+type RootCertificates = Vec<CertificateDer<'static>>;
 
 /// Configuration of the ACME certificate authority.
 #[derive(Debug, Clone)]
-pub struct Acme {
+pub struct AcmeConfig {
     /// ACME directory URL.
     pub directory: String,
     /// Trust roots for the directory URL. `None` uses the system roots.
-    pub roots: Option<Roots>,
+    pub roots: Option<RootCertificates>,
     /// Port on which the CA validates HTTP-01 challenges.
     pub challenge_port: u16,
 }
@@ -100,7 +100,7 @@ pub struct Config {
     /// system]
     #[arg(long, env = "MAEL_ACME_ROOT", value_name = "FILE")]
     #[arg(value_parser = read_roots)]
-    acme_root: Option<Roots>,
+    acme_root: Option<RootCertificates>,
     /// TCP address of the admin API, beside --socket. On loopback it answers root, the user of this node
     /// and tokens. On any other address it has TLS and answers only tokens
     #[arg(long, env = "MAEL_API", value_name = "ADDR")]
@@ -233,8 +233,8 @@ impl Config {
     }
 
     /// Returns the ACME configuration, or `None` if ACME is disabled on this node.
-    pub fn acme(&self) -> Option<Acme> {
-        (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| Acme {
+    pub fn acme(&self) -> Option<AcmeConfig> {
+        (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| AcmeConfig {
             directory: self.acme_ca.clone(),
             roots: self.acme_root.clone(),
             challenge_port: self.redirect_port.unwrap_or(80),
@@ -258,7 +258,7 @@ impl Config {
 
     /// Whether components without an explicit user run under a different user than the daemon.
     pub fn has_users(&self) -> bool {
-        self.run_as == RunAs::Auto && crate::supervisor::user::may_change()
+        self.run_as == RunAs::Auto && crate::supervisor::user::can_switch_user()
     }
 
     /// The token of the cluster to join.
@@ -394,9 +394,9 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
     )))
 }
 
-fn address(text: &str) -> Result<SocketAddr, Refusal> {
+fn address(text: &str) -> Result<SocketAddr, ValueError> {
     let refuse = |_| {
-        Refusal::new(
+        ValueError::new(
             "is not an address",
             "IP:PORT, such as 0.0.0.0:8008 or [::]:8008",
         )
@@ -404,32 +404,33 @@ fn address(text: &str) -> Result<SocketAddr, Refusal> {
     text.parse().map_err(refuse)
 }
 
-fn port_or_none(text: &str) -> Result<PortOrNone, Refusal> {
+fn port_or_none(text: &str) -> Result<PortOrNone, ValueError> {
     match text.parse() {
         Ok(port @ 1..) => Ok(Some(port)),
         _ if text == "none" => Ok(None),
-        _ => Err(Refusal::new("is not a port", "1 to 65535, or none")),
+        _ => Err(ValueError::new("is not a port", "1 to 65535, or none")),
     }
 }
 
-fn directory(text: &str) -> Result<String, Refusal> {
+fn directory(text: &str) -> Result<String, ValueError> {
     let is_url = text.starts_with("https://") && text.parse::<http::Uri>().is_ok();
     let allowed = "such as https://acme-staging-v02.api.letsencrypt.org/directory, or none";
     (is_url || text == "none")
         .then(|| text.to_owned())
-        .ok_or_else(|| Refusal::new("is not a URL with https", allowed))
+        .ok_or_else(|| ValueError::new("is not a URL with https", allowed))
 }
 
-fn read_roots(path: &str) -> Result<Roots, Refusal> {
-    let refuse = |problem| Refusal::new(problem, "a file with certificates in PEM");
-    let roots = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Roots, _>>);
+fn read_roots(path: &str) -> Result<RootCertificates, ValueError> {
+    let refuse = |problem| ValueError::new(problem, "a file with certificates in PEM");
+    let roots = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<RootCertificates, _>>);
     match roots.map_err(|error| refuse(format!("cannot be read: {error}")))? {
         roots if roots.is_empty() => Err(refuse("has no certificate".to_owned())),
         roots => Ok(roots),
     }
 }
 
-fn address_or_none(text: &str) -> Result<AddressOrNone, Refusal> {
+fn address_or_none(text: &str) -> Result<AddressOrNone, ValueError> {
     (text != "none").then(|| address(text)).transpose()
 }
 
@@ -437,7 +438,7 @@ fn address_or_none(text: &str) -> Result<AddressOrNone, Refusal> {
 ///
 /// # Errors
 /// It does not have the form `HOST:PORT`.
-pub fn host_port(text: &str) -> Result<String, Refusal> {
+pub fn host_port(text: &str) -> Result<String, ValueError> {
     let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
         let is_bracketed = host.starts_with('[') && host.ends_with(']');
         !host.is_empty()
@@ -448,33 +449,36 @@ pub fn host_port(text: &str) -> Result<String, Refusal> {
     let allowed = "HOST:PORT, such as 10.0.0.5:8374, node2.lan:8374 or [fd00::5]:8374";
     is_valid
         .then(|| text.to_owned())
-        .ok_or_else(|| Refusal::new("is not an address", allowed))
+        .ok_or_else(|| ValueError::new("is not an address", allowed))
 }
 
-fn memory(text: &str) -> Result<u64, Refusal> {
+fn memory(text: &str) -> Result<u64, ValueError> {
     // Less than 1 MiB suggests a missing unit.
     match units::parse_bytes(text)? {
         bytes if bytes >= 1 << 20 => Ok(bytes),
-        _ => Err(Refusal::new(
+        _ => Err(ValueError::new(
             "is less than any instance needs",
             "the memory for all instances together, such as 4GiB",
         )),
     }
 }
 
-fn log_retention(text: &str) -> Result<Duration, Refusal> {
+fn log_retention(text: &str) -> Result<Duration, ValueError> {
     // Less than a minute suggests a missing unit.
     match units::parse_duration(text)? {
         age if age >= Duration::from_secs(60) => Ok(age),
-        _ => Err(Refusal::new("is too short", "1m or more, such as 30d")),
+        _ => Err(ValueError::new("is too short", "1m or more, such as 30d")),
     }
 }
 
-fn log_max_size(text: &str) -> Result<u64, Refusal> {
+fn log_max_size(text: &str) -> Result<u64, ValueError> {
     // The newest lines, which are not compressed yet, take up to a mebibyte.
     match units::parse_bytes(text)? {
         bytes if bytes >= 2 << 20 => Ok(bytes),
-        _ => Err(Refusal::new("is too small", "2MiB or more, such as 1GiB")),
+        _ => Err(ValueError::new(
+            "is too small",
+            "2MiB or more, such as 1GiB",
+        )),
     }
 }
 
@@ -482,23 +486,23 @@ fn log_max_size(text: &str) -> Result<u64, Refusal> {
 ///
 /// # Errors
 /// The input is malformed or contains invalid characters.
-pub(crate) fn label(text: &str) -> Result<(String, String), Refusal> {
+pub(crate) fn label(text: &str) -> Result<(String, String), ValueError> {
     let pair = text.split_once('=');
     let (key, value) = pair
         .filter(|(key, value)| is_word(key) && is_word(value))
         .ok_or_else(|| {
             let allowed = "KEY=VALUE, such as zone=a, of letters, digits and . _ / - each";
-            Refusal::new("is not a label", allowed)
+            ValueError::new("is not a label", allowed)
         })?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Resolves a group name or numeric ID to a GID.
-fn group(text: &str) -> Result<u32, Refusal> {
+fn group(text: &str) -> Result<u32, ValueError> {
     let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
     group_number(text, &groups).ok_or_else(|| {
         let allowed = "the name of a group in /etc/group, or a group number";
-        Refusal::new("does not exist", allowed)
+        ValueError::new("does not exist", allowed)
     })
 }
 
@@ -514,8 +518,8 @@ fn group_number(group: &str, groups: &str) -> Option<u32> {
 }
 
 /// Reads the join token from a file.
-fn read_token(path: &str) -> Result<AnyToken, Refusal> {
-    let refuse = |problem| Refusal::new(problem, "a file with what `maelstromd token` prints");
+fn read_token(path: &str) -> Result<AnyToken, ValueError> {
+    let refuse = |problem| ValueError::new(problem, "a file with what `maelstromd token` prints");
     let text = std::fs::read_to_string(path)
         .map_err(|error| refuse(format!("cannot be read: {error}")))?;
     text.parse::<AnyToken>()
@@ -574,7 +578,7 @@ mod tests {
             .and_then(|matches| RawConfig::from_arg_matches(&matches)?.resolve(Some(&path)))
     }
 
-    fn assert_refused(flags: &[&str], file: &str, parts: &[&str]) {
+    fn assert_rejected(flags: &[&str], file: &str, parts: &[&str]) {
         let error = resolve(flags, file).expect_err("refused").to_string();
         for part in parts {
             assert!(error.contains(part), "{part:?} is not in {error}");
@@ -582,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_wins_over_the_file_and_that_over_the_default() {
+    fn flag_overrides_file_and_file_overrides_default() {
         let file = "http = '127.0.0.1:2'";
         for (flags, file, port) in [
             (&["--http=127.0.0.1:1"][..], file, 1),
@@ -594,11 +598,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_value_names_its_origin_and_what_is_allowed() {
-        assert_refused(&["--http=8008"], "", &["--http", "'8008'", "IP:PORT"]);
+    fn invalid_value_error_names_origin_and_allowed_values() {
+        assert_rejected(&["--http=8008"], "", &["--http", "'8008'", "IP:PORT"]);
         let parts = ["http in ", "m.toml", "'8008'", "IP:PORT"];
-        assert_refused(&[], "http = '8008'", &parts);
-        assert_refused(
+        assert_rejected(&[], "http = '8008'", &parts);
+        assert_rejected(
             &[],
             "runtime = 'none'",
             &["runtime in ", "auto, docker, process"],
@@ -606,13 +610,13 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_key_in_the_file_is_refused_with_a_proposal() {
+    fn misspelt_file_key_is_rejected_with_a_suggestion() {
         let parts = ["m.toml", "data_dri", "did you mean data_dir?"];
-        assert_refused(&[], "http = '127.0.0.1:1'\ndata_dri = '/x'", &parts);
+        assert_rejected(&[], "http = '127.0.0.1:1'\ndata_dri = '/x'", &parts);
     }
 
     #[test]
-    fn a_token_wins_over_a_token_file_and_is_not_repeated_in_errors() {
+    fn token_overrides_token_file_and_is_redacted_in_errors() {
         let token = Token {
             cluster: crate::base::id::ClusterId(7),
             secret: Secret::generate().expect("random bytes"),
@@ -623,9 +627,9 @@ mod tests {
             config.expect("valid").token(),
             Some(&AnyToken::Secret(token))
         );
-        assert_refused(&["--token=mael1-x"], "", &["'(hidden)' for '--token"]);
+        assert_rejected(&["--token=mael1-x"], "", &["'(hidden)' for '--token"]);
         let both = ["--token=a", "--token-file=b"];
-        assert_refused(&both, "", &["cannot be used with"]);
+        assert_rejected(&both, "", &["cannot be used with"]);
     }
 
     #[test]
@@ -637,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn the_admin_api_has_no_tcp_port_unless_it_is_told_to() {
+    fn admin_api_has_no_tcp_port_by_default() {
         assert_eq!(resolve(&[], "").expect("valid").api, None);
     }
 
@@ -651,7 +655,7 @@ mod tests {
             assert_eq!(config.socket_group, Some(number));
         }
         let parts = ["--socket-group", "/etc/group"];
-        assert_refused(&["--socket-group=no such group"], "", &parts);
+        assert_rejected(&["--socket-group=no such group"], "", &parts);
     }
 
     #[test]

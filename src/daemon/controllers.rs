@@ -38,7 +38,7 @@ mod volumes;
 /// Spawns all controllers.
 pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shutdown: &Shutdown) {
     // These stop as soon as shutdown or an upgrade begins.
-    let runner = Runner {
+    let runner = ControllerRunner {
         view: Arc::clone(&services.view),
         clock: services.clock,
         errors: Arc::clone(&services.controller_errors),
@@ -57,7 +57,7 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
     }
 
     // These keep running while the node drains.
-    let runner = Runner {
+    let runner = ControllerRunner {
         stop: shutdown.tasks.clone(),
         ..runner
     };
@@ -110,23 +110,23 @@ trait Controller: Send + 'static {
 
 /// The key of a controller that has only one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Singleton;
+struct SingletonKey;
 
-impl fmt::Display for Singleton {
+impl fmt::Display for SingletonKey {
     fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
         Ok(())
     }
 }
 
 #[derive(Clone)]
-struct Runner {
+struct ControllerRunner {
     view: Arc<ClusterView>,
     clock: Clock,
     errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
     stop: CancellationToken,
 }
 
-impl Runner {
+impl ControllerRunner {
     fn spawn<C: Controller>(&self, controller: C) {
         let span = tracing::info_span!("controller", name = C::NAME);
         let run = Box::pin(self.clone().run(controller)).instrument(span);

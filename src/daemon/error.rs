@@ -37,7 +37,7 @@ pub enum DaemonError {
          as a new node of the cluster, use --new-id; to look at its data, use --alone. If it is the \
          original, and the other node is gone for good, remove {note}", note = .note.display()
     )]
-    Copied {
+    ClonedDataDir {
         /// Address of the peer that rejected this node.
         by: String,
         /// Marker file; startup fails until it is deleted.
@@ -49,7 +49,7 @@ pub enum DaemonError {
          To let it in again, run `maelstromd token` on that node and `maelstromd join` here; to look \
          at its data, use --alone"
     )]
-    SecretEnded {
+    SecretExpired {
         /// Address of the peer that rejected this node.
         by: SocketAddr,
     },

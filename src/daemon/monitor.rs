@@ -34,14 +34,14 @@ use crate::daemon::agent::task::{Message, Status};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::node::ClusterView;
-use crate::observe::metrics::blocks::{Block, Range, Step};
-use crate::observe::metrics::{Recorder, Span, Sums};
+use crate::observe::metrics::blocks::{Block, MetricsRange, StepMetrics};
+use crate::observe::metrics::{MetricCounters, MetricsWindow, Recorder};
 use crate::registry::catalog::Catalog;
 use crate::source::sqs::status::QueueStatuses;
 use event_log::EventLog;
-use files::Files;
+use files::MetricsStore;
 use local::LocalProblems;
-use summaries::Summaries;
+use summaries::SummaryCache;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,11 +64,11 @@ pub(crate) struct Monitor {
     queue_statuses: Arc<QueueStatuses>,
     problems: watch::Sender<Arc<Vec<ProblemView>>>,
     recorder: Mutex<Recorder>,
-    summaries: Mutex<Summaries>,
+    summaries: Mutex<SummaryCache>,
     local: Mutex<LocalProblems>,
     /// Last measured usage of the data directory's file system.
     disk: Mutex<Option<Usage>>,
-    files: Arc<Files>,
+    files: Arc<MetricsStore>,
     minutes: mpsc::Sender<Block>,
     cores: u32,
 }
@@ -81,7 +81,7 @@ pub(crate) struct Sample {
     cores: u32,
     memory: Option<Usage>,
     disk: Option<Usage>,
-    recent: Vec<(ComponentName, Sums)>,
+    recent: Vec<(ComponentName, MetricCounters)>,
     /// Memory in bytes and permit utilization, keyed by instance id.
     instances: BTreeMap<String, (u64, f64)>,
     queues: Vec<(String, QueueSummary)>,
@@ -110,7 +110,7 @@ impl Monitor {
             summaries: Mutex::default(),
             local: Mutex::default(),
             disk: Mutex::default(),
-            files: Arc::new(Files::new(config.data_dir.join("metrics"))),
+            files: Arc::new(MetricsStore::new(config.data_dir.join("metrics"))),
             minutes,
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
         });
@@ -184,9 +184,9 @@ impl Monitor {
     }
 
     fn record(&self, statuses: &[Status]) {
-        let mut samples: BTreeMap<(ComponentName, String), Sums> = BTreeMap::new();
+        let mut samples: BTreeMap<(ComponentName, String), MetricCounters> = BTreeMap::new();
         self.catalog.endpoint_sets.for_each(|endpoints| {
-            endpoints.take_sums(|fingerprint, sums| {
+            endpoints.take_counters(|fingerprint, sums| {
                 if !sums.is_empty() {
                     samples.insert((endpoints.component.clone(), fingerprint.to_owned()), sums);
                 }
@@ -204,7 +204,7 @@ impl Monitor {
                 samples.entry(key("")).or_default().peak.waiting = status.waiting.into();
             }
         }
-        let mut by_revision: BTreeMap<(ComponentName, u32), Sums> = BTreeMap::new();
+        let mut by_revision: BTreeMap<(ComponentName, u32), MetricCounters> = BTreeMap::new();
         let mut summaries = self.summaries.lock();
         let definitions = self.catalog.read();
         for ((name, fingerprint), sums) in samples {
@@ -221,9 +221,9 @@ impl Monitor {
     }
 
     /// The state of this node now.
-    pub(crate) async fn sample(&self, span: Span) -> Sample {
-        if span == Span::TenSeconds {
-            self.queue_statuses.ask_for_backlogs();
+    pub(crate) async fn sample(&self, span: MetricsWindow) -> Sample {
+        if span == MetricsWindow::TenSeconds {
+            self.queue_statuses.request_backlog_refresh();
         }
         let statuses = self.measure().await;
         let instances = statuses
@@ -279,7 +279,7 @@ impl Monitor {
     }
 
     /// This node's non-empty steps in a range.
-    pub(crate) async fn own_history(&self, range: Range) -> Vec<(Wall, Step)> {
+    pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, StepMetrics)> {
         let (files, asked) = (Arc::clone(&self.files), range.clone());
         let mut steps = on_disk(move || files.steps(&asked))
             .await

@@ -83,7 +83,7 @@ impl From<CallError> for RpcError {
         match error {
             CallError::Deadline => Self::Timeout,
             CallError::TooLong(_) => Self::codec(error),
-            CallError::Dial(_) | CallError::NoAnswer(_) => Self::Unreachable(error.to_string()),
+            CallError::Dial(_) | CallError::NoResponse(_) => Self::Unreachable(error.to_string()),
         }
     }
 }

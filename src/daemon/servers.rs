@@ -25,7 +25,7 @@ use super::lifecycle::listeners::{self, Sockets, SourcePorts};
 use super::monitor::Monitor;
 use crate::activation::endpoints::EndpointSet;
 use crate::admin::server as admin;
-use crate::base::connections::{ACCEPT_PAUSE, Server};
+use crate::base::connections::{ACCEPT_BACKOFF, Server};
 use crate::base::telemetry;
 use crate::daemon::config::Config;
 use crate::model::Component;
@@ -33,7 +33,7 @@ use crate::model::failure::Failure;
 use crate::proxy::ingress::{HttpSource, Options};
 use crate::proxy::ingress::{Port, Tls};
 use crate::proxy::{self, Forwarder};
-pub(crate) use mesh::Calls;
+pub(crate) use mesh::MeshServer;
 
 /// The servers' listening sockets. Connections queue until [`start`].
 pub(crate) struct Ports {
@@ -91,7 +91,7 @@ pub(crate) fn start(
     services: &Arc<Services>,
     monitor: Arc<Monitor>,
     stop: &CancellationToken,
-) -> (Servers, Calls) {
+) -> (Servers, MeshServer) {
     let forwarder = || Arc::clone(&services.forwarder);
     telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
     let options = Options {
@@ -129,7 +129,7 @@ pub(crate) fn start(
     let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
     let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
     telemetry::spawn_critical("tcp sources", sources);
-    let calls = Calls::start(Arc::clone(services), invoke, config.drain_timeout);
+    let calls = MeshServer::start(Arc::clone(services), invoke, config.drain_timeout);
     (Servers(vec![http.server, invoke_api, metrics]), calls)
 }
 
@@ -145,7 +145,7 @@ fn buffer_max(config: &Config) -> u64 {
 /// and permit.
 async fn accept(
     socket: &TcpListener,
-    room: &Arc<Semaphore>,
+    connection_limit: &Arc<Semaphore>,
     serve: impl Fn(TcpStream, SocketAddr, OwnedSemaphorePermit),
 ) {
     loop {
@@ -153,13 +153,13 @@ async fn accept(
             Ok((stream, client)) => {
                 proxy::tcp::keep_alive(&stream);
                 // The semaphore is never closed.
-                if let Ok(place) = Arc::clone(room).acquire_owned().await {
-                    serve(stream, client, place);
+                if let Ok(permit) = Arc::clone(connection_limit).acquire_owned().await {
+                    serve(stream, client, permit);
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -169,7 +169,7 @@ async fn accept(
 ///
 /// # Errors
 /// No instance accepted the connection.
-async fn pass_on(
+async fn proxy_connection(
     forwarder: &Forwarder,
     client: &mut TcpStream,
     live: (Arc<Component>, Arc<EndpointSet>),
@@ -203,8 +203,8 @@ impl Servers {
         self.0.iter().for_each(Server::forget_successor);
     }
 
-    pub(crate) async fn early_ended(&self) {
-        join_all(self.0.iter().map(Server::early_ended)).await;
+    pub(crate) async fn old_connections_closed(&self) {
+        join_all(self.0.iter().map(Server::old_connections_closed)).await;
     }
 
     pub(crate) async fn drained(&mut self) {

@@ -9,44 +9,45 @@ use std::time::Duration;
 
 use super::evaluate::{Decision, SETTINGS_ADVICE};
 use super::revisions::{ChangeReason, Outcome, Revision, Revisions};
-use crate::model::component::Rollout;
-use crate::model::trial::{
-    CLIENTS, LAST_ANSWERS, Stage, TRIAL_ANSWERS, Tally, TrialReport, Usual, is_too_many, is_unusual,
+use crate::model::bake::{
+    BAKE_RESPONSES, BakeReport, BakeStage, CLIENTS, ErrorBaseline, RECENT_RESPONSES,
+    ResponseCounts, is_error_rate_elevated, is_error_rate_significant,
 };
+use crate::model::component::Rollout;
 
 /// Number of failures among the old revision's recent responses that indicates an outage.
-const TELLING: u64 = 3;
+const OUTAGE_THRESHOLD: u64 = 3;
 
 /// Number of requests served only by the old revision that proves the new one faulty, regardless of
 /// client count.
-const RESCUED: u64 = 5;
+const STANDBY_SUCCESS_THRESHOLD: u64 = 5;
 
 /// How long a deploy waits for the verdict on a revision that fails some requests.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same if it fails all of them. Outlasts the start of [`Stage::Long`], which forces a verdict.
+/// The same if it fails all of them. Outlasts the start of [`BakeStage::Long`], which forces a verdict.
 const OUTAGE_VERDICT_TIMEOUT: Duration = Duration::from_secs(330);
 
 /// Bake reports aggregated across all nodes.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Evidence {
+pub struct BakeAnalysis {
     /// All responses, including those during warm-up.
-    pub all: Tally,
+    pub all: ResponseCounts,
     /// Responses used for the verdict.
-    counted: Tally,
+    counted: ResponseCounts,
     /// Baseline error ratio: the fraction that the old revision would have failed.
-    usual_share: f64,
-    stage: Stage,
+    baseline_ratio: f64,
+    stage: BakeStage,
     /// Fingerprints of earlier revisions whose responses mostly succeeded.
     worked: BTreeSet<String>,
 }
 
-impl Evidence {
-    pub fn of<'a>(reports: impl Iterator<Item = &'a TrialReport>) -> Self {
-        let (mut this, mut usual) = (Self::default(), Usual::default());
+impl BakeAnalysis {
+    pub fn of<'a>(reports: impl Iterator<Item = &'a BakeReport>) -> Self {
+        let (mut this, mut usual) = (Self::default(), ErrorBaseline::default());
         for report in reports {
             add(&mut this.all, &report.tally);
-            if report.stage > Stage::WarmUp {
+            if report.stage > BakeStage::WarmUp {
                 add(&mut this.counted, &report.tally);
             }
             usual.answers = usual.answers.saturating_add(report.usual.answers);
@@ -68,27 +69,32 @@ impl Evidence {
             }
         };
         // Standby results indicate an ongoing outage better than pre-release responses do.
-        let is_outage = usual.last_failed >= TELLING && this.all.asked < RESCUED;
-        let before = share(usual.last_failed, LAST_ANSWERS, is_outage);
+        let is_outage =
+            usual.last_failed >= OUTAGE_THRESHOLD && this.all.asked < STANDBY_SUCCESS_THRESHOLD;
+        let before = share(usual.last_failed, RECENT_RESPONSES, is_outage);
         let now = share(this.all.failed_too, this.all.asked, this.all.asked > 0);
-        this.usual_share = usual.share().max(before).max(now);
+        this.baseline_ratio = usual.share().max(before).max(now);
         if usual.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
             // No baseline, e.g. after a restart. The old revision may have failed just as often.
-            this.usual_share = 1.0;
+            this.baseline_ratio = 1.0;
         }
         this
     }
 
     /// Whether the error rate is elevated enough that a rollback may follow.
     pub fn is_in_doubt(&self) -> bool {
-        is_unusual(self.all.failed, self.all.answers(), self.usual_share)
+        is_error_rate_elevated(self.all.failed, self.all.responses(), self.baseline_ratio)
     }
 
     /// Whether a deploy should wait for the verdict, `age` after the first response. Bounded, because a few
     /// failures on a quiet site never lead to one.
     pub fn awaits_verdict(&self, age: Duration) -> bool {
         let is_outage = self.all.good == 0
-            && is_too_many(self.all.failed, self.all.answers(), self.usual_share);
+            && is_error_rate_significant(
+                self.all.failed,
+                self.all.responses(),
+                self.baseline_ratio,
+            );
         let timeout = if is_outage {
             OUTAGE_VERDICT_TIMEOUT
         } else {
@@ -101,10 +107,11 @@ impl Evidence {
     pub fn is_bad(&self) -> bool {
         let tally = &self.counted;
         let is_hopeless =
-            tally.good == 0 && (tally.failed >= TRIAL_ANSWERS || self.stage >= Stage::Long);
-        let is_proven = tally.asked.saturating_sub(tally.failed_too) >= RESCUED
+            tally.good == 0 && (tally.failed >= BAKE_RESPONSES || self.stage >= BakeStage::Long);
+        let is_proven = tally.asked.saturating_sub(tally.failed_too) >= STANDBY_SUCCESS_THRESHOLD
             || tally.clients.len() >= CLIENTS;
-        (is_hopeless || is_proven) && is_too_many(tally.failed, tally.answers(), self.usual_share)
+        (is_hopeless || is_proven)
+            && is_error_rate_significant(tally.failed, tally.responses(), self.baseline_ratio)
     }
 
     /// Whether the bake has conclusively passed or failed.
@@ -113,7 +120,7 @@ impl Evidence {
     }
 
     fn has_passed(&self) -> bool {
-        self.stage == Stage::Over && !self.is_in_doubt()
+        self.stage == BakeStage::Over && !self.is_in_doubt()
     }
 
     /// Evaluates revision `number`, which has been current for `age`. Returns `None` if there is
@@ -125,7 +132,7 @@ impl Evidence {
         rollout: Rollout,
         is_other: impl FnOnce(&Revision) -> bool,
     ) -> Option<Decision> {
-        let revision = all.get(number).filter(|_| all.is_on_trial(number, age))?;
+        let revision = all.get(number).filter(|_| all.is_baking(number, age))?;
         if !self.is_bad() {
             let outcome = self.has_passed().then_some(Outcome::Proven)?;
             return Some(Decision {
@@ -133,7 +140,7 @@ impl Evidence {
                 back_to: None,
             });
         }
-        let Tally {
+        let ResponseCounts {
             failed,
             asked,
             failed_too,
@@ -141,7 +148,7 @@ impl Evidence {
         } = self.counted;
         let mut problem = format!(
             "{failed} of {} requests got a 5xx or no answer",
-            self.counted.answers()
+            self.counted.responses()
         );
         if asked > 0 {
             let rescued = asked.saturating_sub(failed_too);
@@ -169,7 +176,7 @@ impl Evidence {
     }
 }
 
-fn add(sum: &mut Tally, more: &Tally) {
+fn add(sum: &mut ResponseCounts, more: &ResponseCounts) {
     sum.good = sum.good.saturating_add(more.good);
     sum.failed = sum.failed.saturating_add(more.failed);
     sum.asked = sum.asked.saturating_add(more.asked);
@@ -185,7 +192,7 @@ mod tests {
     use crate::base::rng::Rng;
     use crate::base::time::Wall;
     use crate::model::Component;
-    use crate::observe::metrics::{Meter, Sender};
+    use crate::observe::metrics::{Meter, RequestOrigin};
 
     /// A release scenario. Error rates are percentages.
     #[derive(Clone, Copy)]
@@ -212,32 +219,34 @@ mod tests {
             let mut answer = |meter: &Meter, percent| {
                 let fails = rng.below(100) < percent;
                 if fails {
-                    meter.tally_failure(Sender::Client(rng.below(case.clients)))
+                    meter.tally_failure(RequestOrigin::Client(rng.below(case.clients)))
                 } else {
-                    meter.tally_good()
+                    meter.tally_success()
                 }
                 // Only GET requests are retried on the standby.
                 if fails && case.has_standby && rng.below(10) < 7 {
-                    meter.ask_standby().end(rng.below(percent) >= case.old.1);
+                    meter
+                        .retry_on_standby()
+                        .end(rng.below(percent) >= case.old.1);
                 }
             };
             (0..2000).for_each(|_| answer(&old, case.old.0));
             (0..600).any(|_| {
                 answer(&new, case.new);
-                let report = TrialReport {
-                    stage: Stage::Counting,
+                let report = BakeReport {
+                    stage: BakeStage::Counting,
                     tally: new.tally(),
-                    usual: old.usual(),
-                    ..TrialReport::default()
+                    usual: old.baseline(),
+                    ..BakeReport::default()
                 };
-                Evidence::of([&report].into_iter()).is_bad()
+                BakeAnalysis::of([&report].into_iter()).is_bad()
             })
         };
         (0..200).filter(is_found).count()
     }
 
     #[test]
-    fn a_release_that_fails_its_visitors_is_found_bad() {
+    fn release_with_elevated_errors_fails_its_bake() {
         for (new, has_standby) in [
             (100, true),
             (100, false),
@@ -282,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_errors_an_outage_and_one_stubborn_client_take_nothing_back() {
+    fn baseline_errors_outage_or_single_client_cause_no_rollback() {
         for (percent, has_standby) in [(1, true), (1, false), (5, false), (20, true), (20, false)] {
             let case = Case {
                 old: (percent, percent),
@@ -321,28 +330,27 @@ mod tests {
     }
 
     #[test]
-    fn the_standby_overrules_errors_before_the_release_and_without_any_measure_some_errors_are_usual()
-     {
+    fn standby_overrides_baseline_and_missing_baseline_tolerates_errors() {
         let is_bad = |good, asked, (answers, failed)| {
-            let tally = Tally {
+            let tally = ResponseCounts {
                 good,
                 failed: 30,
                 clients: [1, 2, 3].into(),
                 asked,
                 failed_too: 0,
             };
-            let usual = Usual {
+            let usual = ErrorBaseline {
                 answers,
                 failed,
                 last_failed: failed,
             };
-            let report = TrialReport {
-                stage: Stage::Counting,
+            let report = BakeReport {
+                stage: BakeStage::Counting,
                 tally,
                 usual,
-                ..TrialReport::default()
+                ..BakeReport::default()
             };
-            Evidence::of([&report].into_iter()).is_bad()
+            BakeAnalysis::of([&report].into_iter()).is_bad()
         };
         assert_eq!(
             [is_bad(0, 0, (47, 7)), is_bad(0, 30, (47, 7))],
@@ -358,47 +366,47 @@ mod tests {
         );
     }
 
-    fn decision(why: ChangeReason, stage: Stage, good: u64, failed: u64) -> Option<Decision> {
+    fn decision(why: ChangeReason, stage: BakeStage, good: u64, failed: u64) -> Option<Decision> {
         let mut all = Revisions::first("a".into(), Wall(1));
         all.mark(1, Outcome::Healthy);
         all.push(("a", &json!({})), "b".into(), Wall(2), why, json!({}));
         all.mark(2, Outcome::Healthy);
-        let tally = Tally {
+        let tally = ResponseCounts {
             good,
             failed,
             clients: [1, 2, 3].into(),
-            ..Tally::default()
+            ..ResponseCounts::default()
         };
-        let usual = Usual {
+        let usual = ErrorBaseline {
             answers: 50,
-            ..Usual::default()
+            ..ErrorBaseline::default()
         };
-        let report = TrialReport {
+        let report = BakeReport {
             stage,
             tally,
             usual,
-            ..TrialReport::default()
+            ..BakeReport::default()
         };
         let component = Component::parse(&"a".parse().expect("a name"), &json!({"command": "x"}));
         let rollout = component.expect("a component").rollout;
-        Evidence::of([&report].into_iter()).decide(&all, (2, Duration::ZERO), rollout, |_| true)
+        BakeAnalysis::of([&report].into_iter()).decide(&all, (2, Duration::ZERO), rollout, |_| true)
     }
 
     #[test]
-    fn a_healthy_revision_goes_back_after_its_warm_up_or_if_nothing_succeeds() {
+    fn healthy_revision_rolls_back_after_warm_up_or_if_nothing_succeeds() {
         let back_to =
             |stage, good| decision(ChangeReason::Put, stage, good, 9).map(|one| one.back_to);
-        assert_eq!(back_to(Stage::WarmUp, 1), None);
-        assert_eq!(back_to(Stage::WarmUp, 0), Some(Some(1)));
-        assert_eq!(back_to(Stage::Counting, 1), Some(Some(1)));
-        let passed = decision(ChangeReason::Put, Stage::Over, 0, 0).expect("a decision");
+        assert_eq!(back_to(BakeStage::WarmUp, 1), None);
+        assert_eq!(back_to(BakeStage::WarmUp, 0), Some(Some(1)));
+        assert_eq!(back_to(BakeStage::Counting, 1), Some(Some(1)));
+        let passed = decision(ChangeReason::Put, BakeStage::Over, 0, 0).expect("a decision");
         assert_eq!(passed.outcome, Outcome::Proven);
     }
 
     #[test]
-    fn the_way_back_is_never_taken_back() {
+    fn rollback_is_never_rolled_back() {
         let undone =
-            decision(ChangeReason::Undo { to: 1 }, Stage::Counting, 0, 9).expect("a decision");
+            decision(ChangeReason::Undo { to: 1 }, BakeStage::Counting, 0, 9).expect("a decision");
         let problem = "9 of 9 requests got a 5xx or no answer; going back did not help".to_owned();
         assert_eq!(
             (undone.outcome, undone.back_to),
@@ -413,15 +421,15 @@ mod tests {
             (0, 1, [true, false, false]),
             (0, 9, [true, true, false]),
         ] {
-            let report = TrialReport {
-                tally: Tally {
+            let report = BakeReport {
+                tally: ResponseCounts {
                     good,
                     failed,
-                    ..Tally::default()
+                    ..ResponseCounts::default()
                 },
-                ..TrialReport::default()
+                ..BakeReport::default()
             };
-            let evidence = Evidence::of([&report].into_iter());
+            let evidence = BakeAnalysis::of([&report].into_iter());
             let waits = [1, 100, 400].map(|age| evidence.awaits_verdict(Duration::from_secs(age)));
             assert_eq!(waits, expected, "{good} good, {failed} failed");
         }

@@ -50,26 +50,26 @@ pub fn decide(
     rollout: Rollout,
     is_other: impl FnOnce(&Revision) -> bool,
 ) -> Option<Decision> {
-    let (outcome, back_to) = match judge(all, number, observed, rollout.deadline, rollout.rollback)
-    {
-        // A failed instance may still start.
-        Verdict::Open | Verdict::Settled => return None,
-        Verdict::Healthy => (Outcome::Healthy, None),
-        Verdict::Failed {
-            mut problem,
-            back_to,
-        } => {
-            let is_setting = match back_to.and_then(|to| all.get(to)) {
-                Some(good) => !is_other(good),
-                // This is the only revision, and older instances of it are serving.
-                None => all.iter().count() == 1 && !observed.serving.is_empty(),
-            };
-            if is_setting {
-                problem.push_str(SETTINGS_ADVICE);
+    let (outcome, back_to) =
+        match evaluate_revision(all, number, observed, rollout.deadline, rollout.rollback) {
+            // A failed instance may still start.
+            Verdict::Pending | Verdict::Settled => return None,
+            Verdict::Healthy => (Outcome::Healthy, None),
+            Verdict::Failed {
+                mut problem,
+                back_to,
+            } => {
+                let is_setting = match back_to.and_then(|to| all.get(to)) {
+                    Some(good) => !is_other(good),
+                    // This is the only revision, and older instances of it are serving.
+                    None => all.iter().count() == 1 && !observed.serving.is_empty(),
+                };
+                if is_setting {
+                    problem.push_str(SETTINGS_ADVICE);
+                }
+                (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
             }
-            (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
-        }
-    };
+        };
     Some(Decision { outcome, back_to })
 }
 
@@ -78,7 +78,7 @@ enum Verdict {
     /// The outcome is known already.
     Settled,
     /// The outcome is still pending.
-    Open,
+    Pending,
     Healthy,
     Failed {
         problem: String,
@@ -88,7 +88,7 @@ enum Verdict {
 }
 
 /// Evaluates the current revision, `number`. A failed rollback is not rolled back again.
-fn judge(
+fn evaluate_revision(
     all: &Revisions,
     number: u32,
     observed: &Observation,
@@ -96,7 +96,7 @@ fn judge(
     may_roll_back: bool,
 ) -> Verdict {
     let Some(revision) = all.get(number) else {
-        return Verdict::Open;
+        return Verdict::Pending;
     };
     if revision.is_healthy() || revision.has_errors() {
         return Verdict::Settled;
@@ -105,7 +105,7 @@ fn judge(
         return if ready >= HEALTHY_AFTER {
             Verdict::Healthy
         } else {
-            Verdict::Open
+            Verdict::Pending
         };
     }
     if revision.has_failed() {
@@ -125,7 +125,7 @@ fn judge(
         );
         why.map_or_else(|| late.clone(), |why| format!("{late}: {why}"))
     } else {
-        return Verdict::Open;
+        return Verdict::Pending;
     };
     let may = may_roll_back && !matches!(revision.why, ChangeReason::Rollback { .. });
     let back_to = all
@@ -172,13 +172,16 @@ mod tests {
     }
 
     fn verdict(all: &Revisions, number: u32, observed: &Observation) -> Verdict {
-        judge(all, number, observed, DEADLINE, true)
+        evaluate_revision(all, number, observed, DEADLINE, true)
     }
 
     #[test]
-    fn what_has_served_for_a_while_is_healthy_and_before_that_nothing_is_said() {
-        assert_eq!(verdict(&two(), 2, &observed(5, None, 0)), Verdict::Open);
-        assert_eq!(verdict(&two(), 2, &observed(15, Some(9), 0)), Verdict::Open);
+    fn revision_is_pending_until_ready_long_enough() {
+        assert_eq!(verdict(&two(), 2, &observed(5, None, 0)), Verdict::Pending);
+        assert_eq!(
+            verdict(&two(), 2, &observed(15, Some(9), 0)),
+            Verdict::Pending
+        );
         assert_eq!(
             verdict(&two(), 2, &observed(15, Some(10), 2)),
             Verdict::Healthy
@@ -191,8 +194,8 @@ mod tests {
     }
 
     #[test]
-    fn three_failed_starts_or_the_deadline_take_it_back_to_what_served() {
-        assert_eq!(verdict(&two(), 2, &observed(1, None, 2)), Verdict::Open);
+    fn three_failed_starts_or_the_deadline_trigger_rollback() {
+        assert_eq!(verdict(&two(), 2, &observed(1, None, 2)), Verdict::Pending);
         let problem = "3 starts failed: exited with code 1".to_owned();
         assert_eq!(
             verdict(&two(), 2, &observed(1, None, 3)),
@@ -220,14 +223,20 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_taken_back_where_nothing_served_or_nobody_wants_it() {
+    fn no_rollback_without_a_target_or_when_disabled() {
         let mut all = two();
         let failed = |verdict: Verdict| match verdict {
             Verdict::Failed { back_to, .. } => back_to,
-            other @ (Verdict::Settled | Verdict::Open | Verdict::Healthy) => panic!("{other:?}"),
+            other @ (Verdict::Settled | Verdict::Pending | Verdict::Healthy) => panic!("{other:?}"),
         };
         assert_eq!(
-            failed(judge(&all, 2, &observed(1, None, 3), DEADLINE, false)),
+            failed(evaluate_revision(
+                &all,
+                2,
+                &observed(1, None, 3),
+                DEADLINE,
+                false
+            )),
             None
         );
         let alone = Revisions::first("a".into(), Wall(1));
@@ -246,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_serves_at_this_moment_is_good_enough_to_go_back_to() {
+    fn currently_serving_revision_is_a_rollback_target() {
         let mut all = Revisions::first("a".into(), Wall(1));
         all.push(
             ("a", &json!({})),
@@ -257,7 +266,7 @@ mod tests {
         );
         let back_to = |observed: &Observation| match verdict(&all, 2, observed) {
             Verdict::Failed { back_to, .. } => back_to,
-            other @ (Verdict::Settled | Verdict::Open | Verdict::Healthy) => panic!("{other:?}"),
+            other @ (Verdict::Settled | Verdict::Pending | Verdict::Healthy) => panic!("{other:?}"),
         };
         let failed = observed(1, None, 3);
         assert_eq!(back_to(&failed), None);
@@ -271,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_said_once_and_what_serves_after_all_is_healthy() {
+    fn failure_is_reported_once_and_recovery_is_healthy() {
         let mut all = two();
         all.mark(
             2,

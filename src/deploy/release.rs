@@ -22,11 +22,11 @@ use crate::base::id::{ComponentName, NodeId, SourceName};
 use crate::base::time::{Mono, Wall};
 use crate::deploy::Revision;
 use crate::model::Component;
-use crate::model::trial::TRIAL_MAX;
+use crate::model::bake::BAKE_TIME_MAX;
 
 /// Time all components must stay ready before a release completes. Many applications start and
 /// respond, then exit on first use of a missing dependency.
-pub const STEADY: Duration = Duration::from_secs(3);
+pub const MIN_READY_TIME: Duration = Duration::from_secs(3);
 
 /// How many earlier releases are kept, with their definitions and images.
 const HISTORY_MAX: usize = 9;
@@ -38,20 +38,20 @@ pub struct Project {
     pub release: Release,
     /// Earlier releases, newest first.
     pub history: Vec<Release>,
-    pub members: Members,
+    pub members: ProjectResources,
 }
 
 /// Resources that a project's releases have created or are about to. A project never modifies or
 /// removes anything else.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Members {
+pub struct ProjectResources {
     pub components: BTreeSet<ComponentName>,
     pub sources: BTreeSet<SourceName>,
     /// Setting keys, as `COMPONENT/NAME`.
     pub settings: BTreeSet<String>,
 }
 
-impl Members {
+impl ProjectResources {
     pub fn extend(&mut self, other: Self) {
         self.components.extend(other.components);
         self.sources.extend(other.sources);
@@ -106,20 +106,20 @@ pub enum KeepReason {
 pub enum Stage {
     Rolling,
     /// The components in [`Release::put`] are being rolled back.
-    GoingBack(Problem),
+    GoingBack(ReleaseFailure),
     Done,
     /// The rollback is complete.
-    Failed(Problem),
+    Failed(ReleaseFailure),
 }
 
 /// The reason a release was aborted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
+pub struct ReleaseFailure {
     pub component: Option<ComponentName>,
     pub text: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ReleaseFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(component) = &self.component {
             write!(f, "{component}: ")?;
@@ -130,7 +130,7 @@ impl fmt::Display for Problem {
 
 /// Observed state of one component of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct ReleaseComponent {
     /// Dependencies that must be ready, or have run, before this component changes.
     pub after: BTreeSet<ComponentName>,
     /// Whether its current definition or settings differ from the release's.
@@ -150,7 +150,7 @@ pub enum Health {
 
 /// An action for the release controller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum ReleaseAction {
     /// Set [`Release::is_locked`] if every live node names this release as the lock holder.
     Lock,
     /// Write the component, and add it to [`Release::put`] in the same edit.
@@ -162,9 +162,9 @@ pub enum Step {
     /// Write the event sources, remove what is pruned, and enter [`Stage::Done`].
     Finish,
     /// Enter [`Stage::GoingBack`].
-    GiveUp(Problem),
+    Abort(ReleaseFailure),
     /// Restore these components' previous definitions, and enter [`Stage::Failed`].
-    Restore(BTreeSet<ComponentName>, Problem),
+    Restore(BTreeSet<ComponentName>, ReleaseFailure),
 }
 
 impl Release {
@@ -206,7 +206,7 @@ impl Release {
     /// Whether a failed rollout rolls the release back even if it is done. Rolling back a first release
     /// would remove the project, and rolling back an undo would redeploy what the operator rejected.
     pub fn is_baking(&self, now: Wall) -> bool {
-        self.parent.is_some() && self.undo_to.is_none() && now.since(self.began) < TRIAL_MAX
+        self.parent.is_some() && self.undo_to.is_none() && now.since(self.began) < BAKE_TIME_MAX
     }
 
     /// Why the rollback must leave a component as it is. `before` and `target` are its definitions before
@@ -240,35 +240,37 @@ impl Release {
     /// components became ready.
     pub fn next(
         &self,
-        parts: &BTreeMap<ComponentName, Part>,
+        parts: &BTreeMap<ComponentName, ReleaseComponent>,
         ready_since: &mut Option<Mono>,
         now: Mono,
-    ) -> Vec<Step> {
+    ) -> Vec<ReleaseAction> {
         match &self.stage {
             Stage::Rolling => {}
-            Stage::GoingBack(why) => return vec![Step::Restore(self.put.clone(), why.clone())],
+            Stage::GoingBack(why) => {
+                return vec![ReleaseAction::Restore(self.put.clone(), why.clone())];
+            }
             Stage::Done | Stage::Failed(_) => return Vec::new(),
         }
         if !self.is_locked && parts.values().any(|part| part.runs) {
-            return vec![Step::Lock];
+            return vec![ReleaseAction::Lock];
         }
         let mut problems = parts.iter();
         if let Some(problem) = problems.find_map(|(name, part)| self.problem(name, part)) {
-            return vec![Step::GiveUp(problem)];
+            return vec![ReleaseAction::Abort(problem)];
         }
         if parts.keys().all(|name| self.is_done(name, parts)) {
-            let is_steady = now.since(*ready_since.get_or_insert(now)) >= STEADY;
-            return Vec::from_iter(is_steady.then_some(Step::Finish));
+            let is_steady = now.since(*ready_since.get_or_insert(now)) >= MIN_READY_TIME;
+            return Vec::from_iter(is_steady.then_some(ReleaseAction::Finish));
         }
         *ready_since = None;
-        let step = |(name, part): (&ComponentName, &Part)| {
+        let step = |(name, part): (&ComponentName, &ReleaseComponent)| {
             let may_begin = self.may_begin(name, parts);
             let name = name.clone();
             match (part.differs, part.runs && !self.ran.contains(&name)) {
-                (false, true) if part.health == Health::Ready => Some(Step::Ran(name)),
+                (false, true) if part.health == Health::Ready => Some(ReleaseAction::Ran(name)),
                 _ if !may_begin => None,
-                (true, _) => Some(Step::Put(name)),
-                (false, true) => Some(Step::Run(name)),
+                (true, _) => Some(ReleaseAction::Put(name)),
+                (false, true) => Some(ReleaseAction::Run(name)),
                 (false, false) => None,
             }
         };
@@ -277,7 +279,11 @@ impl Release {
 
     /// Whether all transitive dependencies are done, including those reached through unchanged
     /// components.
-    fn may_begin(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
+    fn may_begin(
+        &self,
+        name: &ComponentName,
+        parts: &BTreeMap<ComponentName, ReleaseComponent>,
+    ) -> bool {
         let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
         while let Some(next) = open.pop() {
             let before = parts.get(next).into_iter().flat_map(|part| &part.after);
@@ -288,7 +294,11 @@ impl Release {
 
     /// Whether a component needs no further work. Unchanged components are not awaited, because
     /// this release may be the fix for them.
-    fn is_done(&self, name: &ComponentName, parts: &BTreeMap<ComponentName, Part>) -> bool {
+    fn is_done(
+        &self,
+        name: &ComponentName,
+        parts: &BTreeMap<ComponentName, ReleaseComponent>,
+    ) -> bool {
         parts.get(name).is_none_or(|part| {
             if part.differs {
                 false
@@ -300,19 +310,19 @@ impl Release {
         })
     }
 
-    fn problem(&self, name: &ComponentName, part: &Part) -> Option<Problem> {
+    fn problem(&self, name: &ComponentName, part: &ReleaseComponent) -> Option<ReleaseFailure> {
         let text = match &part.health {
             Health::Failed(text) if self.put.contains(name) || part.runs => text.clone(),
             Health::Pending | Health::Ready | Health::Failed(_) => return None,
         };
         let component = Some(name.clone());
-        Some(Problem { component, text })
+        Some(ReleaseFailure { component, text })
     }
 }
 
 impl Project {
     /// The project after `release` has begun.
-    pub fn begin(previous: Option<&Self>, release: Release, members: Members) -> Self {
+    pub fn begin(previous: Option<&Self>, release: Release, members: ProjectResources) -> Self {
         let mut history = Vec::from_iter(previous.into_iter().flat_map(Self::releases).cloned());
         // A series of failures must not evict the release that is still running.
         if history.len() > HISTORY_MAX
@@ -409,7 +419,7 @@ impl Project {
 }
 
 /// Returns the names blocked by a dependency cycle, or `None` if the graph is acyclic.
-pub fn circle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
+pub fn find_cycle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
     let mut left: BTreeSet<&N> = after.keys().collect();
     loop {
         let before = left.clone();
@@ -429,12 +439,12 @@ mod tests {
             stage,
             ..Release::new(previous, 0, Wall(1), NodeId(1))
         };
-        Project::begin(previous, release, Members::default())
+        Project::begin(previous, release, ProjectResources::default())
     }
 
     #[test]
     fn the_history_is_bounded_and_keeps_the_running_release() {
-        let failed = Stage::Failed(Problem {
+        let failed = Stage::Failed(ReleaseFailure {
             component: None,
             text: String::new(),
         });
@@ -452,7 +462,7 @@ mod tests {
         let mut second = after(Some(&first), Stage::Done).release;
         assert!(!first.release.is_baking(Wall(2)));
         assert!(second.is_baking(Wall(2)));
-        assert!(!second.is_baking(Wall(2).after(TRIAL_MAX)));
+        assert!(!second.is_baking(Wall(2).after(BAKE_TIME_MAX)));
         second.undo_to = Some(1);
         assert!(!second.is_baking(Wall(2)));
     }
@@ -469,7 +479,7 @@ mod tests {
                 let doc = serde_json::json!({"image": image, "volumes": [mount]});
                 Component::parse(&"db".parse().expect("a name"), &doc).expect("valid")
             });
-            let problem = Problem {
+            let problem = ReleaseFailure {
                 component: failed.parse().ok(),
                 text: String::new(),
             };

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::base::time::Wall;
-use crate::model::trial::TRIAL_MAX;
+use crate::model::bake::BAKE_TIME_MAX;
 
 /// History limit, including the current revision; the same number as in Kubernetes. At about 1 KiB
 /// per revision, the row stays small enough to replicate on every change.
-pub const KEPT: usize = 10;
+pub const REVISION_HISTORY_LIMIT: usize = 10;
 
 /// The cause of a new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +143,7 @@ impl Revisions {
                 doc: None,
             });
         }
-        self.keep_newest(KEPT)
+        self.keep_newest(REVISION_HISTORY_LIMIT)
     }
 
     fn next(&self) -> u32 {
@@ -189,7 +189,7 @@ impl Revisions {
             revision.number = revision.number.max(next);
             revisions.push(revision);
         }
-        Self { revisions }.keep_newest(KEPT)
+        Self { revisions }.keep_newest(REVISION_HISTORY_LIMIT)
     }
 
     fn keep_newest(mut self, count: usize) -> Self {
@@ -233,7 +233,7 @@ impl Revisions {
             outcome: None,
             doc: Some(doc),
         });
-        *self = std::mem::take(self).keep_newest(KEPT);
+        *self = std::mem::take(self).keep_newest(REVISION_HISTORY_LIMIT);
         number
     }
 
@@ -285,9 +285,9 @@ impl Revisions {
 
     /// Whether a revision that has been current for `age` is still baking. A first revision never
     /// bakes, as it has no baseline.
-    pub fn is_on_trial(&self, number: u32, age: Duration) -> bool {
+    pub fn is_baking(&self, number: u32, age: Duration) -> bool {
         let is_open = |one: &Revision| matches!(one.outcome, None | Some(Outcome::Healthy));
-        age < TRIAL_MAX
+        age < BAKE_TIME_MAX
             && self.get(number).is_some_and(is_open)
             && self.iter().any(|one| one.number < number)
     }
@@ -389,16 +389,16 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ten_are_kept_and_numbers_go_on() {
+    fn last_ten_are_kept_and_numbering_continues() {
         let names: Vec<String> = (1..=13).map(|number| format!("f{number}")).collect();
         let all = of(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        assert_eq!(all.iter().count(), KEPT);
+        assert_eq!(all.iter().count(), REVISION_HISTORY_LIMIT);
         assert_eq!((shown(&all)[0], shown(&all)[9]), ((4, "f4"), (13, "f13")));
         assert_eq!(Revisions::parse(&all.encode(1 << 20)), Some(all));
     }
 
     #[test]
-    fn a_definition_in_force_that_nobody_noted_is_the_newest() {
+    fn unrecorded_current_definition_becomes_the_newest_revision() {
         assert_eq!(
             shown(&of(&["a", "b"]).with("c".into(), Wall(9))),
             [(1, "a"), (2, "b"), (3, "c")]
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_keeps_what_was_changed_while_it_was_in_force() {
+    fn revision_retains_edits_made_while_current() {
         let mut all = of(&["a", "b"]);
         let scaled = json!({"is": "b", "min": 2});
         let doc = json!({"is": "c"});
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn undo_goes_to_what_was_before_and_a_rollback_to_the_newest_that_served() {
+    fn undo_targets_previous_revision_and_rollback_newest_healthy() {
         let mut all = of(&["a", "b", "c", "c2"]);
         let before = |all: &Revisions, number: u32| {
             let found = all.before(number, |_| true);
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_at_the_same_moment_are_both_kept_under_numbers_that_all_nodes_agree_on() {
+    fn concurrent_puts_are_both_kept_and_numbered_deterministically() {
         let base = of(&["a"]);
         let (mut left, mut right) = (base.clone(), base);
         push(&mut left, "a", "b", 5);
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_rollback_by_two_nodes_at_the_same_moment_is_one() {
+    fn identical_concurrent_rollbacks_merge_into_one() {
         let base = of(&["a", "b"]);
         let (mut left, mut right) = (base.clone(), base);
         let back = ChangeReason::Rollback {
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_would_be_too_long_leaves_out_the_oldest() {
+    fn oversized_row_drops_the_oldest_revisions() {
         let all = of(&["a", "b", "c"]);
         let short = Revisions::parse(&all.encode(200)).expect("a row");
         assert!(
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_a_sentence_part() {
+    fn change_reason_displays_as_a_phrase() {
         assert_eq!(
             ChangeReason::Undo { to: 3 }.to_string(),
             "undo to revision 3"

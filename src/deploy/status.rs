@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_done_when_nothing_old_is_left_and_what_is_kept_is_ready() {
+    fn done_when_no_old_instances_remain_and_minimum_is_ready() {
         use InstanceState::{Draining, Frozen, Ready, Starting};
         let new = &new(ChangeReason::Put, None);
         check(State::Done, new, 0, &[], &[]);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_starts_of_the_new_definition_are_said_and_those_of_an_old_one_are_not() {
+    fn only_failed_starts_of_the_new_definition_are_reported() {
         let put = &new(ChangeReason::Put, None);
         let old = [instance(1, "old", InstanceState::Ready)];
         check(State::Failing, put, 0, &old, &[failure("new")]);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_rollback_that_is_what_is_said() {
+    fn rollback_is_reported_as_rolled_back() {
         let back = &new(
             ChangeReason::Rollback {
                 of: 2,
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_is_counted_apart() {
+    fn each_node_is_counted_separately() {
         use InstanceState::{Ready, Starting};
         let all = [
             instance(1, "new", Ready),

@@ -12,7 +12,7 @@ use foca::{ProbeNumber, Timer, TimerToken};
 
 use super::congestion::Congestion;
 use super::packet::{Packet, SyncKind};
-use super::swim::{self, Entry, Scope};
+use super::swim::{self, Entry, GossipScope};
 use super::{Event, Member, Membership, Peer, State};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
@@ -50,7 +50,7 @@ const REPORTED_MAX: usize = 32;
 
 /// The cause of a suspicion, ordered from weakest to strongest evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
+pub(super) enum SuspicionCause {
     /// Another node's member list has it as down.
     Reported,
     ProbeFailed,
@@ -70,7 +70,7 @@ struct Probe {
 struct Suspicion {
     /// The suspicion stands as long as foca has exactly this entry.
     entry: Entry,
-    cause: Cause,
+    cause: SuspicionCause,
     rounds: u32,
     due: Mono,
     /// Whether another probe has succeeded meanwhile, which shows that this node's network works.
@@ -105,7 +105,7 @@ impl Detector {
         for suspicion in self.suspicions.values_mut() {
             suspicion.rounds = 0;
             suspicion.has_connectivity = false;
-            suspicion.cause = suspicion.cause.min(Cause::ProbeFailed);
+            suspicion.cause = suspicion.cause.min(SuspicionCause::ProbeFailed);
         }
     }
 
@@ -145,7 +145,7 @@ impl Membership {
             && self.swim.get(member_id.node)
                 == Some(Entry::new(member_id, incarnation, foca::State::Suspect))
         {
-            self.suspect(member_id.node, Cause::ProbeFailed);
+            self.suspect(member_id.node, SuspicionCause::ProbeFailed);
         }
     }
 
@@ -230,7 +230,7 @@ impl Membership {
     }
 
     /// Starts a suspicion of a live member, or strengthens the current one.
-    pub(super) fn suspect(&mut self, node: NodeId, cause: Cause) {
+    pub(super) fn suspect(&mut self, node: NodeId, cause: SuspicionCause) {
         let (Some(peer), Some(known)) = (self.members.live(node), self.swim.get(node)) else {
             return;
         };
@@ -238,14 +238,14 @@ impl Membership {
         if let Some(current) = suspicions.get_mut(&node)
             && current.entry == known
         {
-            if cause == Cause::PortClosed && current.cause != cause {
+            if cause == SuspicionCause::PortClosed && current.cause != cause {
                 // A stateless reset may come from a live process, which needs time to reconnect.
                 current.rounds = 0;
             }
             current.cause = current.cause.max(cause);
-        } else if cause > Cause::Reported || suspicions.len() < REPORTED_MAX {
+        } else if cause > SuspicionCause::Reported || suspicions.len() < REPORTED_MAX {
             let entry = Entry::new(peer, known.incarnation(), foca::State::Suspect);
-            self.apply(entry.clone(), Scope::Local);
+            self.apply(entry.clone(), GossipScope::Local);
             self.run_suspicion(Suspicion {
                 entry,
                 cause,
@@ -254,7 +254,7 @@ impl Membership {
                 has_connectivity: false,
             });
         }
-        if cause == Cause::ProbeFailed {
+        if cause == SuspicionCause::ProbeFailed {
             self.set_live_state(peer, State::Suspect, Event::Suspect(peer));
         }
     }
@@ -278,7 +278,7 @@ impl Membership {
             suspicion.rounds += 1;
             suspicion.due = self.now.after(self.detector.round(peer.node));
             self.detector.suspicions.insert(peer.node, suspicion);
-        } else if scope == Scope::Cluster && incarnation != swim::LEFT {
+        } else if scope == GossipScope::Cluster && incarnation != swim::LEFT {
             self.fire(Timer::ChangeSuspectToDown {
                 member_id: peer,
                 incarnation,
@@ -291,17 +291,17 @@ impl Membership {
 
     /// Returns the suspicion timeout in rounds, and whether the verdict is gossiped. A node that
     /// may itself be faulty must not get healthy members evicted cluster-wide.
-    fn suspicion_timeout(&self, suspicion: &Suspicion) -> (u32, Scope) {
+    fn suspicion_timeout(&self, suspicion: &Suspicion) -> (u32, GossipScope) {
         let is_healthy = suspicion.has_connectivity && !self.detector.is_isolated();
         // No other member can prove connectivity, and gossip would stay queued until it is stale.
         let is_last = self.alive_count() == 1;
         match suspicion.cause {
-            Cause::PortClosed if is_last => (PORT_CLOSED_ROUNDS, Scope::Local),
-            Cause::PortClosed => (PORT_CLOSED_ROUNDS, Scope::Cluster),
-            _ if is_last => (SUSPICION_ROUNDS, Scope::Local),
-            _ if !is_healthy => (ISOLATED_ROUNDS, Scope::Local),
-            Cause::Reported => (SUSPICION_ROUNDS, Scope::Local),
-            Cause::ProbeFailed => (SUSPICION_ROUNDS, Scope::Cluster),
+            SuspicionCause::PortClosed if is_last => (PORT_CLOSED_ROUNDS, GossipScope::Local),
+            SuspicionCause::PortClosed => (PORT_CLOSED_ROUNDS, GossipScope::Cluster),
+            _ if is_last => (SUSPICION_ROUNDS, GossipScope::Local),
+            _ if !is_healthy => (ISOLATED_ROUNDS, GossipScope::Local),
+            SuspicionCause::Reported => (SUSPICION_ROUNDS, GossipScope::Local),
+            SuspicionCause::ProbeFailed => (SUSPICION_ROUNDS, GossipScope::Cluster),
         }
     }
 

@@ -5,7 +5,7 @@ use foca::Header;
 use serde::{Deserialize, Serialize};
 
 use super::swim::Entry;
-use super::{BadPacket, Peer};
+use super::{PacketError, Peer};
 use crate::base::id::NodeId;
 use crate::base::wire::{self, WireError};
 
@@ -57,9 +57,9 @@ impl Packet {
         wire::encode_sized(self, 96).unwrap_or_default().into()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, BadPacket> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, PacketError> {
         if bytes.len() > PACKET_MAX {
-            return Err(BadPacket::TooLong(bytes.len()));
+            return Err(PacketError::TooLong(bytes.len()));
         }
         Ok(wire::decode::<_, DECODED_MAX>(bytes)?)
     }

@@ -71,7 +71,7 @@ impl foca::Identity for Peer {
 
 /// Whether two claims to a node ID come from different processes: both start epoch and source
 /// address differ. The known process keeps the ID as long as it responds.
-pub fn is_another(known: (u64, SocketAddr), new: (u64, SocketAddr)) -> bool {
+pub fn is_different_process(known: (u64, SocketAddr), new: (u64, SocketAddr)) -> bool {
     known.0 != new.0 && known.1 != new.1
 }
 

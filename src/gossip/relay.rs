@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::packet::Packet;
-use super::{BadPacket, Membership, Output, Peer};
+use super::{Membership, Output, PacketError, Peer};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
 
@@ -50,7 +50,7 @@ impl Routes {
 }
 
 impl Membership {
-    pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), BadPacket> {
+    pub(super) fn receive(&mut self, from: NodeId, bytes: &[u8]) -> Result<(), PacketError> {
         self.check_ban(from)?;
         let packet = Packet::decode(bytes)?;
         self.routes.record_direct(from, self.now);
@@ -68,7 +68,7 @@ impl Membership {
         // Also limits a packet to one relay.
         if origin != from {
             let claimed = origin;
-            return Err(BadPacket::Sender { claimed, from });
+            return Err(PacketError::Sender { claimed, from });
         }
         if let Some(member) = self.members.get(target) {
             let (to, bytes) = (member.peer, Bytes::copy_from_slice(bytes));
@@ -82,7 +82,7 @@ impl Membership {
         origin: NodeId,
         relay: NodeId,
         bytes: &[u8],
-    ) -> Result<(), BadPacket> {
+    ) -> Result<(), PacketError> {
         self.check_ban(origin)?;
         let packet = Packet::decode(bytes)?;
         self.routes.relays.insert(origin, relay);
@@ -95,9 +95,9 @@ impl Membership {
         result
     }
 
-    fn check_ban(&self, node: NodeId) -> Result<(), BadPacket> {
+    fn check_ban(&self, node: NodeId) -> Result<(), PacketError> {
         if self.is_banned(node) {
-            return Err(BadPacket::Banned(node));
+            return Err(PacketError::Banned(node));
         }
         Ok(())
     }

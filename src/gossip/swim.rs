@@ -12,7 +12,7 @@ use foca::{
 
 use super::detector::PROBE_INTERVAL;
 use super::packet::{Codec, MESSAGE_MAX, Packet};
-use super::{BadPacket, Event, Member, Membership, Peer, State, TOKENS_MAX};
+use super::{Event, Member, Membership, PacketError, Peer, State, TOKENS_MAX};
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::base::time::Mono;
@@ -55,7 +55,7 @@ pub(super) fn state_of(entry: &Entry) -> State {
 
 /// Whether an update is gossiped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum GossipScope {
     Local,
     Cluster,
 }
@@ -110,7 +110,7 @@ impl Membership {
         from: NodeId,
         digest: u32,
         message: &[u8],
-    ) -> Result<(), BadPacket> {
+    ) -> Result<(), PacketError> {
         let header = Codec.decode_header(message)?;
         self.check_sender(from, &header.src)?;
         // foca does not correct a sender that uses an outdated identity for itself or for us.
@@ -120,7 +120,7 @@ impl Membership {
             return Ok(());
         }
         self.try_drive(|foca, runtime| foca.handle_data(message, runtime))
-            .map_err(|error| BadPacket::Swim(error.to_string()))?;
+            .map_err(|error| PacketError::Swim(error.to_string()))?;
         if let Message::Ack(number) = header.message {
             let rtt = self.detector.rtt(from);
             self.detector.congestion.record_ack(number, rtt, self.now);
@@ -135,8 +135,8 @@ impl Membership {
         Ok(())
     }
 
-    pub(super) fn apply(&mut self, entry: Entry, scope: Scope) {
-        let broadcast = scope == Scope::Cluster;
+    pub(super) fn apply(&mut self, entry: Entry, scope: GossipScope) {
+        let broadcast = scope == GossipScope::Cluster;
         self.drive(|foca, runtime| foca.apply_many([entry].into_iter(), broadcast, runtime));
     }
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use foca::Identity as _;
 
-use super::detector::Cause;
+use super::detector::SuspicionCause;
 use super::member_list::fingerprint;
 use super::packet::{ENTRIES_MAX, Packet, SyncKind};
-use super::swim::{self, Entry, Scope};
+use super::swim::{self, Entry, GossipScope};
 use super::{Event, Member, Membership, Peer, Phase, State, TOKENS_MAX};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
@@ -46,7 +46,7 @@ const LISTED_DEPARTED_MAX: usize = 256;
 const RECONNECT_RATE: u64 = 10;
 
 #[derive(Debug)]
-struct Join {
+struct PendingJoin {
     peer: Peer,
     attempts: u32,
     due: Mono,
@@ -58,7 +58,7 @@ pub(super) struct AntiEntropy {
     pub(super) last_change: Mono,
     /// Time of the last sync or matching digest.
     last_sync: Mono,
-    joins: BTreeMap<NodeId, Join>,
+    joins: BTreeMap<NodeId, PendingJoin>,
     /// The duplicate of this node that was last reported.
     duplicate: Option<Peer>,
 }
@@ -91,7 +91,7 @@ impl Membership {
             return;
         }
         self.send_sync(peer, SyncKind::Pull, self.swim.get(peer.node));
-        let join = Join {
+        let join = PendingJoin {
             peer,
             attempts: attempts + 1,
             due: self.now.after(JOIN_RETRY * (1 << attempts)),
@@ -154,7 +154,7 @@ impl Membership {
 
     pub(super) fn handle_sync(&mut self, kind: SyncKind, sender: Entry, entries: Vec<Entry>) {
         let (peer, is_leaving) = (*sender.id(), !swim::state_of(&sender).is_live());
-        self.apply(sender, Scope::Cluster);
+        self.apply(sender, GossipScope::Cluster);
         if is_leaving {
             return;
         }
@@ -190,9 +190,9 @@ impl Membership {
                 if self.take_tokens(peer.node, 1) {
                     self.send_sync(peer, SyncKind::Push, [Entry::down(peer)]);
                 }
-                self.suspect(peer.node, Cause::Reported);
+                self.suspect(peer.node, SuspicionCause::Reported);
             }
-            Some(_) | None => self.apply(entry, Scope::Local),
+            Some(_) | None => self.apply(entry, GossipScope::Local),
         }
     }
 
@@ -213,7 +213,7 @@ impl Membership {
                 foca::State::Alive => return false,
                 // Already refuted, and foca would gossip again for each retransmission.
                 foca::State::Suspect if entry.incarnation() < self.swim.incarnation => {}
-                foca::State::Suspect | foca::State::Down => self.apply(entry, Scope::Cluster),
+                foca::State::Suspect | foca::State::Down => self.apply(entry, GossipScope::Cluster),
             }
         }
         true
@@ -223,7 +223,7 @@ impl Membership {
     pub(super) fn detect_duplicate_id(&mut self, peer: &Peer) -> bool {
         let is_duplicate = peer.address != self.me().address && peer.start >= self.me().start;
         if is_duplicate && self.sync.duplicate.replace(*peer) != Some(*peer) {
-            self.emit(Event::Usurped { by: *peer });
+            self.emit(Event::DuplicateNodeId { by: *peer });
         }
         is_duplicate
     }

@@ -91,7 +91,7 @@ impl Cluster {
                     Output::Event(event) => events.push((from.0, event)),
                     Output::Send { to, bytes } if is_up(from.0, to.node.0) => {
                         let result = nodes[to.node.0 as usize].handle_datagram(from, &bytes, now);
-                        assert!(matches!(result, Ok(()) | Err(BadPacket::Banned(_))));
+                        assert!(matches!(result, Ok(()) | Err(PacketError::Banned(_))));
                     }
                     Output::Send { .. } => {}
                 }
@@ -101,7 +101,7 @@ impl Cluster {
     }
 
     /// Delivers a packet to node 0.
-    fn inject(&mut self, from: u64, packet: &Packet) -> Result<(), BadPacket> {
+    fn inject(&mut self, from: u64, packet: &Packet) -> Result<(), PacketError> {
         self.nodes[0].handle_datagram(NodeId(from), &packet.encode(), ms(self.now))
     }
 
@@ -112,7 +112,7 @@ impl Cluster {
     }
 
     fn report_closed_port(&mut self, by: usize, of: u64) {
-        self.nodes[by].handle_evidence(NodeId(of), Evidence::Refused, ms(self.now));
+        self.nodes[by].handle_evidence(NodeId(of), DisconnectReason::Refused, ms(self.now));
     }
 
     fn state(&self, by: usize, of: u64) -> Option<State> {
@@ -130,7 +130,7 @@ fn a_joining_node_gets_a_list_of_several_pages_at_once() {
     cluster.add();
     cluster.run(5, |from, to| from + to == 30 && from * to == 0);
     assert_eq!(cluster.nodes[30].alive_count(), 30);
-    assert!(cluster.nodes[30].is_informed());
+    assert!(cluster.nodes[30].has_synced());
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_ban_outlasts_restarts_gossip_relays_and_retention() {
         ..peer(2)
     };
     let join = sync(SyncKind::Pull, restarted, []);
-    let banned = Err(BadPacket::Banned(NodeId(2)));
+    let banned = Err(PacketError::Banned(NodeId(2)));
     assert_eq!(cluster.inject(2, &join), banned);
     assert_eq!(cluster.inject(1, &relayed(2, 0, &join)), banned);
     cluster.gossip(&[Entry::alive(restarted)]);
@@ -224,7 +224,7 @@ fn a_spoofed_sender_is_rejected() {
     let (claimed, from) = (NodeId(2), NodeId(3));
     for packet in [relayed(2, 1, &ping), relayed(3, 0, &ping), join, ping] {
         let result = cluster.inject(3, &packet);
-        assert_eq!(result, Err(BadPacket::Sender { claimed, from }));
+        assert_eq!(result, Err(PacketError::Sender { claimed, from }));
     }
     assert_eq!(cluster.nodes[0].alive_count(), 0);
 }
@@ -246,7 +246,7 @@ fn our_id_at_another_address_is_reported_once_unless_it_is_an_earlier_start() {
         for _ in 0..2 {
             assert_eq!(cluster.inject(from, &packet).is_ok(), from == 1);
         }
-        let expected = vec![(0, Event::Usurped { by: copy }); count];
+        let expected = vec![(0, Event::DuplicateNodeId { by: copy }); count];
         assert_eq!(cluster.run(5, |_, _| true), expected);
     }
 }
@@ -280,9 +280,9 @@ fn a_member_that_is_only_known_as_down_is_contacted_and_rejoins() {
 }
 
 #[test]
-fn a_list_does_not_prove_a_death_and_the_member_is_told_by_a_third_one() {
+fn list_does_not_prove_failure_and_third_member_notifies_the_suspect() {
     let mut cluster = Cluster::new(3);
-    cluster.nodes[1].apply(Entry::down(peer(2)), Scope::Local);
+    cluster.nodes[1].apply(Entry::down(peer(2)), GossipScope::Local);
     let events = cluster.run(5000, |from, to| from == 0 || to == 0);
     assert!(!events.contains(&(0, Event::Down(peer(2)))));
     assert_eq!(cluster.state(1, 2), Some(State::Alive));
@@ -323,7 +323,7 @@ fn departed_members_are_bounded_and_expire_in_foca_too() {
     let mut cluster = Cluster::new(2);
     let node = &mut cluster.nodes[0];
     for id in 0..member_list::DEPARTED_MAX as u64 + 50 {
-        node.apply(swim::entry(peer(id + 10), State::Left), Scope::Local);
+        node.apply(swim::entry(peer(id + 10), State::Left), GossipScope::Local);
         node.set_rtt(NodeId(id + 10), Duration::ZERO);
     }
     for (at, expected) in [(4000, member_list::DEPARTED_MAX), (25 * 3_600_000, 0)] {

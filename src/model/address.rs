@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 const HOST_FORM: &str =
     "a host name without port such as api.example.com, *.example.com, or an IP address";
@@ -22,8 +22,8 @@ const PATH_MAX: usize = 2048;
 ///
 /// # Errors
 /// The text has a port, a scheme, letters beyond ASCII, or labels that DNS does not allow.
-pub fn parse_host(text: &str) -> Result<String, Refusal> {
-    let refuse = |problem: &str| Err(Refusal::new(problem, HOST_FORM));
+pub fn parse_host(text: &str) -> Result<String, ValueError> {
+    let refuse = |problem: &str| Err(ValueError::new(problem, HOST_FORM));
     if text.contains('/') {
         return refuse(
             "has a / in it; leave out http:// or https://, and put the path into its own field",
@@ -79,8 +79,8 @@ fn is_label(label: &str) -> bool {
 ///
 /// # Errors
 /// The text has no leading `/`, or has a query, empty segments, `.` or `..` (encoded too), or `*`.
-pub fn parse_prefix(text: &str) -> Result<String, Refusal> {
-    let refuse = |problem: &str| Err(Refusal::new(problem, PREFIX_FORM));
+pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
+    let refuse = |problem: &str| Err(ValueError::new(problem, PREFIX_FORM));
     check_characters(text, PREFIX_FORM)?;
     if text.contains('?') {
         return refuse("has a query, but routes match only the path");
@@ -112,12 +112,12 @@ pub fn parse_prefix(text: &str) -> Result<String, Refusal> {
 ///
 /// # Errors
 /// The text has no leading `/`, or has a fragment or characters that must be percent-encoded.
-pub fn target(text: &str) -> Result<String, Refusal> {
+pub fn target(text: &str) -> Result<String, ValueError> {
     check_characters(text, TARGET_FORM).map(|()| text.to_owned())
 }
 
-fn check_characters(text: &str, form: &str) -> Result<(), Refusal> {
-    let refuse = |problem: String| Err(Refusal::new(problem, form));
+fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
+    let refuse = |problem: String| Err(ValueError::new(problem, form));
     if !text.starts_with('/') {
         return refuse("does not start with /".to_owned());
     }
@@ -148,7 +148,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn hosts_have_one_form() {
+    fn hosts_are_canonicalized() {
         for (text, host) in [
             ("API.Example.com", "api.example.com"),
             ("example.com.", "example.com"),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_host_is_refused_with_the_reason() {
+    fn invalid_host_is_rejected_with_a_reason() {
         for (text, word) in [
             ("example.com:80", "port"),
             ("[::1]:80", "port"),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_have_one_form_and_keep_their_encoding() {
+    fn prefixes_are_canonicalized_and_keep_their_encoding() {
         for (text, path) in [
             ("/", "/"),
             ("/a/", "/a"),
@@ -234,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_them_panic_and_their_results_are_stable(text in "[a-zA-Z0-9.:*\\[\\]/%?_-]{0,30}|\\PC{0,30}") {
+        fn parsers_never_panic_and_are_idempotent(text in "[a-zA-Z0-9.:*\\[\\]/%?_-]{0,30}|\\PC{0,30}") {
             if let Ok(host) = parse_host(&text) {
                 prop_assert_eq!(parse_host(&host).ok(), Some(host));
             }

@@ -102,7 +102,7 @@ pub struct Alert {
 
 impl Alert {
     /// An alert with the defaults.
-    pub fn usual(format: AlertFormat) -> Self {
+    pub fn with_defaults(format: AlertFormat) -> Self {
         let kinds = ProblemKind::VARIANTS.iter().copied();
         Self {
             format,

@@ -10,9 +10,9 @@ pub const API_DOMAIN: &str = "api.maelstrom";
 
 /// A certificate authority's public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Authority(pub [u8; 32]);
+pub struct CaPublicKey(pub [u8; 32]);
 
-impl Authority {
+impl CaPublicKey {
     /// The content of the DER sequence `SubjectPublicKeyInfo` (RFC 8410), as a trust anchor has it.
     pub fn public_key_info(&self) -> Vec<u8> {
         [&[0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 33, 0], &self.0[..]].concat()

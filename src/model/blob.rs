@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::component::{Component, PullPolicy, VolumeKind, Workload};
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 /// Name of the single top-level file or directory in the archive of a `files` mount.
 pub const CONTENT: &str = "content";
@@ -38,18 +38,19 @@ impl Digest {
 }
 
 impl FromStr for Digest {
-    type Err = Refusal;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let digest = text.strip_prefix("sha256:").and_then(Self::from_hex);
-        digest.ok_or_else(|| Refusal::new("is not a digest", "sha256: and 64 hexadecimal digits"))
+        digest
+            .ok_or_else(|| ValueError::new("is not a digest", "sha256: and 64 hexadecimal digits"))
     }
 }
 
 impl TryFrom<String> for Digest {
-    type Error = Refusal;
+    type Error = ValueError;
 
-    fn try_from(text: String) -> Result<Self, Refusal> {
+    fn try_from(text: String) -> Result<Self, ValueError> {
         text.parse()
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use crate::base::id::ComponentName;
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 /// Maximum name length in bytes. Large frameworks use up to 80 (`SPRING_DATASOURCE_HIKARI_...`).
 /// Still fits a registry key when prefixed with a component name.
@@ -21,7 +21,7 @@ pub const VALUE_MAX: usize = 63 * 1024;
 pub const DIRECTORY: &str = "MAELSTROM_CFG";
 
 /// The prefix of the environment variables that Maelstrom sets.
-const OURS: &str = "MAELSTROM_";
+const RESERVED_PREFIX: &str = "MAELSTROM_";
 
 /// Allowed name syntax, for error messages.
 const FORM: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM_";
@@ -30,32 +30,35 @@ const FORM: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM_";
 ///
 /// # Errors
 /// The name is not valid, or is reserved for Maelstrom.
-pub fn check_variable(name: &str) -> Result<(), Refusal> {
+pub fn check_variable(name: &str) -> Result<(), ValueError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || !name.bytes().all(inner)
     {
-        return Err(Refusal::new(
+        return Err(ValueError::new(
             "is not the name of an environment variable",
             FORM,
         ));
     }
-    if name.starts_with(OURS) {
-        return Err(Refusal::new("is a name that Maelstrom sets itself", FORM));
+    if name.starts_with(RESERVED_PREFIX) {
+        return Err(ValueError::new(
+            "is a name that Maelstrom sets itself",
+            FORM,
+        ));
     }
     Ok(())
 }
 
 /// Checks the name of a variable that holds a setting.
-fn check_own_variable(name: &str) -> Result<(), Refusal> {
+fn check_own_variable(name: &str) -> Result<(), ValueError> {
     check_variable(name)?;
     if name == "PORT" {
-        return Err(Refusal::new(
+        return Err(ValueError::new(
             "is the port of each instance and no setting",
             "the field port of the component, or its env",
         ));
     }
     if name.len() > NAME_MAX {
-        return Err(Refusal::new(
+        return Err(ValueError::new(
             format!("is {} bytes long", name.len()),
             format!("at most {NAME_MAX} bytes"),
         ));
@@ -75,8 +78,8 @@ impl CfgName {
 }
 
 impl FromStr for CfgName {
-    type Err = Refusal;
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    type Err = ValueError;
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         check_own_variable(text)?;
         Ok(Self(text.into()))
     }
@@ -143,7 +146,7 @@ impl fmt::Display for CfgKey {
 
 /// The way a setting is exposed to an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Delivery {
+pub enum InjectionMode {
     /// An environment variable of this name.
     Variable(String),
     /// A read-only file.
@@ -156,7 +159,7 @@ pub enum Delivery {
     },
 }
 
-impl Delivery {
+impl InjectionMode {
     /// The environment variable that it sets, if any.
     pub fn variable(&self) -> Option<&str> {
         match self {
@@ -168,34 +171,34 @@ impl Delivery {
 
 /// A component's reference to a setting, with its delivery method.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CfgUse {
+pub struct SettingRef {
     /// The component's own setting of this name, or else the global one.
     pub name: CfgName,
-    pub to: Delivery,
+    pub to: InjectionMode,
 }
 
-impl CfgUse {
+impl SettingRef {
     /// The setting as a variable of the same name.
     pub fn plain(name: CfgName) -> Self {
-        let to = Delivery::Variable(name.to_string());
+        let to = InjectionMode::Variable(name.to_string());
         Self { name, to }
     }
 }
 
-impl FromStr for CfgUse {
-    type Err = Refusal;
+impl FromStr for SettingRef {
+    type Err = ValueError;
     /// Parses the short form: `NAME`, `NAME=VARIABLE`, `NAME=/path` or `NAME=./file`.
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let Some((name, to)) = text.split_once('=') else {
             return Ok(Self::plain(text.parse()?));
         };
         let to = if to.starts_with(['/', '.']) {
-            Delivery::File {
+            InjectionMode::File {
                 path: check_path(to)?,
                 variable: None,
             }
         } else {
-            Delivery::Variable(check_target(to)?)
+            InjectionMode::Variable(check_target(to)?)
         };
         Ok(Self {
             name: name.parse()?,
@@ -205,23 +208,23 @@ impl FromStr for CfgUse {
 }
 
 /// Checks the name of the variable that is to hold a setting.
-pub(in crate::model) fn check_target(text: &str) -> Result<String, Refusal> {
+pub(in crate::model) fn check_target(text: &str) -> Result<String, ValueError> {
     check_own_variable(text).map(|()| text.to_owned())
 }
 
 /// Checks the file that is to hold a setting: an absolute path, or a name, optionally with `./` in
 /// front.
-pub(in crate::model) fn check_path(text: &str) -> Result<String, Refusal> {
+pub(in crate::model) fn check_path(text: &str) -> Result<String, ValueError> {
     const PATHS: &str = "an absolute path such as /etc/tls.key (containers only), or a name such \
                          as tls.key for a file in the directory $MAELSTROM_CFG";
     if text.starts_with('/') {
         return match crate::model::component::absolute_path(text) {
             Ok(path) if path != "/" => Ok(path),
-            Ok(_) => Err(Refusal::new(
+            Ok(_) => Err(ValueError::new(
                 "is the root directory, which comes from the image",
                 PATHS,
             )),
-            Err(refusal) => Err(Refusal::new(refusal.problem, PATHS)),
+            Err(refusal) => Err(ValueError::new(refusal.problem, PATHS)),
         };
     }
     let name = text.strip_prefix("./").unwrap_or(text);
@@ -231,13 +234,13 @@ pub(in crate::model) fn check_path(text: &str) -> Result<String, Refusal> {
         && name != "."
         && name != "..";
     fits.then(|| name.to_owned())
-        .ok_or_else(|| Refusal::new("is not a path or a name", PATHS))
+        .ok_or_else(|| ValueError::new("is not a path or a name", PATHS))
 }
 
 /// A setting and its value, for one instance. `Debug` does not show the value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SettingValue {
-    pub to: Delivery,
+    pub to: InjectionMode,
     /// The value. For an environment variable, UTF-8 without NUL bytes.
     pub value: Arc<[u8]>,
 }
@@ -262,10 +265,10 @@ impl SettingValue {
     /// # Errors
     /// The value is not text. The message is meant to follow the setting's name, and never includes
     /// the value.
-    pub fn new(to: Delivery, value: &[u8]) -> Result<Self, NotTextError> {
+    pub fn new(to: InjectionMode, value: &[u8]) -> Result<Self, NotTextError> {
         let value = match &to {
-            Delivery::File { .. } => value,
-            Delivery::Variable(name) => {
+            InjectionMode::File { .. } => value,
+            InjectionMode::Variable(name) => {
                 let text = std::str::from_utf8(value)
                     .ok()
                     .filter(|text| !text.contains('\0'));
@@ -330,18 +333,18 @@ mod tests {
     #[test]
     fn the_short_form_gives_a_variable_or_a_file() {
         let to = |text: &str| {
-            text.parse::<CfgUse>()
+            text.parse::<SettingRef>()
                 .map(|one| one.to)
                 .map_err(|refusal| refusal.to_string())
         };
         let file = |path: &str| {
-            Ok(Delivery::File {
+            Ok(InjectionMode::File {
                 path: path.into(),
                 variable: None,
             })
         };
-        assert_eq!(to("A"), Ok(Delivery::Variable("A".into())));
-        assert_eq!(to("A=B"), Ok(Delivery::Variable("B".into())));
+        assert_eq!(to("A"), Ok(InjectionMode::Variable("A".into())));
+        assert_eq!(to("A=B"), Ok(InjectionMode::Variable("B".into())));
         assert_eq!(to("A=/etc//a"), file("/etc/a"));
         assert_eq!(to("A=./a.key"), file("a.key"));
         for bad in [
@@ -362,8 +365,8 @@ mod tests {
 
     #[test]
     fn a_variable_loses_final_line_feeds_and_a_file_is_unchanged() {
-        let variable = || Delivery::Variable("A".into());
-        let file = || Delivery::File {
+        let variable = || InjectionMode::Variable("A".into());
+        let file = || InjectionMode::File {
             path: "a".into(),
             variable: None,
         };
@@ -392,7 +395,7 @@ mod tests {
 
     #[test]
     fn the_debug_text_hides_the_value() {
-        let given = SettingValue::new(Delivery::Variable("A".into()), b"hush").expect("text");
+        let given = SettingValue::new(InjectionMode::Variable("A".into()), b"hush").expect("text");
         assert_eq!(format!("{given:?}"), "Variable(\"A\") = ***");
     }
 }

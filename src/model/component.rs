@@ -10,17 +10,16 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::base::id::ComponentName;
-use crate::model::cfg::CfgUse;
+use crate::model::cfg::SettingRef;
 use crate::model::constraint::Constraint;
-use crate::model::orders::Orders;
+use crate::model::overrides::OperatorOverrides;
 use crate::model::volume_move::VolumeMove;
 
-mod calls;
 mod container;
 mod document;
 mod fields;
-mod home;
-mod notes;
+mod mesh;
+mod node_binding;
 mod privileges;
 mod rules;
 mod settings;
@@ -28,14 +27,15 @@ mod settings;
 mod tests;
 mod values;
 mod volumes;
+mod warnings;
 mod workload;
 
-pub use calls::{Protocol, Use};
-pub use container::{Container, ulimit};
+pub use container::{ContainerOptions, ulimit};
 pub use document::merge;
 pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
-pub use home::Home;
+pub use mesh::{Protocol, ServiceDependency};
+pub use node_binding::NodeBinding;
 pub use privileges::User;
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
@@ -47,13 +47,13 @@ pub struct Component {
     pub name: ComponentName,
     pub workload: Workload,
     /// Operator overrides, stored in a separate registry row from the definition.
-    pub orders: Orders,
+    pub overrides: OperatorOverrides,
     /// Node binding, resolved by the cluster rather than set in the definition.
-    pub home: Option<Arc<Home>>,
+    pub home: Option<Arc<NodeBinding>>,
     /// The latest move of each volume. Not part of the definition.
     pub moves: Vec<Arc<VolumeMove>>,
     /// Volumes declared by the image, discovered when an instance starts. Not part of the
-    /// definition. [`Self::kept_image_volumes`] returns those that persist.
+    /// definition. [`Self::persistent_image_volumes`] returns those that persist.
     pub image_volumes: Vec<Volume>,
     /// Whether `instances.max` and `restart` were set explicitly. Their defaults change once the
     /// image's volumes are known.
@@ -78,12 +78,12 @@ pub struct Component {
     /// The explicitly configured protocol of the main port; see [`Component::speaks_http`].
     pub protocol: Option<Protocol>,
     /// The components that its instances may call, ordered by name.
-    pub uses: Vec<Use>,
+    pub uses: Vec<ServiceDependency>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without
     /// being listed here.
-    pub cfg: Vec<CfgUse>,
+    pub cfg: Vec<SettingRef>,
     /// Memory in bytes that placement reserves per instance.
     pub memory_reserve: u64,
     /// Memory in bytes above which an instance is killed; never below the reserve.
@@ -98,7 +98,7 @@ pub struct Component {
     pub connections: NonZeroU32,
     pub affinity: Affinity,
     /// The format of the access log; `None` if there is none.
-    pub access_log: Option<AccessLog>,
+    pub access_log: Option<AccessLogFormat>,
     /// Whether the node buffers bodies, so that slow clients do not tie up instances.
     pub buffer: bool,
     /// Whether every eligible node runs one instance, or one run in the case of a job.
@@ -142,19 +142,19 @@ pub struct Component {
     pub constraints: Vec<Constraint>,
     /// The user's labels, passed on to containers.
     pub labels: BTreeMap<String, String>,
-    pub stop: Stop,
+    pub stop: StopConfig,
 }
 
 impl Component {
     /// Whether this is a service with the default concurrency limit, which is treated as a soft
     /// limit.
     pub fn may_exceed_concurrency(&self) -> bool {
-        self.kind == Kind::Service && self.concurrency == fields::usual_concurrency(self.kind)
+        self.kind == Kind::Service && self.concurrency == fields::default_concurrency(self.kind)
     }
 
     /// Returns the grace period between the stop signal and SIGKILL.
     pub fn stop_grace(&self) -> Duration {
-        let usual = self.kind.usual_grace();
+        let usual = self.kind.default_grace();
         self.stop.grace.unwrap_or(usual)
     }
 
@@ -206,7 +206,7 @@ impl Kind {
 
     /// Default stop grace period. Workers get longer to finish their work (systemd allows 90 s);
     /// other kinds use Docker's default.
-    const fn usual_grace(self) -> Duration {
+    const fn default_grace(self) -> Duration {
         Duration::from_secs(match self {
             Self::Worker => 60,
             Self::Service | Self::Job | Self::Function => 10,
@@ -215,7 +215,7 @@ impl Kind {
 
     /// Default retry count for failed asynchronous events. Functions are retried as on AWS; other
     /// kinds may not be idempotent.
-    pub const fn usual_retries(self) -> u32 {
+    pub const fn default_retries(self) -> u32 {
         match self {
             Self::Function => 2,
             Self::Service | Self::Job | Self::Worker => 0,
@@ -270,7 +270,7 @@ pub struct Image {
     pub pull: PullPolicy,
     /// The login for a registry that requires one.
     pub credentials: Option<Credentials>,
-    pub container: Container,
+    pub container: ContainerOptions,
 }
 
 /// A registry login. `Debug` does not show the password.
@@ -376,7 +376,7 @@ pub enum Affinity {
 /// Access log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum AccessLog {
+pub enum AccessLogFormat {
     /// JSON with Caddy's field names.
     Json,
     /// The combined log format of Apache and nginx.
@@ -466,7 +466,7 @@ pub struct LogOptions {
 
 /// Graceful shutdown configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stop {
+pub struct StopConfig {
     /// The stop signal, such as `SIGTERM`.
     pub signal: String,
     /// Grace period before SIGKILL; `None` for the default, see [`Component::stop_grace`].

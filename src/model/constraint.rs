@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use super::Refusal;
+use super::ValueError;
 use crate::base::id::NodeId;
 
 /// Maximum length of a label key or value in bytes. More than Docker and Kubernetes allow, and a
@@ -50,19 +50,19 @@ impl Constraint {
 }
 
 impl FromStr for Constraint {
-    type Err = Refusal;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let (left, value) = text
             .split_once('=')
-            .ok_or_else(|| refuse("is not a condition on a label"))?;
+            .ok_or_else(|| invalid_constraint("is not a condition on a label"))?;
         let value = value.strip_prefix('=').unwrap_or(value);
         let (key, equal) = left
             .strip_suffix('!')
             .map_or((left, true), |key| (key, false));
         let (key, value) = (key.trim(), value.trim());
         if !is_word(key) || !is_word(value) {
-            return Err(refuse("has an empty or invalid key or value"));
+            return Err(invalid_constraint("has an empty or invalid key or value"));
         }
         Ok(Self {
             key: key.to_owned(),
@@ -72,8 +72,8 @@ impl FromStr for Constraint {
     }
 }
 
-fn refuse(problem: &str) -> Refusal {
-    Refusal::new(
+fn invalid_constraint(problem: &str) -> ValueError {
+    ValueError::new(
         problem,
         "KEY=VALUE or KEY!=VALUE, such as zone=a, of letters, digits and . _ / - each",
     )
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_is_read_as_it_is_written() {
+    fn constraint_round_trips() {
         for (text, key, value, equal) in [
             ("zone=a", "zone", "a", true),
             ("disk!=hdd", "disk", "hdd", false),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_meant_by_its_name_or_by_its_id() {
+    fn node_constraint_matches_name_or_id() {
         let id = NodeId(7).to_string();
         let labels = [(NODE, "debian"), (NODE_ID, &id)];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));

@@ -12,7 +12,7 @@
 //! - `live` means that running instances do not depend on the field: a change replaces none.
 //! - `how_to_read` is a method of [`Field`](super::reader::Field).
 //! - The default may depend on members above. Without one, the member is an `Option`.
-//! - Without `how_to_write`, [`Written`] says how the value is written.
+//! - Without `how_to_write`, [`ToDocValue`] says how the value is written.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -27,7 +27,7 @@ use crate::model::units::{format_bytes, format_duration};
 
 /// Selects the fields to serialize.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::model) enum Part {
+pub(in crate::model) enum FieldSet {
     /// All fields.
     All,
     /// Fields that differ from their defaults.
@@ -36,7 +36,7 @@ pub(in crate::model) enum Part {
     Instance,
 }
 
-impl Part {
+impl FieldSet {
     pub(in crate::model) fn has<T: PartialEq>(self, live: bool, value: &T, default: &T) -> bool {
         match self {
             Self::All => true,
@@ -92,7 +92,7 @@ macro_rules! fields {
 
             pub(in crate::model) fn write(
                 &self,
-                part: $crate::model::fields::Part,
+                part: $crate::model::fields::FieldSet,
                 doc: &mut serde_json::Map<String, serde_json::Value>,
             ) {
                 let Self { $($($given,)+)? $($member,)+ $($inner,)* .. } = self.clone();
@@ -143,13 +143,13 @@ macro_rules! fields {
     (@default $default:expr) => { $default };
     (@live) => { false };
     (@live live) => { true };
-    (@write $member:ident) => { $crate::model::fields::Written::written(&$member) };
+    (@write $member:ident) => { $crate::model::fields::ToDocValue::written(&$member) };
     (@write $member:ident, $written:expr) => { $written };
 }
 pub(in crate::model) use fields;
 
 /// An enum whose values have names in documents.
-pub(in crate::model) trait Choice:
+pub(in crate::model) trait NamedEnum:
     Copy + PartialEq + VariantArray + Into<&'static str>
 {
     /// The variant that has no name in documents, and is selected by omitting the field.
@@ -167,7 +167,7 @@ pub(in crate::model) trait Choice:
 }
 
 /// Converts a value to its document representation.
-pub(in crate::model) trait Written {
+pub(in crate::model) trait ToDocValue {
     fn written(&self) -> Value;
 
     /// Used for fields whose reader does not imply a type: `choice` and `with`.
@@ -177,7 +177,7 @@ pub(in crate::model) trait Written {
 }
 
 /// A value without a name is written as `null`.
-impl<T: Choice> Written for T {
+impl<T: NamedEnum> ToDocValue for T {
     fn written(&self) -> Value {
         json!(self.name())
     }
@@ -188,7 +188,7 @@ impl<T: Choice> Written for T {
 }
 
 /// A port.
-impl Written for NonZeroU16 {
+impl ToDocValue for NonZeroU16 {
     fn written(&self) -> Value {
         json!(self)
     }
@@ -198,20 +198,20 @@ impl Written for NonZeroU16 {
     }
 }
 
-impl Written for Duration {
+impl ToDocValue for Duration {
     fn written(&self) -> Value {
         format_duration(*self).into()
     }
 }
 
 /// Every `u64` field is a byte size.
-impl Written for u64 {
+impl ToDocValue for u64 {
     fn written(&self) -> Value {
         format_bytes(*self).into()
     }
 }
 
-impl<T: Written> Written for Option<T> {
+impl<T: ToDocValue> ToDocValue for Option<T> {
     fn written(&self) -> Value {
         self.as_ref().map_or(Value::Null, T::written)
     }
@@ -221,7 +221,7 @@ impl<T: Written> Written for Option<T> {
     }
 }
 
-impl<T: Written> Written for Vec<T> {
+impl<T: ToDocValue> ToDocValue for Vec<T> {
     fn written(&self) -> Value {
         self.iter().map(T::written).collect()
     }
@@ -233,7 +233,7 @@ impl<T: Written> Written for Vec<T> {
 
 macro_rules! as_json {
     ($($type:ty),+) => {
-        $(impl Written for $type {
+        $(impl ToDocValue for $type {
             fn written(&self) -> Value {
                 json!(self)
             }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::Ipv6Addr;
 
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 const FORM: &str = "[registry[:port]/]name[:tag][@digest] in lower case, such as nginx:1.27 or host:5000/team/api:v2";
 
@@ -13,10 +13,10 @@ const NAME_MAX: usize = 255;
 const TAG_MAX: usize = 128;
 
 /// Prefix of the tags that retain images pulled by digest.
-const KEPT: &str = "maelstrom-";
+const RETENTION_TAG_PREFIX: &str = "maelstrom-";
 
 /// Number of digest digits in a retention tag. Docker's usual 12 would allow a crafted collision.
-const KEPT_DIGITS: usize = 32;
+const RETENTION_TAG_DIGITS: usize = 32;
 
 /// A parsed image reference. `Display` reassembles it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,8 +37,8 @@ impl ImageRef {
     ///
     /// # Errors
     /// The error names the invalid part.
-    pub fn parse(text: &str) -> Result<Self, Refusal> {
-        let refuse = |problem: &str| Refusal::new(problem, FORM);
+    pub fn parse(text: &str) -> Result<Self, ValueError> {
+        let refuse = |problem: &str| ValueError::new(problem, FORM);
         if text.contains("://") {
             return Err(refuse("has a scheme such as https://; leave it out"));
         }
@@ -106,8 +106,8 @@ impl ImageRef {
     /// would remove it once its component scales to zero.
     pub fn kept(self) -> Option<Self> {
         let digest = self.digest.as_ref()?;
-        let digits = digest.split_once(':')?.1.get(..KEPT_DIGITS)?;
-        let tag = Some(format!("{KEPT}{digits}"));
+        let digits = digest.split_once(':')?.1.get(..RETENTION_TAG_DIGITS)?;
+        let tag = Some(format!("{RETENTION_TAG_PREFIX}{digits}"));
         Some(Self {
             tag,
             digest: None,
@@ -117,9 +117,12 @@ impl ImageRef {
 
     /// Whether the tag was produced by [`Self::kept`].
     pub fn is_kept(&self) -> bool {
-        let digits = self.tag.as_ref().and_then(|tag| tag.strip_prefix(KEPT));
+        let digits = self
+            .tag
+            .as_ref()
+            .and_then(|tag| tag.strip_prefix(RETENTION_TAG_PREFIX));
         digits.is_some_and(|digits| {
-            digits.len() == KEPT_DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit())
+            digits.len() == RETENTION_TAG_DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit())
         })
     }
 }
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_was_fetched_by_its_digest_is_kept_under_a_tag_of_ours() {
+    fn image_pulled_by_digest_gets_a_retention_tag() {
         let digest = format!("sha256:{}", "0a".repeat(32));
         for (text, kept) in [
             (
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_is_found_and_put_together_again() {
+    fn all_reference_parts_round_trip() {
         let digest = format!("sha256:{}", "0a".repeat(32));
         for text in [
             "nginx:1",
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_references_are_refused() {
+    fn invalid_references_are_rejected() {
         let long = format!("a/{}", "b".repeat(255));
         let refused = [
             "",
@@ -303,7 +306,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic_and_an_accepted_text_is_stable(text in "[a-zA-Z0-9:/@._\\[\\]-]{0,40}|\\PC{0,40}") {
+        fn parse_never_panics_and_is_idempotent(text in "[a-zA-Z0-9:/@._\\[\\]-]{0,40}|\\PC{0,40}") {
             if let Ok(image) = ImageRef::parse(&text) {
                 prop_assert_eq!(ImageRef::parse(&image.to_string()).ok(), Some(image));
             }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Resource usage of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// Cumulative CPU time, including exited child processes.
     pub processor: Duration,
     /// Memory in bytes, excluding immediately reclaimable pages.
@@ -33,4 +33,3 @@ pub enum InstanceState {
     /// Shutting down.
     Stopping,
 }
-

@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::model::fields::Choice;
-use crate::model::invalid::{FieldError, Invalid, Refusal};
-use crate::model::spelling::{ALIASES, SHORT, foreign_name};
+use crate::model::aliases::{ALIASES, SHORT, foreign_name};
+use crate::model::fields::NamedEnum;
 use crate::model::units::{format_bytes, format_duration, parse_bytes, parse_duration};
+use crate::model::validation::{FieldError, ValidationErrors, ValueError};
 use crate::model::{shell_words, suggest};
 
 /// Maximum errors reported per document. Bounds the cost of hostile input.
 const ERRORS_MAX: usize = 100;
 
 /// Maximum characters of a value or key shown in an error, so that it fits a terminal line.
-const SHOWN: usize = 60;
+const DISPLAY_CHARS_MAX: usize = 60;
 
 /// Shown in place of a secret.
 pub(in crate::model) const MASK: &str = "***";
@@ -35,9 +35,9 @@ pub(in crate::model) struct Errors {
 
 impl Errors {
     /// Adds an error. `value` is what the user is shown.
-    pub(in crate::model) fn add(&mut self, field: &str, value: String, refusal: Refusal) {
+    pub(in crate::model) fn add(&mut self, field: &str, value: String, refusal: ValueError) {
         if self.list.len() < ERRORS_MAX {
-            let Refusal { problem, allowed } = refusal;
+            let ValueError { problem, allowed } = refusal;
             self.list.push(FieldError {
                 field: field.to_owned(),
                 value,
@@ -50,7 +50,7 @@ impl Errors {
     }
 
     /// Returns the parsed value if there was no error.
-    pub(in crate::model) fn finish<T>(mut self, parsed: Option<T>) -> Result<T, Invalid> {
+    pub(in crate::model) fn finish<T>(mut self, parsed: Option<T>) -> Result<T, ValidationErrors> {
         if self.more > 0 {
             let problem = format!("has {} more errors", self.more);
             let allowed = "none; the first ones are above".to_owned();
@@ -63,7 +63,7 @@ impl Errors {
         }
         match parsed {
             Some(parsed) if self.list.is_empty() => Ok(parsed),
-            _ => Err(Invalid(self.list)),
+            _ => Err(ValidationErrors(self.list)),
         }
     }
 }
@@ -72,7 +72,7 @@ impl Errors {
 pub(in crate::model) fn read<T>(
     doc: &Value,
     read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
-) -> Result<T, Invalid> {
+) -> Result<T, ValidationErrors> {
     let mut errors = Errors::default();
     let document = Field {
         path: "".into(),
@@ -139,14 +139,14 @@ impl<'a> Object<'a> {
             let is_field = known.contains(&name.as_str());
             let has_short_form = SHORT.iter().any(|(group, _)| group == name);
             if !is_field && !is_group {
-                self.refuse_name(e, None, name);
+                self.reject_name(e, None, name);
             } else if let (Value::Object(parts), true) = (value, is_group) {
                 let names = self.names(Some(name));
                 let unknown = parts.keys().filter(|part| !names.contains(&part.as_str()));
-                unknown.for_each(|part| self.refuse_name(e, Some(name), part));
+                unknown.for_each(|part| self.reject_name(e, Some(name), part));
             } else if !(value.is_null() || value.is_object() || is_field || has_short_form) {
                 let allowed = object_of(&self.names(Some(name)));
-                self.at(name).refuse(e, "is not an object", allowed);
+                self.at(name).reject(e, "is not an object", allowed);
             }
         }
         for (name, alias) in ALIASES.iter().filter(|(name, _)| known.contains(name)) {
@@ -155,18 +155,18 @@ impl<'a> Object<'a> {
                 e.add(
                     alias,
                     String::new(),
-                    Refusal::new(problem, "one of the two"),
+                    ValueError::new(problem, "one of the two"),
                 );
             }
         }
     }
 
-    fn refuse_name(&self, e: &mut Errors, group: Option<&str>, name: &str) {
+    fn reject_name(&self, e: &mut Errors, group: Option<&str>, name: &str) {
         let known = self.names(group);
         let near = suggest::nearest(name, known.iter().copied());
         let near = near.or_else(|| foreign_name(name, &known));
         let near = near.map_or_else(String::new, |near| format!(", did you mean {near}?"));
-        let refusal = Refusal::new(format!("is not a field{near}"), known.join(", "));
+        let refusal = ValueError::new(format!("is not a field{near}"), known.join(", "));
         let path = group.map_or_else(|| self.path.to_owned(), |group| join(self.path, group));
         e.add(&join(&path, name), shorten(name), refusal);
     }
@@ -227,7 +227,7 @@ impl<'a> Field<'a> {
     }
 
     /// Adds an error about this field.
-    pub(in crate::model) fn refuse(
+    pub(in crate::model) fn reject(
         &self,
         e: &mut Errors,
         problem: impl Into<String>,
@@ -238,7 +238,7 @@ impl<'a> Field<'a> {
         } else {
             &self.path
         };
-        e.add(path, self.shown(), Refusal::new(problem, allowed));
+        e.add(path, self.shown(), ValueError::new(problem, allowed));
     }
 
     /// Parses a nested object with `read`. Returns `None` if the field is missing or not an object.
@@ -257,7 +257,7 @@ impl<'a> Field<'a> {
         if !value.is_object() {
             // Dry run to collect the field names for the error.
             read(&object, &mut Errors::default());
-            self.refuse(e, "is not an object", object_of(&object.names(None)));
+            self.reject(e, "is not an object", object_of(&object.names(None)));
             return None;
         }
         let first = e.list.len();
@@ -285,7 +285,7 @@ impl<'a> Field<'a> {
             return Vec::new();
         };
         let Some(list) = value.as_array() else {
-            self.refuse(e, "is not a list", form);
+            self.reject(e, "is not a list", form);
             return Vec::new();
         };
         let to_field = |(index, item)| Self {
@@ -303,12 +303,12 @@ impl<'a> Field<'a> {
             (Some(text), _) => Cow::Borrowed(text),
             (None, true) => Cow::Owned(value.to_string()),
             (None, false) => {
-                self.refuse(e, "is not a text", "a text");
+                self.reject(e, "is not a text", "a text");
                 return None;
             }
         };
         if text.contains('\0') {
-            self.refuse(e, "has a zero byte in it", "a text without zero bytes");
+            self.reject(e, "has a zero byte in it", "a text without zero bytes");
             return None;
         }
         Some(text)
@@ -323,11 +323,11 @@ impl<'a> Field<'a> {
     pub(in crate::model) fn parsed<T>(
         &self,
         e: &mut Errors,
-        parse: impl FnOnce(&str) -> Result<T, Refusal>,
+        parse: impl FnOnce(&str) -> Result<T, ValueError>,
     ) -> Option<T> {
         let text = self.scalar(e)?;
         parse(&text)
-            .map_err(|refusal| self.refuse(e, refusal.problem, refusal.allowed))
+            .map_err(|refusal| self.reject(e, refusal.problem, refusal.allowed))
             .ok()
     }
 
@@ -336,10 +336,10 @@ impl<'a> Field<'a> {
         &self,
         e: &mut Errors,
         form: &str,
-        parse: impl FnOnce(&str) -> Result<T, Refusal>,
+        parse: impl FnOnce(&str) -> Result<T, ValueError>,
     ) -> Option<T> {
         if !self.is_given() {
-            self.refuse(e, "is missing", form);
+            self.reject(e, "is missing", form);
         }
         self.parsed(e, parse)
     }
@@ -363,7 +363,7 @@ impl<'a> Field<'a> {
                 } else {
                     "is not a whole number"
                 };
-                Refusal::new(problem, format!("{} to {}", range.start(), range.end()))
+                ValueError::new(problem, format!("{} to {}", range.start(), range.end()))
             })
         })
     }
@@ -407,7 +407,7 @@ impl<'a> Field<'a> {
         self.parsed(e, |text| choose(text, &words))
     }
 
-    pub(in crate::model) fn choice<T: Choice>(&self, e: &mut Errors) -> Option<T> {
+    pub(in crate::model) fn choice<T: NamedEnum>(&self, e: &mut Errors) -> Option<T> {
         self.parsed(e, |text| choose(text, &Vec::from_iter(T::choices())))
     }
 
@@ -434,12 +434,12 @@ impl<'a> Field<'a> {
         }
         let form = "a text such as \"server --port 80\" or a list such as [server, --port, \"80\"]";
         if self.is_object() {
-            self.refuse(e, "is not a command line", form);
+            self.reject(e, "is not a command line", form);
             return None;
         }
         let line = self.parsed(e, shell_words::split);
         if line.as_ref().is_some_and(Vec::is_empty) {
-            self.refuse(e, "is empty", form);
+            self.reject(e, "is empty", form);
         }
         line
     }
@@ -449,8 +449,8 @@ impl<'a> Field<'a> {
     pub(in crate::model) fn pairs(
         &self,
         e: &mut Errors,
-        name: impl Fn(&str) -> Result<String, Refusal>,
-        value: impl Fn(&str) -> Result<(), Refusal>,
+        name: impl Fn(&str) -> Result<String, ValueError>,
+        value: impl Fn(&str) -> Result<(), ValueError>,
     ) -> Option<BTreeMap<String, String>> {
         let form = "an object, or a list of NAME=VALUE";
         let mut given: Vec<(String, Cow<'a, str>, Self)> = Vec::new();
@@ -472,19 +472,19 @@ impl<'a> Field<'a> {
                     Some((key, text)) => {
                         given.push((key.to_owned(), Cow::Owned(text.to_owned()), item))
                     }
-                    None => item.refuse(e, "has no =", "NAME=VALUE"),
+                    None => item.reject(e, "has no =", "NAME=VALUE"),
                 }
             }
         }
         let mut pairs = BTreeMap::new();
         for (key, text, field) in given {
             if let Err(refusal) = value(&text) {
-                field.refuse(e, refusal.problem, refusal.allowed);
+                field.reject(e, refusal.problem, refusal.allowed);
             }
             match name(&key) {
                 Err(refusal) => e.add(&field.path, shorten(&key), refusal),
                 Ok(name) if pairs.contains_key(&name) => {
-                    let refusal = Refusal::new("is given twice", "each name once");
+                    let refusal = ValueError::new("is given twice", "each name once");
                     e.add(&field.path, shorten(&key), refusal);
                 }
                 Ok(name) => drop(pairs.insert(name, text.into_owned())),
@@ -512,7 +512,7 @@ impl<'a> Field<'a> {
 }
 
 /// Looks up a keyword case-insensitively.
-pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Result<T, Refusal> {
+pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Result<T, ValueError> {
     let found = words
         .iter()
         .find(|(word, _)| word.eq_ignore_ascii_case(text));
@@ -520,7 +520,7 @@ pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Resu
         let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
         let near = suggest::nearest(text, words.iter().copied());
         let near = near.map_or_else(String::new, |near| format!(", did you mean {near}?"));
-        Refusal::new(format!("is not a choice{near}"), words.join(", "))
+        ValueError::new(format!("is not a choice{near}"), words.join(", "))
     })
 }
 
@@ -530,13 +530,13 @@ fn within<T: PartialOrd + Copy>(
     range: &RangeInclusive<T>,
     [below, above]: [&str; 2],
     show: fn(T) -> String,
-) -> Result<T, Refusal> {
+) -> Result<T, ValueError> {
     if range.contains(&value) {
         return Ok(value);
     }
     let problem = if value < *range.start() { below } else { above };
     let allowed = format!("{} to {}", show(*range.start()), show(*range.end()));
-    Err(Refusal::new(problem, allowed))
+    Err(ValueError::new(problem, allowed))
 }
 
 /// Formats a truncated JSON string, masking possible URL credentials between `://` and the last
@@ -548,7 +548,7 @@ fn shorten(text: &str) -> String {
     {
         text = Cow::Owned(format!("{scheme}://{MASK}@{rest}"));
     }
-    let mut start: String = text.chars().take(SHOWN).collect();
+    let mut start: String = text.chars().take(DISPLAY_CHARS_MAX).collect();
     if start.len() < text.len() {
         start.push('…');
     }
@@ -559,7 +559,7 @@ fn shorten(text: &str) -> String {
 fn join(path: &str, name: &str) -> String {
     // Fast path for plain top-level names, the common case.
     if path.is_empty()
-        && (1..=SHOWN).contains(&name.len())
+        && (1..=DISPLAY_CHARS_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic())
     {
         return name.to_owned();
@@ -568,8 +568,8 @@ fn join(path: &str, name: &str) -> String {
         "" => Cow::Borrowed("\"\""),
         _ => Cow::Borrowed(name),
     };
-    if name.chars().count() > SHOWN {
-        name = Cow::Owned(name.chars().take(SHOWN).chain(['…']).collect());
+    if name.chars().count() > DISPLAY_CHARS_MAX {
+        name = Cow::Owned(name.chars().take(DISPLAY_CHARS_MAX).chain(['…']).collect());
     }
     if name.contains(char::is_control) {
         name = Cow::Owned(name.escape_debug().to_string());

@@ -8,8 +8,8 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 
-use crate::model::fields::Written;
-use crate::model::spelling::{ALIASES, SHORT};
+use crate::model::aliases::{ALIASES, SHORT};
+use crate::model::fields::ToDocValue;
 
 /// One field of a definition.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl FieldSpec {
 
 impl FieldType {
     /// Infers the type of a struct member from an accessor, since `fields!` sees only its name.
-    pub(super) fn of<S, T: Written>(_member: fn(&S) -> &T) -> Self {
+    pub(super) fn of<S, T: ToDocValue>(_member: fn(&S) -> &T) -> Self {
         T::field_type()
     }
 

@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 /// Maximum frame payload in bytes: half a pipe buffer.
 pub const CHUNK: usize = 32 * 1024;
 
-/// Flow control window: the maximum input frames not yet acknowledged by [`Frame::Taken`]. The
+/// Flow control window: the maximum input frames not yet acknowledged by [`Frame::InputAck`]. The
 /// supervisor can buffer them all, so it detects a close even if the command reads no input.
 pub const WINDOW: usize = 16;
 
-/// Interval at which each side sends [`Frame::Alive`].
+/// Interval at which each side sends [`Frame::Heartbeat`].
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
 /// Idle timeout, long enough for a laptop to switch networks.
-pub const SILENCE: Duration = Duration::from_secs(60);
+pub const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for starting a command, including any image pull.
 pub const START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -64,9 +64,9 @@ pub enum Frame {
     /// The client's terminal was resized.
     Resize(TerminalSize),
     /// Acknowledges one input frame.
-    Taken,
+    InputAck,
     /// Heartbeat, sent by both sides.
-    Alive,
+    Heartbeat,
     /// The supervisor started. Always the first frame to the client.
     Started,
     /// The supervisor failed to start, with the reason. No other frame is sent.
@@ -76,7 +76,7 @@ pub enum Frame {
 /// The received bytes are not a valid frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the other side has sent something that is not part of a session")]
-pub struct Malformed;
+pub struct MalformedFrame;
 
 impl Frame {
     pub fn encode(&self) -> Vec<u8> {
@@ -93,26 +93,26 @@ impl Frame {
             Self::Resize(TerminalSize { rows, columns }) => {
                 frame(4, &[rows.to_be_bytes(), columns.to_be_bytes()].concat())
             }
-            Self::Taken => frame(5, &[]),
-            Self::Alive => frame(6, &[]),
+            Self::InputAck => frame(5, &[]),
+            Self::Heartbeat => frame(6, &[]),
             Self::Started => frame(7, &[]),
             Self::Failed(reason) => frame(8, reason.as_bytes()),
         }
     }
 
     /// Decodes the next frame, if complete. Unknown kinds from newer versions decode as
-    /// [`Self::Alive`].
+    /// [`Self::Heartbeat`].
     ///
     /// # Errors
     /// The frame is too long, or has the wrong length for its kind.
-    pub fn take(received: &mut BytesMut) -> Result<Option<Self>, Malformed> {
+    pub fn take(received: &mut BytesMut) -> Result<Option<Self>, MalformedFrame> {
         let Some((&[kind, _, _, _, length @ ..], rest)) = received.split_first_chunk::<HEAD>()
         else {
             return Ok(None);
         };
-        let length = usize::try_from(u32::from_be_bytes(length)).map_err(|_| Malformed)?;
+        let length = usize::try_from(u32::from_be_bytes(length)).map_err(|_| MalformedFrame)?;
         if length > CHUNK {
-            return Err(Malformed);
+            return Err(MalformedFrame);
         }
         if rest.len() < length {
             return Ok(None);
@@ -128,11 +128,11 @@ impl Frame {
                 rows: rest.get_u16(),
                 columns: rest.get_u16(),
             }),
-            (3 | 4, _) => return Err(Malformed),
-            (5, _) => Self::Taken,
+            (3 | 4, _) => return Err(MalformedFrame),
+            (5, _) => Self::InputAck,
             (7, _) => Self::Started,
             (8, _) => Self::Failed(String::from_utf8_lossy(&rest).into_owned()),
-            _ => Self::Alive,
+            _ => Self::Heartbeat,
         }))
     }
 }
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_that_arrive_byte_by_byte_are_taken_as_they_were_sent() {
+    fn frames_decode_when_received_byte_by_byte() {
         let (rows, columns) = (300, 80);
         let sent = [
             Frame::Started,
@@ -150,8 +150,8 @@ mod tests {
             Frame::Stdout("out".into()),
             Frame::Stderr("err".into()),
             Frame::Resize(TerminalSize { rows, columns }),
-            Frame::Taken,
-            Frame::Alive,
+            Frame::InputAck,
+            Frame::Heartbeat,
             Frame::Exit(200),
             Frame::Failed("why".into()),
         ];
@@ -164,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_refused() {
+    fn malformed_frames_are_rejected() {
         for bytes in [&b"HTTP/1.1 200"[..], b"\x04\0\0\0\0\0\0\x01x"] {
-            assert_eq!(Frame::take(&mut bytes.into()), Err(Malformed));
+            assert_eq!(Frame::take(&mut bytes.into()), Err(MalformedFrame));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Shell-style word splitting, without expansion or execution.
 
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 const FORM: &str = "words and quotes only, such as server --name 'my api'; or a list; \
                     for anything else sh -c '...'";
@@ -12,8 +12,8 @@ const FORM: &str = "words and quotes only, such as server --name 'my api'; or a 
 /// The text has an open quote or ends with a backslash. Or it has characters outside of quotes that
 /// a shell would act on (`|`, `&`, `;`, `<`, `>`, `` ` ``, `$NAME`): there is no shell, and the
 /// program would get them literally.
-pub fn split(line: &str) -> Result<Vec<String>, Refusal> {
-    let refuse = |problem: String| Err(Refusal::new(problem, FORM));
+pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
+    let refuse = |problem: String| Err(ValueError::new(problem, FORM));
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut rest = line.chars().peekable();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn shell_syntax_is_refused_with_an_alternative() {
+    fn shell_syntax_is_rejected_with_a_hint() {
         for line in [
             "a | b",
             "a && b",

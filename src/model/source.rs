@@ -7,13 +7,13 @@ use serde_json::{Map, Value, json};
 use crate::base::id::{ComponentName, SourceName};
 use crate::model::check_size;
 use crate::model::component::component_name;
-use crate::model::fields::Part;
-use crate::model::invalid::{Invalid, Refusal};
+use crate::model::fields::FieldSet;
 use crate::model::reader::{self, Errors, Object};
 use crate::model::schema::{self, FieldSpec, FieldType};
+use crate::model::validation::{ValidationErrors, ValueError};
 
+mod access_policy;
 mod cron;
-mod guards;
 mod http;
 mod once;
 mod queue;
@@ -23,13 +23,15 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use cron::{Cron, Delivery, Gap, Missed, Overlap, Repeat};
-pub use guards::{Guards, Rate};
+pub use access_policy::{AccessPolicy, Rate};
+pub use cron::{
+    CatchUpPolicy, Cron, DeliveryGuarantee, DstGapPolicy, DstOverlapPolicy, OverlapPolicy,
+};
 pub use http::Http;
 pub use once::Once;
 pub use request::Request;
 pub(in crate::model) use request::{header_name, header_value};
-pub use sqs::{Refused, Sqs, WAIT};
+pub use sqs::{RejectionPolicy, Sqs, WAIT};
 pub use tcp::Tcp;
 
 /// A validated event source definition.
@@ -57,7 +59,7 @@ impl Source {
     ///
     /// # Errors
     /// All errors of the document, in the order of its fields.
-    pub fn parse(name: &SourceName, doc: &Value) -> Result<Self, Invalid> {
+    pub fn parse(name: &SourceName, doc: &Value) -> Result<Self, ValidationErrors> {
         reader::read(doc, |top, e| {
             let source = Self::read(name, top, e)?;
             check_size(&source.to_doc(), e);
@@ -81,7 +83,7 @@ impl Source {
                 _ => format!("has {} together", given.join(" and ")),
             };
             let allowed = format!("exactly one of {rest} and {last}");
-            e.add("document", String::new(), Refusal::new(problem, allowed));
+            e.add("document", String::new(), ValueError::new(problem, allowed));
         }
         let trigger = Trigger::read(top, e);
         Some(Self {
@@ -102,15 +104,15 @@ impl Source {
 
     /// Returns the canonical document, which omits defaults. Equal sources give equal documents.
     pub fn to_doc(&self) -> Value {
-        self.part(Part::Set)
+        self.part(FieldSet::Set)
     }
 
     /// Returns the document with all defaults, for display.
     pub fn with_defaults(&self) -> Value {
-        self.part(Part::All)
+        self.part(FieldSet::All)
     }
 
-    fn part(&self, part: Part) -> Value {
+    fn part(&self, part: FieldSet) -> Value {
         let mut section = Map::new();
         self.trigger.write(part, &mut section);
         let mut doc = json!({"component": self.component, self.trigger.name(): section});
@@ -122,7 +124,7 @@ impl Source {
 }
 
 /// The document section for one kind of trigger.
-trait Section {
+trait TriggerSection {
     /// The name of the kind, and of the field that holds it.
     const NAME: &'static str;
 
@@ -141,20 +143,20 @@ macro_rules! triggers {
 
         impl Trigger {
             /// The names of all kinds in documents.
-            pub const NAMES: &'static [&'static str] = &[$(<$kind as Section>::NAME,)+];
+            pub const NAMES: &'static [&'static str] = &[$(<$kind as TriggerSection>::NAME,)+];
 
             /// The name of the kind in documents.
             pub fn name(&self) -> &'static str {
                 match self {
-                    $(Self::$kind(_) => <$kind as Section>::NAME,)+
+                    $(Self::$kind(_) => <$kind as TriggerSection>::NAME,)+
                 }
             }
 
             fn specs() -> Vec<FieldSpec> {
-                vec![$(FieldSpec::new(<$kind as Section>::NAME, FieldType::Object($kind::specs())),)+]
+                vec![$(FieldSpec::new(<$kind as TriggerSection>::NAME, FieldType::Object($kind::specs())),)+]
             }
 
-            fn write(&self, part: Part, section: &mut Map<String, Value>) {
+            fn write(&self, part: FieldSet, section: &mut Map<String, Value>) {
                 match self {
                     $(Self::$kind(it) => it.write(part, section),)+
                 }
@@ -165,7 +167,7 @@ macro_rules! triggers {
             fn read(top: &Object<'_>, e: &mut Errors) -> Option<Self> {
                 let mut read = None;
                 $(
-                    let section = top.get(<$kind as Section>::NAME).object(e, |object, e| {
+                    let section = top.get(<$kind as TriggerSection>::NAME).object(e, |object, e| {
                         let section = $kind::read(object, e);
                         section.check(object, e);
                         Some(section)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 /// Duration syntax, for error messages.
 pub const DURATION_FORM: &str = "a number with unit ms, s, m, h or d, such as 10s";
@@ -40,8 +40,8 @@ const DIGITS: usize = 18;
 ///
 /// # Errors
 /// The text is anything else, finer than a millisecond, or longer than 2^64 milliseconds.
-pub fn parse_duration(text: &str) -> Result<Duration, Refusal> {
-    let refuse = |problem: &str| Refusal::new(problem, DURATION_FORM);
+pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
+    let refuse = |problem: &str| ValueError::new(problem, DURATION_FORM);
     let mut rest = text.trim();
     if let Some((number, "")) = split_number(rest) {
         let millis = scale(number, 1_000).ok_or_else(|| refuse("is not a duration"))?;
@@ -102,8 +102,8 @@ pub fn format_duration(duration: Duration) -> String {
 /// # Errors
 /// The text is anything else. `128M` is refused because Docker reads it as `1024 x 1024` and
 /// Kubernetes as `1000 x 1000`.
-pub fn parse_bytes(text: &str) -> Result<u64, Refusal> {
-    let refuse = |problem: &str| Refusal::new(problem, BYTES_FORM);
+pub fn parse_bytes(text: &str) -> Result<u64, ValueError> {
+    let refuse = |problem: &str| ValueError::new(problem, BYTES_FORM);
     let (number, unit) =
         split_number(text.trim()).ok_or_else(|| refuse("is not an amount of bytes"))?;
     let unit = unit.trim_start();
@@ -231,7 +231,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn durations_are_read_in_every_spelling_and_written_in_one() {
+    fn durations_parse_leniently_and_format_canonically() {
         for (text, millis, written) in [
             ("1h30m", 5_400_000, "1h30m"),
             ("90m", 5_400_000, "1h30m"),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_duration_is_refused_with_the_expected_form() {
+    fn invalid_duration_error_shows_the_expected_syntax() {
         let refused = [
             "",
             "s",
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_parsed_in_every_spelling_and_written_in_one() {
+    fn byte_sizes_parse_leniently_and_format_canonically() {
         for (text, bytes, written) in [
             ("128MiB", 128 << 20, "128MiB"),
             ("128 mib", 128 << 20, "128MiB"),
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_letter_is_refused_because_docker_and_kubernetes_disagree() {
+    fn ambiguous_single_letter_unit_is_rejected() {
         assert!(
             parse_bytes("128M")
                 .expect_err("M")
@@ -317,7 +317,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_them_panic(text in "[0-9.hmsKMGiB -]{0,24}|\\PC{0,24}") {
+        fn parsers_never_panic(text in "[0-9.hmsKMGiB -]{0,24}|\\PC{0,24}") {
             let _ = (parse_duration(&text), parse_bytes(&text), parse_thousandths(&text));
         }
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 
 /// The last move of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub enum Stage {
 /// Whether a node may mount a volume. Across several volumes, the most restrictive (greatest) value
 /// applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Access {
+pub enum VolumeAccess {
     #[default]
     Open,
     /// Temporarily denied while the volume is copied from this node. Events are queued meanwhile.
@@ -55,9 +55,9 @@ pub enum Access {
 
 /// A failed precondition for starting a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum MovePreconditionError {
     #[error("is being moved already")]
-    UnderWay,
+    InProgress,
     #[error("has just moved; try again in a moment")]
     Elsewhere,
 }
@@ -74,10 +74,16 @@ impl VolumeMove {
     ///
     /// # Errors
     /// A move is in progress, or `from` does not own the volume.
-    pub fn begin(last: Option<&Self>, from: NodeId, to: NodeId) -> Result<Self, Obstacle> {
+    pub fn begin(
+        last: Option<&Self>,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<Self, MovePreconditionError> {
         match last {
-            Some(last) if last.is_under_way() => Err(Obstacle::UnderWay),
-            Some(last) if last.access(from) != Access::Open => Err(Obstacle::Elsewhere),
+            Some(last) if last.is_in_progress() => Err(MovePreconditionError::InProgress),
+            Some(last) if last.access(from) != VolumeAccess::Open => {
+                Err(MovePreconditionError::Elsewhere)
+            }
             Some(_) | None => Ok(Self {
                 number: last.map_or(0, |last| last.number).saturating_add(1),
                 from,
@@ -102,7 +108,7 @@ impl VolumeMove {
             Stage::Copying => {
                 next.stage = Stage::Done;
                 next.stale.remove(&self.to);
-                if mutants::is(Bug::OldCopyUsed) {
+                if mutants::is(Mutant::OldCopyUsed) {
                     return next;
                 }
                 next.stale.insert(self.from);
@@ -116,13 +122,13 @@ impl VolumeMove {
     #[must_use]
     pub fn failed(&self, problem: &str) -> Self {
         let mut next = self.clone();
-        if self.is_under_way() {
+        if self.is_in_progress() {
             (next.stage, next.problem) = (Stage::Failed, Some(problem.to_owned()));
         }
         next
     }
 
-    pub fn is_under_way(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         self.stage < Stage::Failed
     }
 
@@ -136,29 +142,29 @@ impl VolumeMove {
 
     /// Whether `node` is responsible for executing or aborting the move.
     pub fn is_moved_by(&self, node: NodeId) -> bool {
-        self.is_under_way() && self.from == node
+        self.is_in_progress() && self.from == node
     }
 
     /// Whether `node` must take over a binding that points to the stale node `home`, written by a
     /// put that had not seen the move.
     pub fn corrects(&self, node: NodeId, home: NodeId) -> bool {
-        !self.is_under_way() && self.holder() == node && self.stale.contains(&home)
+        !self.is_in_progress() && self.holder() == node && self.stale.contains(&home)
     }
 
-    pub fn access(&self, node: NodeId) -> Access {
+    pub fn access(&self, node: NodeId) -> VolumeAccess {
         if self.stale.contains(&node) {
-            Access::Stale
+            VolumeAccess::Stale
         } else if self.stage == Stage::Copying && self.from == node {
-            Access::Paused
+            VolumeAccess::Paused
         } else {
-            Access::Open
+            VolumeAccess::Open
         }
     }
 
     /// Whether the source may read the data. `instances` is the number of those that mount the volume
     /// there, including those that start or stop.
     pub fn may_read(&self, instances: usize) -> bool {
-        if mutants::is(Bug::CopiedInUse) {
+        if mutants::is(Mutant::CopiedInUse) {
             return self.stage == Stage::Copying;
         }
         self.stage == Stage::Copying && instances == 0
@@ -183,7 +189,7 @@ mod tests {
 
     #[test]
     fn only_the_node_with_the_data_may_mount_the_volume_or_move_it() {
-        use Access::{Open, Paused, Stale};
+        use VolumeAccess::{Open, Paused, Stale};
         let (done, failed) = (copying().advanced(), copying().failed("no room"));
         for (last, access) in [
             (copying(), [Paused, Stale]),
@@ -197,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_is_done_stays_so_if_another_node_gave_it_up_at_the_same_time() {
+    fn completed_move_wins_over_a_concurrent_abort() {
         let (done, failed) = (copying().advanced(), copying().failed("node removed"));
         let rows = [&failed, &done, &copying()].map(|one| serde_json::to_vec(one).expect("JSON"));
         assert_eq!(VolumeMove::read(rows.iter().map(Vec::as_slice)), Some(done));

@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use super::timers::Timers;
 use crate::activation::endpoints::EndpointSets;
-use crate::activation::{Activation, Effect, Fact, Room, START_SHARE};
+use crate::activation::{Activation, ActivationInput, Effect, Headroom, START_SLOT_DURATION};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 use crate::model::Component;
-use steps::Step;
+use steps::WorkItem;
 
 /// Resource totals across a node's instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Totals {
+pub struct ResourceTotals {
     pub instances: usize,
     /// Reserved memory in bytes.
     pub reserved: u64,
@@ -27,7 +27,7 @@ pub struct Totals {
     pub used: u64,
 }
 
-impl Totals {
+impl ResourceTotals {
     fn of(activation: Option<&Activation>) -> Self {
         let instances = activation.map_or(0, Activation::instance_count);
         Self {
@@ -51,7 +51,7 @@ impl Totals {
 /// instances ran.
 #[derive(Debug)]
 pub struct Instances {
-    totals: Totals,
+    totals: ResourceTotals,
     /// Total allocatable memory, in bytes.
     capacity: u64,
     /// Maximum concurrent starts: the CPU count, since more would only contend.
@@ -77,7 +77,7 @@ impl Instances {
     /// Creates an empty set. `rng` is used for instance IDs and jitter.
     pub fn new(rng: Rng, endpoint_sets: Arc<EndpointSets>) -> Self {
         Self {
-            totals: Totals::default(),
+            totals: ResourceTotals::default(),
             capacity: u64::MAX,
             starts_max: usize::MAX,
             starting: BTreeMap::new(),
@@ -118,12 +118,14 @@ impl Instances {
             component.name.clone(),
             Activation::new(component, fingerprint, endpoints),
         );
-        self.totals
-            .replace(Totals::of(before.as_ref()), Totals::default());
+        self.totals.replace(
+            ResourceTotals::of(before.as_ref()),
+            ResourceTotals::default(),
+        );
     }
 
     /// Returns resource totals across all instances.
-    pub fn totals(&self) -> Totals {
+    pub fn totals(&self) -> ResourceTotals {
         self.totals
     }
 
@@ -137,16 +139,16 @@ impl Instances {
         self.activations.values()
     }
 
-    /// Handles an input event for a component, then fires due timers. [`Fact::Define`] creates a
+    /// Handles an input event for a component, then fires due timers. [`ActivationInput::Define`] creates a
     /// new component; it may be deferred until first use unless the component has a minimum
     /// instance count.
-    pub fn handle(&mut self, name: ComponentName, fact: Fact, now: Now) {
-        if let Fact::Define(component, fingerprint) = &fact
+    pub fn handle(&mut self, name: ComponentName, fact: ActivationInput, now: Now) {
+        if let ActivationInput::Define(component, fingerprint) = &fact
             && !self.activations.contains_key(&name)
         {
             self.define(Arc::clone(component), fingerprint.clone());
             if self.draining {
-                self.run(name.clone(), Fact::Drain, now);
+                self.run(name.clone(), ActivationInput::Drain, now);
             }
         }
         self.run(name, fact, now);
@@ -155,13 +157,14 @@ impl Instances {
 
     /// Adopts an instance from a previous process, passing `fact` to its component. Call before any
     /// other input, followed by [`Self::settle_all`].
-    pub fn adopt(&mut self, id: InstanceId, fact: Fact, now: Now) {
+    pub fn adopt(&mut self, id: InstanceId, fact: ActivationInput, now: Now) {
         let name = id.component();
         match self.activations.get_mut(&name) {
             Some(activation) => {
-                let before = Totals::of(Some(activation));
+                let before = ResourceTotals::of(Some(activation));
                 activation.load(fact, now, &mut self.rng, &mut self.scratch);
-                self.totals.replace(before, Totals::of(Some(activation)));
+                self.totals
+                    .replace(before, ResourceTotals::of(Some(activation)));
                 self.collect(&name);
             }
             // The instance's component was removed while the daemon was down.
@@ -174,7 +177,7 @@ impl Instances {
         self.draining = true;
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
-            self.run(name, Fact::Drain, now);
+            self.run(name, ActivationInput::Drain, now);
         }
         self.handle_timeout(now);
     }
@@ -185,7 +188,7 @@ impl Instances {
             if moment > now.mono {
                 break;
             }
-            self.run(name, Fact::Tick, now);
+            self.run(name, ActivationInput::Tick, now);
         }
     }
 
@@ -193,7 +196,7 @@ impl Instances {
     pub fn settle_all(&mut self, now: Now) {
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
-            self.run(name, Fact::Tick, now);
+            self.run(name, ActivationInput::Tick, now);
         }
     }
 
@@ -214,56 +217,64 @@ impl Instances {
     }
 
     /// Applies an input event to one component, and returns follow-up steps for the others.
-    fn apply(&mut self, name: ComponentName, fact: Fact, now: Now) -> Vec<Step> {
+    fn apply(&mut self, name: ComponentName, fact: ActivationInput, now: Now) -> Vec<WorkItem> {
         let Some(activation) = self.activations.get_mut(&name) else {
-            self.refuse_unknown(name, fact);
+            self.reject_unknown(name, fact);
             return Vec::new();
         };
         // Evict or reject only on new demand, a new definition, a tick or a new memory shortage.
         // Otherwise the component just waits for memory to be freed.
         let is_new = matches!(
             fact,
-            Fact::Wait(_) | Fact::SetTarget(_) | Fact::Define(..) | Fact::Tick
+            ActivationInput::Wait(_)
+                | ActivationInput::SetTarget(_)
+                | ActivationInput::Define(..)
+                | ActivationInput::Tick
         ) || !self.short_of_memory.contains(&name);
         let ends = matches!(
             fact,
-            Fact::Stopped(..) | Fact::Exited { .. } | Fact::StartFailed { .. }
+            ActivationInput::Stopped(..)
+                | ActivationInput::Exited { .. }
+                | ActivationInput::StartFailed { .. }
         );
         let mut next = Vec::new();
         // Image pulls are not CPU-bound, so they release the start slot.
-        if let Fact::Pulling(id)
-        | Fact::Ready(id)
-        | Fact::StartFailed { id, .. }
-        | Fact::NoRuntime(id, ..)
-        | Fact::Exited { id, .. }
-        | Fact::Stopped(id, _) = &fact
+        if let ActivationInput::Pulling(id)
+        | ActivationInput::Ready(id)
+        | ActivationInput::StartFailed { id, .. }
+        | ActivationInput::NoRuntime(id, ..)
+        | ActivationInput::Exited { id, .. }
+        | ActivationInput::Stopped(id, _) = &fact
             && self.starting.remove(id).is_some()
         {
-            next.push(Step::OfferStart);
+            next.push(WorkItem::OfferStart);
         }
         self.starting
-            .retain(|_, since| now.mono.since(*since) < START_SHARE);
-        let room = Room {
+            .retain(|_, since| now.mono.since(*since) < START_SLOT_DURATION);
+        let room = Headroom {
             unused: self.capacity.saturating_sub(self.totals.used),
             memory: self.capacity.saturating_sub(self.totals.reserved),
             starts: self.starts_max.saturating_sub(self.starting.len()),
         };
-        let before = Totals::of(Some(activation));
+        let before = ResourceTotals::of(Some(activation));
         activation.handle(fact, now, room, &mut self.rng, &mut self.scratch);
-        let (after, short) = (Totals::of(Some(activation)), activation.missing_memory());
+        let (after, short) = (
+            ResourceTotals::of(Some(activation)),
+            activation.missing_memory(),
+        );
         self.totals.replace(before, after);
         self.record(&name, now);
         if after.reserved < before.reserved || ends {
             // This component retries too, because it has not seen the memory it freed. The others
             // retry even if a replacement instance took that memory, since they were waiting for
             // it.
-            next.push(Step::OfferMemory(short.map(|_| name)));
+            next.push(WorkItem::OfferMemory(short.map(|_| name)));
         } else {
-            next.push(Step::SetShort(name.clone(), short.is_some()));
+            next.push(WorkItem::SetAwaitingMemory(name.clone(), short.is_some()));
             next.extend(
                 short
                     .filter(|_| is_new)
-                    .map(|bytes| Step::MakeRoom(name, bytes)),
+                    .map(|bytes| WorkItem::Evict(name, bytes)),
             );
         }
         next
@@ -299,11 +310,11 @@ impl Instances {
     }
 
     /// Rejects an event for a removed component, so that every ticket is resolved exactly once.
-    fn refuse_unknown(&mut self, name: ComponentName, fact: Fact) {
-        if let Fact::Wait(waiter) = fact {
+    fn reject_unknown(&mut self, name: ComponentName, fact: ActivationInput) {
+        if let ActivationInput::Wait(waiter) = fact {
             let failure = crate::model::failure::Failure::NoComponent(name.clone());
             self.effects
-                .push_back((name, Effect::Refuse(waiter.ticket, failure)));
+                .push_back((name, Effect::Reject(waiter.ticket, failure)));
         }
     }
 
@@ -332,7 +343,7 @@ mod tests {
     use crate::model::node_target::NodeTarget;
 
     #[test]
-    fn the_totals_are_those_of_all_instances_also_after_a_change_and_a_removal() {
+    fn totals_stay_consistent_after_change_and_removal() {
         let component = |reserve: &str| {
             let doc = serde_json::json!({"command": ["x"], "instances": {"min": 2, "max": 2}, "memory": reserve});
             Arc::new(Component::parse(&"api".parse().expect("a name"), &doc).expect("a component"))
@@ -344,20 +355,22 @@ mod tests {
             wall: crate::base::time::Wall(0),
         };
         let walked = |node: &Instances| {
-            let totals = node.iter().map(|activation| Totals::of(Some(activation)));
-            totals.fold(Totals::default(), |mut all, one| {
-                all.replace(Totals::default(), one);
+            let totals = node
+                .iter()
+                .map(|activation| ResourceTotals::of(Some(activation)));
+            totals.fold(ResourceTotals::default(), |mut all, one| {
+                all.replace(ResourceTotals::default(), one);
                 all
             })
         };
         node.handle(
             name.clone(),
-            Fact::Define(component("64MiB"), "one".into()),
+            ActivationInput::Define(component("64MiB"), "one".into()),
             now,
         );
         node.handle(
             name.clone(),
-            Fact::SetTarget(NodeTarget {
+            ActivationInput::SetTarget(NodeTarget {
                 count: 2,
                 placed_total: 2,
                 ..NodeTarget::default()
@@ -371,7 +384,7 @@ mod tests {
         );
         node.handle(
             name.clone(),
-            Fact::Define(component("32MiB"), "one".into()),
+            ActivationInput::Define(component("32MiB"), "one".into()),
             now,
         );
         assert_eq!(
@@ -379,8 +392,8 @@ mod tests {
             (walked(&node), first.reserved / 2)
         );
         node.define(component("32MiB"), "two".into());
-        assert_eq!(node.totals(), Totals::default());
-        node.handle(name, Fact::Remove, now);
+        assert_eq!(node.totals(), ResourceTotals::default());
+        node.handle(name, ActivationInput::Remove, now);
         assert_eq!(node.totals(), walked(&node));
     }
 
@@ -398,7 +411,11 @@ mod tests {
         for name in &names {
             let doc = serde_json::json!({"command": ["x"], "memory": "64MiB"});
             let component = Arc::new(Component::parse(name, &doc).expect("a component"));
-            node.handle(name.clone(), Fact::Define(component, "v".into()), now);
+            node.handle(
+                name.clone(),
+                ActivationInput::Define(component, "v".into()),
+                now,
+            );
         }
         for name in &names[..2] {
             wait(&mut node, name, now);
@@ -406,10 +423,10 @@ mod tests {
                 let address = ([127, 0, 0, 1], 1).into();
                 node.handle(
                     name.clone(),
-                    Fact::Started(id.clone(), address, "1".into()),
+                    ActivationInput::Started(id.clone(), address, "1".into()),
                     now,
                 );
-                node.handle(name.clone(), Fact::Ready(id), now);
+                node.handle(name.clone(), ActivationInput::Ready(id), now);
             }
             now.mono = now.mono.after(std::time::Duration::from_millis(1));
         }
@@ -429,7 +446,7 @@ mod tests {
             client: None,
             instance: None,
         };
-        node.handle(name.clone(), Fact::Wait(waiter), now);
+        node.handle(name.clone(), ActivationInput::Wait(waiter), now);
     }
 
     fn starts(node: &mut Instances) -> Vec<InstanceId> {
@@ -450,7 +467,7 @@ mod tests {
         while let Some((_, effect)) = node.poll_effect() {
             match effect {
                 Effect::Stop(id, _) => stops.push(id),
-                Effect::Refuse(_, failure) => {
+                Effect::Reject(_, failure) => {
                     assert!(
                         matches!(failure, crate::model::failure::Failure::NoRoom { .. }),
                         "{failure}"
@@ -465,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_unused_instance_makes_room_and_what_waited_for_it_starts_when_it_is_gone() {
+    fn lru_instance_is_evicted_and_the_waiter_starts_afterwards() {
         let (mut node, [one, _, three], now) = full();
         let live = node.get(&one).expect("known").endpoints().live();
         live.iter().for_each(|endpoint| endpoint.release(now.mono));
@@ -484,17 +501,17 @@ mod tests {
             (vec![one.clone()], 0)
         );
         assert!(node.totals().reserved <= node.capacity());
-        node.handle(one, Fact::Stopped(stops[0].clone(), Ok(())), now);
+        node.handle(one, ActivationInput::Stopped(stops[0].clone(), Ok(())), now);
         assert_eq!(starts(&mut node).len(), 1);
         assert!(node.totals().reserved <= node.capacity());
     }
 
     #[test]
-    fn who_counted_on_memory_that_another_took_again_makes_room_itself() {
+    fn waiter_evicts_when_expected_memory_is_retaken() {
         let (mut node, [one, three, _], now) = full();
         let define = |name: &ComponentName, more: &str| {
             let doc = serde_json::json!({"command": ["x"], "memory": "64MiB", "restart": more});
-            Fact::Define(
+            ActivationInput::Define(
                 Arc::new(Component::parse(name, &doc).expect("a component")),
                 "w".into(),
             )
@@ -514,7 +531,11 @@ mod tests {
             0,
             "in a moment there will be room"
         );
-        node.handle(three, Fact::Stopped(stops[0].clone(), Ok(())), now);
+        node.handle(
+            three,
+            ActivationInput::Stopped(stops[0].clone(), Ok(())),
+            now,
+        );
         let all: Vec<_> = std::iter::from_fn(|| node.poll_effect()).collect();
         let stops = all
             .iter()
@@ -523,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_instances_are_never_stopped_for_others_and_the_event_is_refused_for_lack_of_memory() {
+    fn busy_instances_are_never_evicted_and_the_event_is_rejected() {
         let (mut node, [.., three], now) = full();
         wait(&mut node, &three, now);
         let (stops, refusals) = effects(&mut node);
@@ -535,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_component_that_gave_its_memory_to_an_event_of_another_does_not_take_it_back() {
+    fn evicted_component_does_not_reclaim_its_memory() {
         let mut node = Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default()))
             .with_capacity(150 << 20);
         let now = Now {
@@ -546,7 +567,11 @@ mod tests {
         for (name, memory) in [(&small, "16MiB"), (&big, "140MiB")] {
             let doc = serde_json::json!({"command": ["x"], "memory": memory});
             let component = Arc::new(Component::parse(name, &doc).expect("a component"));
-            node.handle(name.clone(), Fact::Define(component, "v".into()), now);
+            node.handle(
+                name.clone(),
+                ActivationInput::Define(component, "v".into()),
+                now,
+            );
         }
         // The placement plan still reflects the demand of the last minute.
         let target = NodeTarget {
@@ -554,15 +579,15 @@ mod tests {
             placed_total: 1,
             ..NodeTarget::default()
         };
-        node.handle(small.clone(), Fact::SetTarget(target), now);
+        node.handle(small.clone(), ActivationInput::SetTarget(target), now);
         let id = starts(&mut node).remove(0);
         let address = ([127, 0, 0, 1], 1).into();
-        let started = Fact::Started(id.clone(), address, "1".into());
+        let started = ActivationInput::Started(id.clone(), address, "1".into());
         node.handle(small.clone(), started, now);
-        node.handle(small.clone(), Fact::Ready(id.clone()), now);
+        node.handle(small.clone(), ActivationInput::Ready(id.clone()), now);
         wait(&mut node, &big, now);
         assert_eq!(starts(&mut node), [], "the memory is not free yet");
-        node.handle(small, Fact::Stopped(id, Ok(())), now);
+        node.handle(small, ActivationInput::Stopped(id, Ok(())), now);
         let started = starts(&mut node);
         let started: Vec<_> = started.iter().map(InstanceId::component).collect();
         assert_eq!(started, [big]);
@@ -583,11 +608,11 @@ mod tests {
             client: None,
             instance: None,
         };
-        node.handle(other, Fact::Wait(waiter), now);
+        node.handle(other, ActivationInput::Wait(waiter), now);
         assert_eq!(effects(&mut node), (Vec::new(), 0));
         let running = node.get(&one).expect("known").instances().next();
         let id = running.expect("an instance").id;
-        let ended = Fact::Exited {
+        let ended = ActivationInput::Exited {
             id,
             how: "exited".to_owned(),
             is_success: true,
@@ -598,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_instances_start_at_once_than_there_are_processors() {
+    fn concurrent_starts_are_limited_to_the_cpu_count() {
         let mut node =
             Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default())).with_starts(2);
         let mut now = Now {
@@ -609,21 +634,29 @@ mod tests {
             let name: ComponentName = format!("c{number}").parse().expect("a name");
             let doc = serde_json::json!({"command": ["x"]});
             let component = Arc::new(Component::parse(&name, &doc).expect("a component"));
-            node.handle(name.clone(), Fact::Define(component, "v".into()), now);
+            node.handle(
+                name.clone(),
+                ActivationInput::Define(component, "v".into()),
+                now,
+            );
             wait(&mut node, &name, now);
         }
         let first = starts(&mut node);
         assert_eq!(first.len(), 2);
         let address = ([127, 0, 0, 1], 1).into();
-        let started = Fact::Started(first[0].clone(), address, "1".into());
+        let started = ActivationInput::Started(first[0].clone(), address, "1".into());
         node.handle(first[0].component(), started, now);
-        node.handle(first[0].component(), Fact::Ready(first[0].clone()), now);
+        node.handle(
+            first[0].component(),
+            ActivationInput::Ready(first[0].clone()),
+            now,
+        );
         assert_eq!(
             starts(&mut node).len(),
             1,
             "one is done, the next one starts"
         );
-        now.mono = now.mono.after(START_SHARE);
+        now.mono = now.mono.after(START_SLOT_DURATION);
         node.handle_timeout(now);
         assert_eq!(starts(&mut node).len(), 1, "slow ones hold nobody up");
     }

@@ -14,7 +14,7 @@ use crate::source::cron::claim::CLOCK_TOLERANCE;
 
 /// Time a node must be listed as alive to prove coexistence without a direct connection. A dead
 /// node stays listed for a few seconds, during which its machine may rejoin under a new ID.
-const MEETING: Duration = Duration::from_secs(10);
+const COEXISTENCE_MIN: Duration = Duration::from_secs(10);
 
 /// Cap on remembered nodes, including removed ones. Covers years of churn.
 const MET_MAX: usize = 4096;
@@ -73,7 +73,7 @@ impl KnownNodes {
 
     /// Records the nodes that are alive at the same time as this one. A connection proves it;
     /// membership is the fallback, since large clusters are not fully connected.
-    pub(super) fn meet(
+    pub(super) fn record_coexistence(
         &mut self,
         membership: &Membership,
         connected: impl IntoIterator<Item = NodeId>,
@@ -81,7 +81,7 @@ impl KnownNodes {
     ) {
         let met = &mut self.met;
         met.extend(connected);
-        let is_sure = |member: &&Member| member.since.after(MEETING) < now;
+        let is_sure = |member: &&Member| member.since.after(COEXISTENCE_MIN) < now;
         let live = membership.live_members().filter(is_sure);
         met.extend(live.map(|member| member.peer.node));
         if met.len() > MET_MAX {
@@ -146,12 +146,12 @@ mod tests {
 
     #[test]
     fn a_node_was_met_if_it_was_alive_for_a_while_at_the_same_time() {
-        let late = Mono(2).after(MEETING);
+        let late = Mono(2).after(COEXISTENCE_MIN);
         let states = membership(&[(2, State::Alive), (3, State::Down)]);
         let met_by = |connected: &[u64], now| {
             let mut known = KnownNodes::default();
-            known.meet(&states, connected.iter().copied().map(NodeId), now);
-            known.meet(&membership(&[(2, State::Down)]), [], late);
+            known.record_coexistence(&states, connected.iter().copied().map(NodeId), now);
+            known.record_coexistence(&membership(&[(2, State::Down)]), [], late);
             nodes(&known.met)
         };
         assert!(met_by(&[], Mono(2)).is_empty(), "it may have died just now");
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_counted_grants_nothing_and_later_only_what_came_after() {
+    fn non_voter_grants_nothing_and_later_only_newer_times() {
         let mut known = KnownNodes {
             is_newcomer: true,
             ..KnownNodes::default()

@@ -19,8 +19,8 @@ use super::status_sync::StatusSync;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Mono;
 use crate::crdt::Kind;
+use crate::model::bake::BakeReport;
 use crate::model::component::Kind as ComponentKind;
-use crate::model::trial::TrialReport;
 
 /// Debounce time before saturation or a connection is broadcast: five load checks. Every request
 /// saturates a function, but most finish sooner. Decreases are broadcast immediately, so the delay
@@ -29,14 +29,14 @@ const DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// The last reported load of one component.
 #[derive(Debug, Default)]
-pub(super) struct Reported {
+pub(super) struct ReportedLoad {
     /// Time at which saturation or connections rose above the broadcast value.
     rising_since: Option<Mono>,
-    events: Unicast<u32>,
-    trial: Unicast<TrialReport>,
+    events: UnicastRows<u32>,
+    trial: UnicastRows<BakeReport>,
 }
 
-impl Reported {
+impl ReportedLoad {
     /// Debounces increases in `load`. Returns whether to broadcast it.
     fn debounce(&mut self, known: &ComponentLoad, load: &mut ComponentLoad, now: Mono) -> bool {
         let since = self.rising_since.take().unwrap_or(now);
@@ -56,9 +56,9 @@ impl Reported {
 
 /// The value of one kind of row for each of its readers.
 #[derive(Debug, Default)]
-struct Unicast<T>(BTreeMap<NodeId, T>);
+struct UnicastRows<T>(BTreeMap<NodeId, T>);
 
-impl<T: PartialEq + Serialize> Unicast<T> {
+impl<T: PartialEq + Serialize> UnicastRows<T> {
     /// Writes the rows that have changed, and removes those of former readers.
     fn update(
         &mut self,
@@ -104,7 +104,7 @@ impl Node {
         let known = status.load(name, self.me);
         let has_new_events = known.is_none_or(|known| known.differs(&load))
             || events_differ(status.events(name, self.me), events, load.permits);
-        let has_new_trial = match (status.trial(name, self.me), &trial) {
+        let has_new_trial = match (status.bake_report(name, self.me), &trial) {
             (Some(known), Some(trial)) => known.differs(trial),
             (known, trial) => known != trial.as_ref(),
         };
@@ -169,7 +169,7 @@ impl Node {
         if events > 0 {
             counts.extend(owners.iter().map(|owner| (*owner, events)));
         }
-        let trial = status.trial(name, self.me);
+        let trial = status.bake_report(name, self.me);
         let trials = owners
             .iter()
             .filter_map(|owner| Some((*owner, trial?.clone())))
@@ -179,9 +179,7 @@ impl Node {
         reported
             .events
             .update(sync, (Kind::DEMAND, name), counts, now);
-        reported
-            .trial
-            .update(sync, (Kind::TRIAL, name), trials, now);
+        reported.trial.update(sync, (Kind::BAKE, name), trials, now);
     }
 }
 
@@ -208,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_owner_hears_of_the_first_event_that_waits_and_not_of_each_that_comes() {
+    fn owner_is_notified_of_the_first_queued_event_but_not_of_every_event() {
         let differ = |known, now| events_differ(known, now, 80);
         assert!(differ(80, 81), "one waits");
         assert!(differ(81, 80), "none waits any more");
@@ -218,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_connection_is_broadcast_once_it_has_lasted_and_its_end_at_once() {
-        let mut reported = Reported::default();
+        let mut reported = ReportedLoad::default();
         let load = |connected| ComponentLoad {
             ready: 1,
             connected,

@@ -13,10 +13,11 @@ use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use crate::base::time::Mono;
 use crate::crdt::{Key, Kind, Row};
-use crate::deploy::{self, Evidence, InstanceReport};
+use crate::deploy::{self, BakeAnalysis, InstanceReport};
 use crate::gossip::{Member, State};
 use crate::model::Component;
 use crate::model::alert::LocalProblem;
+use crate::model::bake::{BakeReport, BakeStage};
 use crate::model::component::{Kind as ComponentKind, Workload};
 use crate::model::constraint::{NODE, NODE_ID};
 use crate::model::failure::Phase;
@@ -24,12 +25,13 @@ use crate::model::image::ImageRef;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
 use crate::model::node_target::NodeTarget;
-use crate::model::trial::{Stage, TrialReport};
 use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
-use crate::placement::routes::Routes;
-use crate::placement::scheduler::{Definition, DesiredCount, Observed, Running, needs};
-use crate::placement::{Engine, Node, PlacementSnapshot, Presence, Targets, active};
+use crate::placement::routes::PeerLoadEstimates;
+use crate::placement::scheduler::{
+    DesiredCount, InstanceCounts, ObservedComponent, SchedulingSpec, needs,
+};
+use crate::placement::{Engine, Node, NodeLiveness, PlacementSnapshot, Targets, active};
 
 /// Row format version. Rows are JSON, so that fields can be added.
 pub const FORMAT: u16 = 1;
@@ -62,7 +64,7 @@ pub struct NodeInfo {
     /// Bytes that can be allocated to instances.
     pub memory: u64,
     pub labels: BTreeMap<String, String>,
-    /// The images on the node, by their [`image_mark`].
+    /// The images on the node, by their [`image_hash`].
     pub images: BTreeSet<u32>,
     /// The node's named volumes, truncated to fit.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -102,7 +104,7 @@ pub struct GlobalRun {
 
 /// Hashes an image reference. A collision only makes a node appear to have the image. Returns
 /// `None` if the reference is invalid.
-pub fn image_mark(name: &str) -> Option<u32> {
+pub fn image_hash(name: &str) -> Option<u32> {
     let image = ImageRef::parse(name).ok()?;
     // A digest and its retention tag identify the same image.
     let image = image.clone().kept().unwrap_or_else(|| image.listed());
@@ -145,10 +147,10 @@ pub struct ComponentLoad {
     /// The last failed start, unless one has succeeded since.
     pub failure: Option<StartFailure>,
     /// Whether the current revision has served responses, so that the node sends the owner a
-    /// [`TrialReport`].
+    /// [`BakeReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_trial: bool,
-    /// The current revision fails requests here and may be rolled back: see [`Evidence::awaits_verdict`].
+    /// The current revision fails requests here and may be rolled back: see [`BakeAnalysis::awaits_verdict`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_verdict: bool,
 }
@@ -172,7 +174,7 @@ pub struct Counters {
     /// Events in flight and waiting.
     pub events: u32,
     /// The current revision's bake report, available after its first response.
-    pub trial: Option<TrialReport>,
+    pub trial: Option<BakeReport>,
 }
 
 /// A point-in-time sample of a component's local load.
@@ -180,7 +182,7 @@ pub(super) struct LoadSample {
     /// The load report, with saturation not filled in.
     pub(super) load: ComponentLoad,
     pub(super) events: u32,
-    pub(super) trial: Option<TrialReport>,
+    pub(super) trial: Option<BakeReport>,
 }
 
 impl LoadSample {
@@ -188,13 +190,13 @@ impl LoadSample {
     /// nothing to report.
     pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
-        let trial = activation.trial_report();
+        let trial = activation.bake_report();
         // A job's instance is removed as soon as it fails.
         let is_job = activation.component().kind == ComponentKind::Job;
         let has_failures = is_job
             && trial
                 .as_ref()
-                .is_some_and(|trial| trial.tally.failed > 0 && trial.stage != Stage::Over);
+                .is_some_and(|trial| trial.tally.failed > 0 && trial.stage != BakeStage::Over);
         let is_quiet = activation.problem().is_none() && waits_for.is_none() && !has_failures;
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
             return None;
@@ -206,7 +208,7 @@ impl LoadSample {
             has_trial: trial.is_some(),
             awaits_verdict: activation
                 .bake_age(now)
-                .is_some_and(|age| Evidence::of(trial.iter()).awaits_verdict(age)),
+                .is_some_and(|age| BakeAnalysis::of(trial.iter()).awaits_verdict(age)),
             ..ComponentLoad::default()
         };
         for instance in activation.instances() {
@@ -261,12 +263,12 @@ impl ComponentLoad {
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
     }
 
-    fn running(&self, fingerprint: &str, events: u32) -> Running {
+    fn running(&self, fingerprint: &str, events: u32) -> InstanceCounts {
         let is_current = |instance: &&InstanceStatus| {
             instance.state == InstanceState::Ready && instance.version == fingerprint
         };
         let current = self.instances.iter().filter(is_current).count();
-        Running {
+        InstanceCounts {
             events,
             permits: self.permits,
             ready: self.ready,
@@ -298,9 +300,9 @@ pub struct StatusView {
     pub partitions: BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
     /// Event counts, both local and unicast by peers. Likewise for the bake counters below.
     demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
-    trials: BTreeMap<ComponentName, BTreeMap<NodeId, TrialReport>>,
+    trials: BTreeMap<ComponentName, BTreeMap<NodeId, BakeReport>>,
     /// Peer load estimates learned from forwarded requests.
-    pub routes: Routes,
+    pub routes: PeerLoadEstimates,
     /// Planned concurrent events per node for each job.
     job_targets: BTreeMap<ComponentName, Targets>,
 }
@@ -332,7 +334,7 @@ impl StatusView {
                     put(&mut self.demand, &component, owner, value(row, &mut result));
                 }
             }
-            Kind::TRIAL => {
+            Kind::BAKE => {
                 if let Some(component) = component_of(key) {
                     put(&mut self.trials, &component, owner, value(row, &mut result));
                 }
@@ -362,7 +364,7 @@ impl StatusView {
         component: &ComponentName,
         of: NodeId,
         events: u32,
-        trial: Option<TrialReport>,
+        trial: Option<BakeReport>,
     ) {
         put(
             &mut self.demand,
@@ -421,7 +423,11 @@ impl StatusView {
         least.max(sent.copied().unwrap_or(0))
     }
 
-    pub(super) fn trial(&self, component: &ComponentName, node: NodeId) -> Option<&TrialReport> {
+    pub(super) fn bake_report(
+        &self,
+        component: &ComponentName,
+        node: NodeId,
+    ) -> Option<&BakeReport> {
         self.trials.get(component)?.get(&node)
     }
 
@@ -429,7 +435,7 @@ impl StatusView {
     pub fn counters(&self, component: &ComponentName, node: NodeId) -> Counters {
         Counters {
             events: self.events(component, node),
-            trial: self.trial(component, node).cloned(),
+            trial: self.bake_report(component, node).cloned(),
         }
     }
 
@@ -522,15 +528,15 @@ impl StatusView {
         &self,
         me: NodeId,
         component: &ComponentName,
-        definition: Option<Definition>,
-    ) -> Observed {
+        definition: Option<SchedulingSpec>,
+    ) -> ObservedComponent {
         let current = definition
             .as_ref()
             .map(|definition| Arc::clone(&definition.fingerprint))
             .unwrap_or_default();
         let running = self.loads.get(component).into_iter().flatten();
         let desired = self.desired.get(component).into_iter().flatten();
-        Observed {
+        ObservedComponent {
             definition,
             running: running
                 .map(|(node, load)| (*node, load.running(&current, self.events(component, *node))))
@@ -572,7 +578,11 @@ impl StatusView {
         random: u64,
     ) -> Destination {
         let is_global_job = component.is_global && component.kind == ComponentKind::Job;
-        if is_global_job && placement.refusal(me, &needs(component)).is_none() {
+        if is_global_job
+            && placement
+                .ineligibility_reason(me, &needs(component))
+                .is_none()
+        {
             return Destination::Local;
         }
         let (mut local, mut peers, mut last) = (0, Vec::new(), Vec::new());
@@ -593,7 +603,7 @@ impl StatusView {
                     permits: load.permits,
                     load: self.events(&component.name, node).max(estimate),
                 };
-                if placement.takes_work(node) {
+                if placement.is_schedulable(node) {
                     peers.push(peer);
                 } else if placement.keeps_bound(node) {
                     last.push(peer);
@@ -611,7 +621,7 @@ impl StatusView {
             if node == me && events(me) < permits {
                 return Destination::Local;
             }
-            if node != me && placement.takes_work(node) {
+            if node != me && placement.is_schedulable(node) {
                 peers.retain(|peer| peer.node != node);
                 peers.push(PeerLoad {
                     node,
@@ -674,12 +684,14 @@ impl StatusView {
 
     /// Aggregates all nodes' bake reports for this fingerprint. Empty until all have arrived, so
     /// that a new owner does not evaluate partial data.
-    pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> Evidence {
+    pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> BakeAnalysis {
         let loads = self.loads.get(name).into_iter().flatten();
         let on_trial = loads.filter(|(_, load)| load.has_trial);
-        let trials: Option<Vec<_>> = on_trial.map(|(node, _)| self.trial(name, *node)).collect();
+        let trials: Option<Vec<_>> = on_trial
+            .map(|(node, _)| self.bake_report(name, *node))
+            .collect();
         let trials = trials.into_iter().flatten();
-        Evidence::of(trials.filter(|trial| trial.version == fingerprint))
+        BakeAnalysis::of(trials.filter(|trial| trial.version == fingerprint))
     }
 
     /// Whether any node reports [`ComponentLoad::awaits_verdict`].
@@ -706,7 +718,7 @@ impl StatusView {
     /// Returns a predicate for nodes that have the component's image. Always true if it needs none.
     pub fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
         let image = match &component.workload {
-            Workload::Image(image) => image_mark(&image.resolved_reference()),
+            Workload::Image(image) => image_hash(&image.resolved_reference()),
             Workload::Command(_) => None,
         };
         move |node| {
@@ -726,7 +738,7 @@ impl StatusView {
         // Peers forward events before the first plan of this node, while the snapshot is empty.
         let fits = placement.fits(me, &needs).unwrap_or_else(|| {
             let own = self.nodes.get(&me).and_then(|info| node_of(me, info));
-            own.is_some_and(|own| needs.lack(&own).is_none())
+            own.is_some_and(|own| needs.unmet_requirement(&own).is_none())
         });
         fits || self.load(&component.name, me).is_some()
     }
@@ -778,14 +790,14 @@ fn put<K: Ord + Clone, T>(
 }
 
 /// Maps a member state to its presence for placement. `was` is the previous presence.
-fn presence(state: State, was: Option<Presence>, is_frozen: bool) -> Presence {
+fn presence(state: State, was: Option<NodeLiveness>, is_frozen: bool) -> NodeLiveness {
     match state {
-        State::Alive => Presence::Alive,
-        State::Suspect => Presence::Suspect,
-        State::Left => Presence::Left,
+        State::Alive => NodeLiveness::Alive,
+        State::Suspect => NodeLiveness::Suspect,
+        State::Left => NodeLiveness::Left,
         // A node already considered down stays down during a later mass failure.
-        State::Down if is_frozen && was != Some(Presence::Down) => Presence::Missing,
-        State::Down => Presence::Down,
+        State::Down if is_frozen && was != Some(NodeLiveness::Down) => NodeLiveness::Missing,
+        State::Down => NodeLiveness::Down,
     }
 }
 
@@ -800,7 +812,7 @@ fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
     };
     Some(Node {
         name: node_info.name.parse().ok()?,
-        presence: Presence::Alive,
+        presence: NodeLiveness::Alive,
         mode: if node_info.draining {
             NodeMode::Draining
         } else if node_info.is_runtime_lost {
@@ -834,7 +846,7 @@ mod tests {
     use crate::gossip::Peer;
 
     #[test]
-    fn a_revision_is_not_judged_before_the_reports_of_all_nodes_are_here() {
+    fn revision_is_not_evaluated_until_all_reports_arrive() {
         let (mut status, name) = (status(1..=2), "api".parse().expect("a name"));
         let nodes = [NodeId(1), NodeId(2)];
         for node in nodes {
@@ -845,9 +857,9 @@ mod tests {
             status.set_load(&name, node, Some(load));
         }
         let is_decisive = nodes.map(|node| {
-            let passed = TrialReport {
-                stage: Stage::Over,
-                ..TrialReport::default()
+            let passed = BakeReport {
+                stage: BakeStage::Over,
+                ..BakeReport::default()
             };
             status.set_counters(&name, node, 0, Some(passed));
             status.evidence(&name, "").is_decisive()
@@ -898,7 +910,7 @@ mod tests {
         }
     }
 
-    fn presences(nodes: &BTreeMap<NodeId, Node>) -> Vec<Presence> {
+    fn presences(nodes: &BTreeMap<NodeId, Node>) -> Vec<NodeLiveness> {
         nodes.values().map(|node| node.presence).collect()
     }
 
@@ -927,27 +939,32 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_goes_alone_is_down_and_many_that_go_at_once_are_missing_until_they_are_given_up()
-    {
+    fn single_failure_is_down_and_mass_failure_is_missing_until_timeout() {
         use State::{Alive, Down};
         let see = |before: &BTreeMap<NodeId, Node>, reported, states: [State; 3], is_frozen| {
             status(1..=reported).placement_nodes(before, &members(&states), NodeId(1), is_frozen)
         };
         let all = see(&BTreeMap::new(), 4, [Alive; 3], false);
-        assert_eq!(presences(&all), [Presence::Alive; 4]);
+        assert_eq!(presences(&all), [NodeLiveness::Alive; 4]);
         let one = see(&all, 3, [Alive, Alive, Down], false);
-        assert_eq!(presences(&one)[3], Presence::Down);
+        assert_eq!(presences(&one)[3], NodeLiveness::Down);
         let two = see(&one, 2, [Alive, Down, Down], true);
         assert_eq!(
             presences(&two)[2..],
-            [Presence::Missing, Presence::Down],
+            [NodeLiveness::Missing, NodeLiveness::Down],
             "who was given up stays so"
         );
         assert_eq!(two[&NodeId(3)].capacity, 1 << 30, "what it said is kept");
         let over = see(&two, 2, [Alive, Down, Down], false);
-        assert_eq!(presences(&over)[2..], [Presence::Down, Presence::Down]);
+        assert_eq!(
+            presences(&over)[2..],
+            [NodeLiveness::Down, NodeLiveness::Down]
+        );
         let back = see(&over, 3, [Alive, Alive, Down], false);
-        assert_eq!(presences(&back)[2..], [Presence::Alive, Presence::Down]);
+        assert_eq!(
+            presences(&back)[2..],
+            [NodeLiveness::Alive, NodeLiveness::Down]
+        );
     }
 
     #[test]
@@ -968,7 +985,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_engine_does_not_answer_keeps_its_instances_and_gets_no_new_ones() {
+    fn node_with_unresponsive_runtime_is_cordoned() {
         let mut status = status(1..=1);
         let node_info = status.nodes.get_mut(&NodeId(1)).expect("a node");
         node_info.is_runtime_lost = true;
@@ -977,13 +994,13 @@ mod tests {
         assert_eq!(node.mode, NodeMode::Cordoned);
         let name = "api".parse().expect("a name");
         let component = Component::parse(&name, &serde_json::json!({"command": "api"}));
-        let refusal = needs(&component.expect("a component")).misfit(node);
+        let refusal = needs(&component.expect("a component")).unschedulable_reason(node);
         let refusal = refusal.expect("it gets none").to_string();
         assert!(refusal.contains("does not answer"), "{refusal}");
     }
 
     #[test]
-    fn the_events_of_a_job_go_where_the_plan_has_room_and_not_where_one_runs() {
+    fn job_events_are_routed_by_planned_capacity() {
         let mut status = status(1..=3);
         let name: ComponentName = "job".parse().expect("a name");
         let doc = serde_json::json!({"command": "job", "kind": "job", "max": 4});
@@ -1019,7 +1036,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_not_known_before_it_has_said_what_it_is() {
+    fn node_is_unknown_until_it_reports_its_info() {
         let (none, members) = (BTreeMap::new(), members(&[State::Alive]));
         let all = status(1..=1).placement_nodes(&none, &members, NodeId(1), false);
         assert_eq!(all.len(), 1);

@@ -5,23 +5,23 @@ use std::time::Duration;
 
 use super::status::sees_majority;
 use super::status_sync::StatusRequest;
-use super::view::STANDSTILL;
-use super::{Node, Output, Pending, Request, status};
-use crate::activation::{Activation, Effect, Fact};
+use super::view::STALL_THRESHOLD;
+use super::{Node, Output, PendingRpc, Request, status};
+use crate::activation::{Activation, ActivationInput, Effect};
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
 use crate::crdt::Kind;
 use crate::crdt::PeerChange;
 use crate::gossip::{Event, Member, Output as Gossip, State};
 use crate::placement::assignments::{Assignments, Output as Assignment};
-use crate::placement::scheduler::{Definition, Output as Plan};
+use crate::placement::scheduler::{Output as Plan, SchedulingSpec};
 
 /// Maximum rounds per tick. A few normally suffice; reaching this indicates a livelock between
 /// state machines.
 const ROUNDS_MAX: u32 = 1000;
 
 /// Interval for comparing each component's load with the published value.
-const LOAD_CHECK: Duration = Duration::from_millis(100);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time a starting node waits for a peer before acting alone: a handshake with one retransmission,
 /// plus one second. Live peers normally respond within tens of milliseconds.
@@ -39,12 +39,12 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const VOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum time between ticks, so that a longer gap reveals a stall.
-const TURN_INTERVAL: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Runs all state machines until none makes progress.
     pub fn settle(&mut self, now: Now) {
-        self.notice_standstill(now);
+        self.detect_stall(now);
         self.handle_timeouts(now);
         for _ in 0..ROUNDS_MAX {
             let has_worked = [
@@ -53,13 +53,13 @@ impl Node {
                 self.run_scheduler(now),
                 self.run_assignments(now),
                 self.run_leases(now),
-                self.stop_the_last(),
+                self.drain_bound_instances(),
             ];
             if has_worked == [false; 6] {
                 return self.run_status_sync(now);
             }
         }
-        self.outputs.push_back(Output::Restless);
+        self.outputs.push_back(Output::Livelock);
     }
 
     /// Returns the next action to execute.
@@ -79,7 +79,7 @@ impl Node {
             self.status_sync.poll_timeout(),
             self.next_load_check,
             self.next_voter_check,
-            self.last_turn.map(|last| last.mono.after(TURN_INTERVAL)),
+            self.last_tick.map(|last| last.mono.after(TICK_INTERVAL)),
             (!self.has_planned).then(|| self.plans_at()),
         ];
         cores.into_iter().flatten().min()
@@ -87,13 +87,13 @@ impl Node {
 
     /// Detects a stall, during which peers may have taken over this node's event sources. The node
     /// then resynchronizes as at startup, and source workers fire nothing until it has.
-    fn notice_standstill(&mut self, now: Now) {
-        let paused = self.last_turn.replace(now).map(|last| now.since(last));
+    fn detect_stall(&mut self, now: Now) {
+        let paused = self.last_tick.replace(now).map(|last| now.since(last));
         if let Some(assignments) = &mut self.assignments
-            && let Some(paused) = paused.filter(|paused| *paused > STANDSTILL)
+            && let Some(paused) = paused.filter(|paused| *paused > STALL_THRESHOLD)
         {
             assignments.listen(now.mono);
-            self.outputs.push_back(Output::StoodStill(paused));
+            self.outputs.push_back(Output::Stalled(paused));
         }
         // The previous tick's outputs have been executed, so workers of lost partitions have been
         // notified.
@@ -122,7 +122,7 @@ impl Node {
             }
         }
         if self.next_load_check.is_none() && !self.reported.is_empty() {
-            self.next_load_check = Some(now.mono.after(LOAD_CHECK));
+            self.next_load_check = Some(now.mono.after(LOAD_POLL_INTERVAL));
         }
     }
 
@@ -155,21 +155,24 @@ impl Node {
         match event {
             Event::Up(peer) => {
                 self.update_members(now.mono);
-                self.tell_registry(PeerChange::Connected(peer.node));
+                self.notify_registry(PeerChange::Connected(peer.node));
                 self.status_sync.resume(peer, now.mono);
             }
             Event::Down(peer) | Event::Left(peer) => {
                 self.drop_status(peer.node);
                 self.update_members(now.mono);
-                self.tell_registry(PeerChange::Unreachable(peer.node));
+                self.notify_registry(PeerChange::Unreachable(peer.node));
             }
             Event::Renewed(me) => self.status_sync.handle_renewed(me, now.mono),
-            Event::Suspect(_) | Event::Trusted(_) | Event::Usurped { .. } | Event::Frozen(_) => {}
+            Event::Suspect(_)
+            | Event::Trusted(_)
+            | Event::DuplicateNodeId { .. }
+            | Event::Frozen(_) => {}
         }
         self.outputs.push_back(Output::Member(event));
     }
 
-    pub(super) fn tell_registry(&mut self, change: PeerChange) {
+    pub(super) fn notify_registry(&mut self, change: PeerChange) {
         self.outputs.push_back(Output::Registry(change));
     }
 
@@ -185,7 +188,7 @@ impl Node {
         let known = members.chain(self.known.others.iter().copied()).collect();
         let alive = self.membership.live_members();
         let alive = alive.map(|member| member.peer.node).collect();
-        self.tell_registry(PeerChange::Members { alive, known });
+        self.notify_registry(PeerChange::Members { alive, known });
     }
 
     fn update_known(&mut self, now: Mono) {
@@ -273,7 +276,7 @@ impl Node {
                 }
                 Plan::SetTarget(name, target) if !self.keeps_instances => {
                     let target = self.view.status().follow(self.me, target);
-                    self.handle_fact(&name, Fact::SetTarget(target), now);
+                    self.handle_input(&name, ActivationInput::SetTarget(target), now);
                 }
                 Plan::SetTarget(..) => {}
                 Plan::SpreadJob(name, targets) => {
@@ -289,7 +292,7 @@ impl Node {
 
     /// Last step of a full drain: stops the instances that no other node can run, once only they
     /// remain.
-    fn stop_the_last(&mut self) -> bool {
+    fn drain_bound_instances(&mut self) -> bool {
         let is_last = |one: &Activation| one.instance_count() == 0 || one.is_kept();
         let is_planned = self.has_planned && !self.changes.nodes && !self.keeps_instances;
         if !self.must_empty || !is_planned || !self.instances.iter().all(is_last) {
@@ -323,7 +326,7 @@ impl Node {
             .filter(|member| member.state == State::Alive)
             .peekable();
         alive.peek().is_some()
-            && self.membership.is_informed()
+            && self.membership.has_synced()
             && alive.all(|member| status.nodes.contains_key(&member.peer.node))
     }
 
@@ -336,12 +339,12 @@ impl Node {
         }
     }
 
-    pub(super) fn summary(&mut self, name: &ComponentName) -> Option<Definition> {
+    pub(super) fn summary(&mut self, name: &ComponentName) -> Option<SchedulingSpec> {
         if let Some(known) = self.summaries.get(name) {
             return Some(known.clone());
         }
         let (component, fingerprint) = self.component(name)?;
-        let summary = Definition::of(&component, &fingerprint);
+        let summary = SchedulingSpec::of(&component, &fingerprint);
         self.summaries.insert(name.clone(), summary.clone());
         Some(summary)
     }
@@ -403,7 +406,7 @@ impl Node {
             let peers: Vec<_> = members.map(|member| member.peer).collect();
             for peer in peers {
                 let (pending, request) = (
-                    Pending::Votes(request.number.1),
+                    PendingRpc::Votes(request.number.1),
                     Request::LeaseVotes(request.clone()),
                 );
                 self.call(peer, pending, request, VOTE_TIMEOUT);
@@ -413,7 +416,7 @@ impl Node {
             has_worked = true;
             self.outputs
                 .push_back(Output::LeaseExtended(name.clone(), until));
-            self.handle_fact(&name, Fact::LeaseExtended(until), now);
+            self.handle_input(&name, ActivationInput::LeaseExtended(until), now);
         }
         has_worked
     }
@@ -425,8 +428,8 @@ impl Node {
             self.status_sync.poll_request(now.mono, self.last_call + 1)
         {
             let (pending, request) = match request {
-                StatusRequest::Delta(delta) => (Pending::Delta, Request::StatusDelta(delta)),
-                StatusRequest::Refresh => (Pending::Refresh, Request::RefreshStatus),
+                StatusRequest::Delta(delta) => (PendingRpc::Delta, Request::StatusDelta(delta)),
+                StatusRequest::Refresh => (PendingRpc::Refresh, Request::RefreshStatus),
             };
             self.call(peer, pending, request, STATUS_TIMEOUT);
         }

@@ -16,7 +16,7 @@ use crate::placement::forwarding::Destination;
 
 /// A longer gap between ticks is a stall, e.g. a stopped process or suspended machine. Peers take
 /// about as long to declare a node dead.
-pub(super) const STANDSTILL: Duration = Duration::from_secs(1);
+pub(super) const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The cluster as one node sees it.
 #[derive(Debug)]
@@ -61,8 +61,8 @@ impl ClusterView {
     /// time it returns `Some` again, workers of lost partitions have been signalled to stop.
     pub fn current_since(&self, now: Now) -> Option<Mono> {
         let current = *self.current.read();
-        let (since, last_turn) = current?;
-        (now.since(last_turn) <= STANDSTILL).then_some(since)
+        let (since, last_tick) = current?;
+        (now.since(last_tick) <= STALL_THRESHOLD).then_some(since)
     }
 
     /// The input for controller elections among the live nodes that satisfy `is_eligible`.

@@ -1,7 +1,7 @@
 //! Sans-IO alerting: decides which problems to send to an alert's receiver, and when.
 //!
 //! Every node runs a [`Notifier`] per alert, but only the owner sends. Notifications are written to
-//! the [`Ledger`] before sending and marked as delivered afterwards, so delivery is at-least-once
+//! the [`NotificationLog`] before sending and marked as delivered afterwards, so delivery is at-least-once
 //! even if the owner dies.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ mod notification_log;
 mod tests;
 
 pub use message::Message;
-pub use notification_log::{Ledger, Mark, Problem};
+pub use notification_log::{NotificationEntry, NotificationLog, Problem};
 
 /// Timeout for delivering one notification.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,10 +34,10 @@ const REPEAT: Duration = Duration::from_secs(60);
 const TAKEOVER: Duration = Duration::from_secs(5);
 
 /// A longer gap between ticks is a stall, during which another node may have been the owner.
-const STANDSTILL: Duration = Duration::from_secs(10);
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Maximum time a notification waits for a full or hung disk.
-const SAVE_PATIENCE: Duration = Duration::from_secs(3);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Quiet time multiplier for flapping problems, giving an hour by default.
 const FLAPPING_FACTOR: u32 = 12;
@@ -47,14 +47,14 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// A failed notification delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Undelivered {
+pub struct NotificationError {
     /// User-facing message. Never contains any part of the URL.
     pub reason: String,
     /// Delay requested by the receiver.
     pub retry_after: Option<Duration>,
 }
 
-impl From<String> for Undelivered {
+impl From<String> for NotificationError {
     fn from(reason: String) -> Self {
         Self {
             reason,
@@ -65,14 +65,14 @@ impl From<String> for Undelivered {
 
 /// A compare-and-swap of the notification log. Must fail unless the registry still holds `before`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Save {
-    pub before: Ledger,
-    pub after: Ledger,
+pub struct NotificationLogWrite {
+    pub before: NotificationLog,
+    pub after: NotificationLog,
 }
 
 /// A locally observed problem.
 #[derive(Debug)]
-struct Sighting {
+struct ObservedProblem {
     problem: Problem,
     first: Mono,
     last: Now,
@@ -82,12 +82,12 @@ struct Sighting {
 
 /// Retry state with exponential backoff.
 #[derive(Debug, Default)]
-struct Attempts {
+struct RetryState {
     failures: u32,
     not_before: Mono,
 }
 
-impl Attempts {
+impl RetryState {
     fn fail(&mut self, at_least: Duration, now: Mono, rng: &mut Rng) {
         self.failures = self.failures.saturating_add(1);
         self.not_before = now.after(RETRY.pause(self.failures, rng.next_u64()).max(at_least));
@@ -101,23 +101,23 @@ pub struct Notifier {
     /// Writer ID that identifies this notifier's own log writes.
     id: u64,
     rng: Rng,
-    sightings: BTreeMap<String, Sighting>,
+    observations: BTreeMap<String, ObservedProblem>,
     is_all_well: bool,
-    last_turn: Mono,
+    last_tick: Mono,
     owner_since: Option<Mono>,
     /// Working copy of the log, including unsaved changes. Authoritative if this node cannot write.
-    ledger: Ledger,
+    log: NotificationLog,
     /// The registry's copy at the last tick.
-    stored: Ledger,
+    stored: NotificationLog,
     /// The last log merged from another writer.
-    foreign: Ledger,
+    foreign: NotificationLog,
     unsaved_since: Option<Mono>,
-    untold_since: Option<Mono>,
+    unsent_since: Option<Mono>,
     next_repeat: Mono,
-    saving: Option<Ledger>,
-    sending: Option<Vec<Mark>>,
-    saves: Attempts,
-    sends: Attempts,
+    saving: Option<NotificationLog>,
+    sending: Option<Vec<NotificationEntry>>,
+    saves: RetryState,
+    sends: RetryState,
 }
 
 impl Notifier {
@@ -126,41 +126,41 @@ impl Notifier {
             alert,
             id: rng.next_u64().max(1),
             rng,
-            sightings: BTreeMap::new(),
+            observations: BTreeMap::new(),
             is_all_well: false,
-            last_turn: Mono(0),
+            last_tick: Mono(0),
             owner_since: None,
-            ledger: Ledger::default(),
-            stored: Ledger::default(),
-            foreign: Ledger::default(),
+            log: NotificationLog::default(),
+            stored: NotificationLog::default(),
+            foreign: NotificationLog::default(),
             unsaved_since: None,
-            untold_since: None,
+            unsent_since: None,
             next_repeat: Mono(0),
             saving: None,
             sending: None,
-            saves: Attempts::default(),
-            sends: Attempts::default(),
+            saves: RetryState::default(),
+            sends: RetryState::default(),
         }
     }
 
     /// Updates the open problems and the stored log. Call about once a second, and before each
     /// poll.
-    pub fn handle_turn(
+    pub fn handle_tick(
         &mut self,
         mut open: Vec<Problem>,
-        stored: Ledger,
+        stored: NotificationLog,
         is_owner: bool,
         now: Now,
     ) {
-        if now.mono.since(self.last_turn) > STANDSTILL {
+        if now.mono.since(self.last_tick) > STALL_THRESHOLD {
             self.owner_since = None;
-            for sighting in self.sightings.values_mut() {
-                (sighting.first, sighting.last.mono) = (now.mono, now.mono);
+            for observation in self.observations.values_mut() {
+                (observation.first, observation.last.mono) = (now.mono, now.mono);
             }
         }
-        self.last_turn = now.mono;
+        self.last_tick = now.mono;
         self.owner_since = is_owner.then(|| self.owner_since.unwrap_or(now.mono));
-        self.take_in(stored);
+        self.merge_stored(stored);
         open.retain(|problem| self.alert.on.contains(&problem.kind));
         self.is_all_well = open.is_empty();
         if self.alert.format == AlertFormat::Heartbeat {
@@ -171,20 +171,20 @@ impl Notifier {
             this.begin(now);
             this.end(now);
         });
-        let is_untold = self.ledger.marks.values().any(|mark| !mark.is_told);
-        self.untold_since = is_untold.then(|| self.untold_since.unwrap_or(now.mono));
+        let has_unsent = self.log.marks.values().any(|mark| !mark.is_told);
+        self.unsent_since = has_unsent.then(|| self.unsent_since.unwrap_or(now.mono));
     }
 
     /// Returns the next log write. Pass its result to [`Self::handle_saved`].
-    pub fn poll_save(&mut self, now: Mono) -> Option<Save> {
+    pub fn poll_save(&mut self, now: Mono) -> Option<NotificationLogWrite> {
         if self.unsaved_since.is_none() || self.saving.is_some() || now < self.saves.not_before {
             return None;
         }
-        self.ledger.writer = self.id;
-        self.saving = Some(self.ledger.clone());
-        Some(Save {
+        self.log.writer = self.id;
+        self.saving = Some(self.log.clone());
+        Some(NotificationLogWrite {
             before: self.stored.clone(),
-            after: self.ledger.clone(),
+            after: self.log.clone(),
         })
     }
 
@@ -193,8 +193,8 @@ impl Notifier {
         if !is_saved {
             return self.saves.fail(Duration::ZERO, now, &mut self.rng);
         }
-        self.saves = Attempts::default();
-        self.unsaved_since = (saved.as_ref() != Some(&self.ledger)).then_some(now);
+        self.saves = RetryState::default();
+        self.unsaved_since = (saved.as_ref() != Some(&self.log)).then_some(now);
     }
 
     /// Returns the next notification, which is empty for a heartbeat. Pass its result to
@@ -202,18 +202,19 @@ impl Notifier {
     pub fn poll_send(&mut self, now: Mono) -> Option<Message> {
         let is_saved = self
             .unsaved_since
-            .is_none_or(|since| now.since(since) >= SAVE_PATIENCE);
+            .is_none_or(|since| now.since(since) >= SAVE_TIMEOUT);
         if !self.acts(now) || !is_saved || self.sending.is_some() || now < self.sends.not_before {
             return None;
         }
         let is_collected = self
-            .untold_since
+            .unsent_since
             .is_some_and(|since| now.since(since) >= self.alert.wait);
-        let is_end = |mark: &Mark| !mark.is_open() && !mark.is_told;
-        let has_news = is_collected || self.ledger.marks.values().any(is_end);
-        let is_repeated =
-            |mark: &Mark| self.alert.format == AlertFormat::Alertmanager && mark.is_open();
-        let marks = self.ledger.marks.values();
+        let is_end = |mark: &NotificationEntry| !mark.is_open() && !mark.is_told;
+        let has_news = is_collected || self.log.marks.values().any(is_end);
+        let is_repeated = |mark: &NotificationEntry| {
+            self.alert.format == AlertFormat::Alertmanager && mark.is_open()
+        };
+        let marks = self.log.marks.values();
         let marks = marks.filter(|mark| !mark.is_told || is_repeated(mark));
         let is_due = match self.alert.format {
             AlertFormat::Heartbeat => self.is_all_well && now >= self.next_repeat,
@@ -227,27 +228,31 @@ impl Notifier {
         if !is_due {
             return None;
         }
-        let marks: Vec<Mark> = marks.cloned().collect();
+        let marks: Vec<NotificationEntry> = marks.cloned().collect();
         self.sending = Some(marks.clone());
         self.next_repeat = now.after(REPEAT);
-        let more = self.sightings.values().filter(|one| !one.is_marked).count();
+        let more = self
+            .observations
+            .values()
+            .filter(|one| !one.is_marked)
+            .count();
         Some(Message { marks, more })
     }
 
-    pub fn handle_sent(&mut self, result: Result<(), Undelivered>, now: Now) {
+    pub fn handle_sent(&mut self, result: Result<(), NotificationError>, now: Now) {
         let sent = self.sending.take().unwrap_or_default();
         self.unsaved_since.get_or_insert(now.mono);
         match result {
             Ok(()) => {
-                self.ledger.told(&sent);
-                (self.ledger.delivered, self.ledger.failed) = (Some(now.wall), None);
-                (self.sends, self.untold_since) = (Attempts::default(), None);
+                self.log.mark_notified(&sent);
+                (self.log.delivered, self.log.failed) = (Some(now.wall), None);
+                (self.sends, self.unsent_since) = (RetryState::default(), None);
             }
-            Err(Undelivered {
+            Err(NotificationError {
                 reason,
                 retry_after,
             }) => {
-                self.ledger.failed = Some((now.wall, reason));
+                self.log.failed = Some((now.wall, reason));
                 self.next_repeat = now.mono;
                 let asked = retry_after.unwrap_or_default().min(HOUR);
                 self.sends.fail(asked, now.mono, &mut self.rng);
@@ -269,10 +274,10 @@ impl Notifier {
     }
 
     /// Merges other writers' changes. Our own writes, including rolled-back ones, are ignored.
-    fn take_in(&mut self, stored: Ledger) {
+    fn merge_stored(&mut self, stored: NotificationLog) {
         if stored.writer != self.id && stored != self.foreign {
-            self.ledger = match self.unsaved_since {
-                Some(_) => std::mem::take(&mut self.ledger).merge(stored.clone()),
+            self.log = match self.unsaved_since {
+                Some(_) => std::mem::take(&mut self.log).merge(stored.clone()),
                 None => stored.clone(),
             };
             self.foreign = stored.clone();
@@ -281,37 +286,37 @@ impl Notifier {
     }
 
     fn change(&mut self, now: Mono, change: impl FnOnce(&mut Self)) {
-        let before = self.ledger.clone();
+        let before = self.log.clone();
         change(self);
-        if self.ledger != before {
+        if self.log != before {
             self.unsaved_since.get_or_insert(now);
         }
     }
 
     fn observe(&mut self, open: Vec<Problem>, now: Now) {
-        let marks = &self.ledger.marks;
-        self.sightings.retain(|key, sighting| {
-            if sighting.is_marked {
-                marks.get(key).is_some_and(Mark::is_open)
+        let marks = &self.log.marks;
+        self.observations.retain(|key, observation| {
+            if observation.is_marked {
+                marks.get(key).is_some_and(NotificationEntry::is_open)
             } else {
-                now.mono.since(sighting.last.mono) < HOUR
+                now.mono.since(observation.last.mono) < HOUR
             }
         });
-        let new = |problem: &Problem| Sighting {
+        let new = |problem: &Problem| ObservedProblem {
             problem: problem.clone(),
             first: now.mono,
             last: now,
             is_marked: false,
         };
         for problem in open {
-            let sighting = self.sightings.entry(problem.key.clone());
-            let sighting = sighting.or_insert_with(|| new(&problem));
-            (sighting.problem, sighting.last) = (problem, now);
+            let observation = self.observations.entry(problem.key.clone());
+            let observation = observation.or_insert_with(|| new(&problem));
+            (observation.problem, observation.last) = (problem, now);
         }
         // For a problem observed only by other nodes, the quiet time starts now.
         for (key, mark) in marks.iter().filter(|(_, mark)| mark.is_open()) {
-            let sighting = self.sightings.entry(key.clone());
-            sighting.or_insert_with(|| new(&mark.problem)).is_marked = true;
+            let observation = self.observations.entry(key.clone());
+            observation.or_insert_with(|| new(&mark.problem)).is_marked = true;
         }
     }
 
@@ -319,9 +324,9 @@ impl Notifier {
     /// restarting.
     fn begin(&mut self, now: Now) {
         let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
-        for sighting in self.sightings.values_mut().filter(|one| !one.is_marked) {
-            if acts || now.mono.since(sighting.first) >= missed_after {
-                sighting.is_marked = self.ledger.open(&sighting.problem, now.wall);
+        for observation in self.observations.values_mut().filter(|one| !one.is_marked) {
+            if acts || now.mono.since(observation.first) >= missed_after {
+                observation.is_marked = self.log.open(&observation.problem, now.wall);
             }
         }
     }
@@ -332,15 +337,15 @@ impl Notifier {
             return;
         }
         let alert = &self.alert;
-        self.ledger.marks.retain(|_, mark| {
+        self.log.marks.retain(|_, mark| {
             let is_old =
                 mark.is_told && mark.until.is_some_and(|until| now.wall.since(until) > HOUR);
             !is_old
                 && alert.format != AlertFormat::Heartbeat
                 && alert.on.contains(&mark.problem.kind)
         });
-        let ending = self.ledger.marks.iter_mut().filter_map(|(key, mark)| {
-            let last = self.sightings.get(key)?.last;
+        let ending = self.log.marks.iter_mut().filter_map(|(key, mark)| {
+            let last = self.observations.get(key)?.last;
             let factor = if mark.is_flapping() {
                 FLAPPING_FACTOR
             } else {

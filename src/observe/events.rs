@@ -11,8 +11,8 @@ use crate::model::event_kind::EventKind;
 mod merged;
 mod ring;
 
-pub use merged::{EventRecord, Filter, Timeline};
-pub use ring::{BLOCKS, Block, KEPT, Ring};
+pub use merged::{EventRecord, Filter, MergedEventLog};
+pub use ring::{BLOCKS, Block, ENTRIES_PER_NODE, EventRing};
 
 /// Maximum text length in bytes; longer texts are truncated. Fits two wide terminal lines: a reason
 /// and an instance's last output line.
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_says_no_word_twice_and_a_long_one_is_cut_between_two_letters() {
+    fn text_drops_the_kind_prefix_and_is_truncated_at_a_char_boundary() {
         let entry = |text: &str| {
             Entry::new(
                 Wall(1),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_later_release_is_still_one() {
+    fn entry_from_a_newer_version_still_parses() {
         let json = r#"{"at":5,"what":"exploded","subject":{"node":"n1"},"text":"x","more":1}"#;
         let entry: Entry = serde_json::from_str(json).expect("an entry");
         assert_eq!(

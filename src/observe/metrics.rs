@@ -1,7 +1,7 @@
 //! Sans-IO component metrics: requests, status classes, latency, cold starts and resource usage.
 //!
 //! The data plane counts in a [`Meter`]. About once a second, the daemon drains the meters into
-//! [`Sums`] and passes those to the [`Recorder`].
+//! [`MetricCounters`] and passes those to the [`Recorder`].
 
 pub mod blocks;
 mod histogram;
@@ -12,15 +12,15 @@ mod spikes;
 use serde::{Deserialize, Serialize};
 
 pub use histogram::Histogram;
-pub use meter::{Class, Meter, Question, Sender};
-pub use recorder::{Recorder, Span};
-pub use spikes::Wave;
+pub use meter::{Meter, RequestOrigin, StandbyAttempt, StatusClass};
+pub use recorder::{MetricsWindow, Recorder};
+pub use spikes::Spike;
 
 /// Metrics accumulated over an interval. Field order is the storage format, so a new field needs a
 /// new [`blocks::FORMAT`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Sums {
-    /// Requests by their [`Class`].
+pub struct MetricCounters {
+    /// Requests by their [`StatusClass`].
     pub classes: [u64; 5],
     /// Latency to the response headers, including queueing for an instance.
     pub times: Histogram,
@@ -33,12 +33,12 @@ pub struct Sums {
     /// Instance CPU time in microseconds.
     pub processor_micros: u64,
     /// Peak gauge values in the interval.
-    pub peak: Levels,
+    pub peak: Gauges,
 }
 
 /// A component's point-in-time gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Levels {
+pub struct Gauges {
     pub instances: u64,
     pub in_flight: u64,
     pub waiting: u64,
@@ -46,7 +46,7 @@ pub struct Levels {
     pub memory: u64,
 }
 
-impl Sums {
+impl MetricCounters {
     /// Merges another revision, component or node for the same interval. Gauges are summed.
     pub fn add(&mut self, other: &Self) {
         self.merge(other, u64::saturating_add);
@@ -65,7 +65,7 @@ impl Sums {
         add((&mut self.cold_starts, &other.cold_starts));
         add((&mut self.processor_micros, &other.processor_micros));
         self.times.add(&other.times);
-        self.peak = Levels {
+        self.peak = Gauges {
             instances: level(self.peak.instances, other.peak.instances),
             in_flight: level(self.peak.in_flight, other.peak.in_flight),
             waiting: level(self.peak.waiting, other.peak.waiting),
@@ -80,7 +80,7 @@ impl Sums {
     /// Counts requests that got a 5xx or no response.
     pub fn errors(&self) -> u64 {
         let of = |class| self.classes[class as usize];
-        of(Class::ServerError).saturating_add(of(Class::Unanswered))
+        of(StatusClass::ServerError).saturating_add(of(StatusClass::Unanswered))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -95,16 +95,16 @@ mod tests {
     use super::*;
 
     /// Builds metrics for `good` successes and `errors` failures of `millis` each.
-    pub(crate) fn sums(good: u64, millis: u64, errors: u64) -> Sums {
+    pub(crate) fn sums(good: u64, millis: u64, errors: u64) -> MetricCounters {
         let meter = Meter::default();
         let time = Duration::from_millis(millis);
-        (0..good).for_each(|_| meter.count(Class::Success, time));
-        (0..errors).for_each(|_| meter.count(Class::ServerError, time));
+        (0..good).for_each(|_| meter.count(StatusClass::Success, time));
+        (0..errors).for_each(|_| meter.count(StatusClass::ServerError, time));
         meter.take()
     }
 
     #[test]
-    fn levels_add_up_over_nodes_and_not_over_time() {
+    fn gauges_sum_across_nodes_but_not_across_time() {
         let mut one = sums(2, 5, 1);
         one.peak.instances = 3;
         let (mut nodes, mut minutes) = (one.clone(), one.clone());

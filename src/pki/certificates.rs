@@ -1,7 +1,7 @@
 //! Sans-IO certificate lifecycle: ordering, renewal, retry and cleanup.
 //!
-//! Each name has a [`Record`] in the registry. One node at a time acts as the ACME controller: it
-//! gets a step from [`next`], executes it and saves [`Record::after`]. Orders are persisted before
+//! Each name has a [`CertificateRecord`] in the registry. One node at a time acts as the ACME controller: it
+//! gets a step from [`next`], executes it and saves [`CertificateRecord::after`]. Orders are persisted before
 //! the CA validates them, so after a failover the same order is completed and nothing is issued
 //! twice.
 //!
@@ -22,24 +22,24 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(2), MINUTE.saturating_mu
 
 /// Backoff after a CA rejection. Stays within Let's Encrypt's limit of five failed validations per
 /// name and hour.
-const RETRY_REFUSED: Backoff = Backoff::new(MINUTE.saturating_mul(5), HOUR.saturating_mul(6));
+const REJECTED_BACKOFF: Backoff = Backoff::new(MINUTE.saturating_mul(5), HOUR.saturating_mul(6));
 
 /// Time after which transient failures raise a problem. Rejections raise one immediately.
-const PATIENCE: Duration = MINUTE.saturating_mul(10);
+const FAILURE_ALERT_DELAY: Duration = MINUTE.saturating_mul(10);
 
 /// Expiry warning period for user-supplied certificates, capped at a third of their lifetime.
-const NOTICE: Duration = HOUR.saturating_mul(14 * 24);
+const EXPIRY_WARNING_PERIOD: Duration = HOUR.saturating_mul(14 * 24);
 
 /// Rotation period of TLS session ticket keys. A key still decrypts for one more period.
 pub const TICKET_PERIOD: Duration = HOUR.saturating_mul(12);
 
 /// The replicated certificate state of one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct CertificateRecord {
     pub certificate: Option<Certificate>,
     /// Encrypted URL and private key of the pending order.
     pub order: Option<String>,
-    pub failures: Option<Failures>,
+    pub failures: Option<OrderFailures>,
 }
 
 /// A certificate and its key.
@@ -60,7 +60,7 @@ pub struct Certificate {
 
 /// Failed attempts since a certificate was last issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failures {
+pub struct OrderFailures {
     pub since: Wall,
     /// The last error, as worded by the CA if available.
     pub reason: String,
@@ -72,7 +72,7 @@ pub struct Failures {
 
 /// The ACME controller's next action for a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum AcmeAction {
     /// Verify that the name resolves to the cluster, and place an order.
     Order,
     /// Resume this order until its certificate is issued.
@@ -81,24 +81,24 @@ pub enum Step {
     Abandon,
 }
 
-/// The result of a [`Step`].
+/// The result of a [`AcmeAction`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Ordered(String),
     Issued(Certificate),
     Abandoned,
-    Failed(Fault, String),
+    Failed(OrderErrorKind, String),
 }
 
 /// Classification of an order failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum OrderErrorKind {
     /// The CA was not contacted or did not respond. The order is kept.
-    Passing,
+    Transient,
     /// The order does not exist at the CA, or belongs to another account.
     OrderLost,
     /// The CA rejected the request, which may count against a rate limit.
-    Refused,
+    Rejected,
 }
 
 impl Certificate {
@@ -119,7 +119,7 @@ impl Certificate {
     }
 }
 
-impl Record {
+impl CertificateRecord {
     /// Resolves concurrent writes. Prefers a user-supplied certificate, then the later expiry, then
     /// a pending order. Ties go to `self`.
     #[must_use]
@@ -157,10 +157,10 @@ impl Record {
             certificate: None,
             ..self.clone()
         };
-        !self.is_own() && without.step(true, now) == Some(Step::Order)
+        !self.is_own() && without.step(true, now) == Some(AcmeAction::Order)
     }
 
-    fn step(&self, is_wanted: bool, now: Wall) -> Option<Step> {
+    fn step(&self, is_wanted: bool, now: Wall) -> Option<AcmeAction> {
         if self.is_own() {
             return None;
         }
@@ -170,21 +170,21 @@ impl Record {
                 .as_ref()
                 .is_none_or(|one| one.not_after <= now);
             return (is_over || self.order.is_some() || self.failures.is_some())
-                .then_some(Step::Abandon);
+                .then_some(AcmeAction::Abandon);
         }
         // Ignore delays above the maximum backoff, which come from a wrong clock.
         let pause = self
             .failures
             .as_ref()
             .map_or(Duration::ZERO, |all| all.next_try.since(now));
-        if !pause.is_zero() && pause <= RETRY_REFUSED.most {
+        if !pause.is_zero() && pause <= REJECTED_BACKOFF.most {
             return None;
         }
         match &self.order {
-            Some(order) => Some(Step::Complete(order.clone())),
+            Some(order) => Some(AcmeAction::Complete(order.clone())),
             None => (self.certificate.as_ref())
                 .is_none_or(|one| one.is_due(now))
-                .then_some(Step::Order),
+                .then_some(AcmeAction::Order),
         }
     }
 
@@ -204,20 +204,22 @@ impl Record {
             Outcome::Failed(fault, reason) => {
                 let earlier = self.failures.as_ref();
                 let count = earlier.map_or(0, |all| all.count).saturating_add(1);
-                let refusals =
-                    earlier.map_or(0, |all| all.refusals) + u32::from(fault == Fault::Refused);
+                let refusals = earlier.map_or(0, |all| all.refusals)
+                    + u32::from(fault == OrderErrorKind::Rejected);
                 let pause = match fault {
-                    Fault::Refused => RETRY_REFUSED.pause(refusals, random),
-                    Fault::Passing | Fault::OrderLost => RETRY.pause(count, random),
+                    OrderErrorKind::Rejected => REJECTED_BACKOFF.pause(refusals, random),
+                    OrderErrorKind::Transient | OrderErrorKind::OrderLost => {
+                        RETRY.pause(count, random)
+                    }
                 };
-                self.failures = Some(Failures {
+                self.failures = Some(OrderFailures {
                     since: earlier.map_or(now, |all| all.since),
                     next_try: now.after(pause),
                     reason,
                     count,
                     refusals,
                 });
-                if fault != Fault::Passing {
+                if fault != OrderErrorKind::Transient {
                     self.order = None;
                 }
             }
@@ -230,7 +232,7 @@ impl Record {
         if let Some(own) = self.certificate.as_ref().filter(|one| one.is_own) {
             let since = own
                 .not_before
-                .after(own.life() - NOTICE.min(own.life() / 3));
+                .after(own.life() - EXPIRY_WARNING_PERIOD.min(own.life() / 3));
             let text = || {
                 format!(
                     "It ends at {}, and is not renewed because it was put by hand.",
@@ -247,11 +249,12 @@ impl Record {
             None => "The order fails".to_owned(),
         };
         let text = format!("{state}: {}.", failures.reason);
-        (is_urgent || now.since(failures.since) >= PATIENCE).then_some((failures.since, text))
+        (is_urgent || now.since(failures.since) >= FAILURE_ALERT_DELAY)
+            .then_some((failures.since, text))
     }
 }
 
-impl From<Certificate> for Record {
+impl From<Certificate> for CertificateRecord {
     fn from(certificate: Certificate) -> Self {
         Self {
             certificate: Some(certificate),
@@ -269,13 +272,13 @@ pub fn covering<'a, T>(by_name: &'a BTreeMap<String, T>, host: &str) -> Option<&
 /// single-label names, `.localhost` and hosts covered by a user-supplied certificate.
 pub fn wanted<'a>(
     hosts: impl Iterator<Item = &'a str>,
-    records: &BTreeMap<String, Record>,
+    records: &BTreeMap<String, CertificateRecord>,
 ) -> BTreeSet<String> {
     let is_wanted = |host: &&str| {
         let Some(((_, domain), (_, last))) = host.split_once('.').zip(host.rsplit_once('.')) else {
             return false;
         };
-        let is_own = |name: &str| records.get(name).is_some_and(Record::is_own);
+        let is_own = |name: &str| records.get(name).is_some_and(CertificateRecord::is_own);
         last.starts_with(|first: char| first.is_ascii_lowercase())
             && last != "localhost"
             && !host.contains(['*', '_', '['])
@@ -288,15 +291,15 @@ pub fn wanted<'a>(
 /// Returns the next step and its name. Failing names come last, so that they do not block others.
 pub fn next(
     wanted: &BTreeSet<String>,
-    records: &BTreeMap<String, Record>,
+    records: &BTreeMap<String, CertificateRecord>,
     now: Wall,
-) -> Option<(String, Step)> {
+) -> Option<(String, AcmeAction)> {
     let new = wanted.iter().filter(|name| !records.contains_key(*name));
     let known = records.iter().filter_map(|(name, record)| {
         let next_try = record.failures.as_ref().map(|all| all.next_try);
         Some((next_try, name, record.step(wanted.contains(name), now)?))
     });
-    let steps = known.chain(new.map(|name| (None, name, Step::Order)));
+    let steps = known.chain(new.map(|name| (None, name, AcmeAction::Order)));
     let (_, name, step) = steps.min_by_key(|(next_try, ..)| *next_try)?;
     Some((name.clone(), step))
 }
@@ -307,8 +310,8 @@ mod tests {
 
     const DAY: u64 = 24 * 3600 * 1000;
 
-    fn certificate(day: u64, is_own: bool) -> Record {
-        Record::from(Certificate {
+    fn certificate(day: u64, is_own: bool) -> CertificateRecord {
+        CertificateRecord::from(Certificate {
             chain: String::new(),
             key: String::new(),
             issuer: String::new(),
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn only_public_names_without_a_certificate_of_a_user_are_ordered() {
+    fn only_public_names_without_a_user_certificate_are_ordered() {
         let records = BTreeMap::from([("*.own.example".to_owned(), certificate(0, true))]);
         let hosts = "shop.example a.own.example a.b.own.example *.example intranet a.localhost 192.0.2.7 [::1]";
         assert_eq!(
@@ -330,15 +333,15 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_after_two_thirds_and_an_unused_one_stays_until_its_end() {
+    fn certificate_renews_at_two_thirds_and_unused_one_is_kept_until_expiry() {
         let (record, day) = (certificate(0, false), |day| Wall(day * DAY));
         assert_eq!(
             [59, 60].map(|at| record.step(true, day(at))),
-            [None, Some(Step::Order)]
+            [None, Some(AcmeAction::Order)]
         );
         assert_eq!(
             [89, 90].map(|at| record.step(false, day(at))),
-            [None, Some(Step::Abandon)]
+            [None, Some(AcmeAction::Abandon)]
         );
         assert_eq!(record.after(Outcome::Abandoned, day(90), 0), None);
         let own = certificate(0, true);
@@ -350,17 +353,17 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_a_year_ahead_does_not_order_again_and_again() {
+    fn clock_a_year_ahead_causes_no_renewal_loop() {
         let (mut record, now) = (certificate(0, false), Wall(365 * DAY));
         record.certificate.as_mut().expect("a certificate").stored = now;
         assert_eq!(record.step(true, now.after(HOUR)), None);
     }
 
     #[test]
-    fn a_name_that_is_refused_is_checked_at_most_five_times_in_an_hour() {
-        let (mut record, mut now) = (Record::default(), Wall(0));
+    fn rejected_name_is_validated_at_most_five_times_per_hour() {
+        let (mut record, mut now) = (CertificateRecord::default(), Wall(0));
         for _ in 0..5 {
-            let refused = Outcome::Failed(Fault::Refused, "no".to_owned());
+            let refused = Outcome::Failed(OrderErrorKind::Rejected, "no".to_owned());
             record = record.after(refused, now, 0).expect("a record");
             assert_eq!(record.step(true, now), None);
             now = record.failures.as_ref().expect("failures").next_try;
@@ -369,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_records_that_of_a_user_wins_and_then_the_one_that_lasts_longer() {
+    fn merge_prefers_user_certificate_then_later_expiry() {
         for (better, worse) in [((0, true), (9, false)), ((9, false), (0, false))] {
             let [better, worse] = [better, worse].map(|(day, is_own)| certificate(day, is_own));
             assert_eq!(better.clone().merge(worse.clone()), better);

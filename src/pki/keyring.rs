@@ -22,7 +22,7 @@ pub const GRACE: Duration = Duration::from_hours(24);
 
 /// Number of expired secrets under which a node still proves its identity. Each adds about 300
 /// bytes to a handshake.
-const ENDED_SHOWN: usize = 8;
+const EXPIRED_SECRETS_MAX: usize = 8;
 
 /// One secret of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +96,7 @@ impl Keyring {
     /// authenticate a rejection, so an attacker cannot fake a missed rotation.
     pub fn ended(&self) -> &[Generation] {
         let count = self.0.len() - self.live().len();
-        &self.0[count.saturating_sub(ENDED_SHOWN)..count]
+        &self.0[count.saturating_sub(EXPIRED_SECRETS_MAX)..count]
     }
 
     /// The secret that signs the certificates of nodes, and join tokens.
@@ -159,7 +159,7 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A peer repeats its rejection at every reconnect, but is evaluated only once. Otherwise the restart of one node
 /// of the majority would stop the others.
 #[derive(Debug, Default)]
-pub struct Lockout {
+pub struct LockoutDetector {
     rejected_by: BTreeSet<SocketAddr>,
     /// The earliest rejection without a verdict.
     pending: Option<(SocketAddr, Mono)>,
@@ -174,7 +174,7 @@ pub enum LockoutVerdict {
     Continue(SocketAddr),
 }
 
-impl Lockout {
+impl LockoutDetector {
     /// Records that the peer at `by` rejected this node's secret.
     pub fn handle_rejected(&mut self, by: SocketAddr, now: Mono) {
         if self.rejected_by.insert(by) {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rotation_has_its_own_deadline_and_all_end_when_every_node_has_the_newest() {
+    fn old_secrets_expire_at_their_deadline_or_once_all_nodes_have_the_newest() {
         let second = Duration::from_secs(1);
         let keyring = Keyring::new([0; 32], []).rotated([1; 32], Wall(0), second);
         let keyring = keyring.rotated([2; 32], Wall(500), second);
@@ -243,7 +243,7 @@ mod tests {
     fn a_repeated_rejection_does_not_stop_a_majority_node_while_another_restarts() {
         let [first, second] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let (start, late) = (Mono(0), Mono(0).after(MAJORITY_TIMEOUT));
-        let mut lockout = Lockout::default();
+        let mut lockout = LockoutDetector::default();
         lockout.handle_rejected(first, start);
         assert_eq!(lockout.poll(&[], 2, start), None);
         assert_eq!(
@@ -262,14 +262,14 @@ mod tests {
     #[test]
     fn a_rejected_node_stops_if_it_finds_no_majority_in_time() {
         let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-        let mut lockout = Lockout::default();
+        let mut lockout = LockoutDetector::default();
         lockout.handle_rejected(peer, Mono(0));
         let late = Mono(0).after(MAJORITY_TIMEOUT);
         assert_eq!(lockout.poll(&[], 2, late), Some(LockoutVerdict::Stop(peer)));
     }
 
     #[test]
-    fn a_node_that_was_let_in_again_trusts_no_secret_of_its_old_row() {
+    fn rejoined_node_trusts_no_secret_from_its_old_row() {
         let old = Keyring::new([0; 32], []).rotated([1; 32], Wall(0), GRACE);
         let keyring = Keyring::new([5; 32], old.all().to_vec());
         assert_eq!((live(&keyring), keyring.all().len()), (vec![5], 3));

@@ -44,7 +44,7 @@ pub const HANDOVER: Duration = Duration::from_secs(30);
 
 /// Delay before restarting a partition whose worker exited unexpectedly. Limits the error log to
 /// one message per second.
-pub const RESTART_PAUSE: Duration = Duration::from_secs(1);
+pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of partitions of one source. One poller of a queue receives some 2,000
 /// messages a second; 64 pollers exceed what SQS delivers.
@@ -95,7 +95,7 @@ enum LocalState {
 }
 
 #[derive(Debug, Default)]
-struct Source {
+struct SourceState {
     /// Whether the source exists and should run.
     is_wanted: bool,
     /// The claims of other nodes.
@@ -107,7 +107,7 @@ struct Source {
     partition_count: u32,
 }
 
-impl Source {
+impl SourceState {
     /// Whether another node claims a partition.
     fn is_taken(&self, partition: u32) -> bool {
         self.claims
@@ -116,7 +116,7 @@ impl Source {
     }
 
     /// Starts releasing the partitions that other nodes also claim, and returns them.
-    fn leave_taken(&mut self) -> Vec<u32> {
+    fn release_contested(&mut self) -> Vec<u32> {
         let held = self.local.iter();
         let held = held.filter(|(_, local)| **local == LocalState::Held);
         let taken = held.map(|(partition, _)| *partition);
@@ -141,7 +141,7 @@ pub struct Assignments {
     /// Whether this node has just become eligible again.
     is_back: bool,
     nodes: BTreeMap<NodeId, Node>,
-    sources: BTreeMap<SourceName, Source>,
+    sources: BTreeMap<SourceName, SourceState>,
     /// Sources to reconcile in the next [`Self::settle`].
     dirty: BTreeSet<SourceName>,
     timers: BTreeSet<(Mono, SourceName)>,
@@ -186,9 +186,9 @@ impl Assignments {
             if !self.sources.contains_key(name) {
                 self.sources.insert(
                     name.clone(),
-                    Source {
+                    SourceState {
                         is_wanted: true,
-                        ..Source::default()
+                        ..SourceState::default()
                     },
                 );
                 self.dirty.insert(name.clone());
@@ -219,9 +219,9 @@ impl Assignments {
                 let claims = claims.map(|(node, claim)| (*node, claim.clone())).collect();
                 self.sources.insert(
                     name.clone(),
-                    Source {
+                    SourceState {
                         claims,
-                        ..Source::default()
+                        ..SourceState::default()
                     },
                 );
             }
@@ -245,7 +245,7 @@ impl Assignments {
             Some(LocalState::Held) => drop(
                 source
                     .local
-                    .insert(partition, LocalState::Paused(now.after(RESTART_PAUSE))),
+                    .insert(partition, LocalState::Paused(now.after(RESTART_DELAY))),
             ),
             Some(LocalState::Leaving) => drop(source.local.remove(&partition)),
             Some(LocalState::Paused(_)) | None => {}
@@ -302,7 +302,7 @@ impl Assignments {
         }
         if self.listens_until.take_if(|until| *until <= now).is_some() {
             for (name, source) in &mut self.sources {
-                let left = source.leave_taken().into_iter();
+                let left = source.release_contested().into_iter();
                 self.outputs
                     .extend(left.map(|partition| Output::Stop(name.clone(), partition)));
             }
@@ -324,7 +324,7 @@ impl Assignments {
         }
     }
 
-    fn settle_source(&mut self, name: &SourceName, source: &mut Source, now: Mono) {
+    fn settle_source(&mut self, name: &SourceName, source: &mut SourceState, now: Mono) {
         let holds_first = source.local.get(&0) == Some(&LocalState::Held);
         if !holds_first {
             source.measured = None;
@@ -388,7 +388,7 @@ impl Assignments {
     fn settle_partition(
         &mut self,
         name: &SourceName,
-        source: &mut Source,
+        source: &mut SourceState,
         partition: u32,
         is_assigned: bool,
         now: Mono,

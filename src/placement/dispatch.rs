@@ -1,6 +1,6 @@
 //! Per-request dispatch state machine: whether to forward to a peer, queue locally or fail.
 //!
-//! The proxy and the simulations execute each [`Step`] and report the result. A sticky request
+//! The proxy and the simulations execute each [`DispatchAction`] and report the result. A sticky request
 //! tries its previous instance first. A request forwarded by a peer is served locally or not at
 //! all. Service mesh calls wait where external requests would be rejected, because the calling
 //! application would treat a rejection as an outage of its dependency.
@@ -22,21 +22,22 @@ const PEERS_MAX: u8 = 3;
 const ROUNDS_MAX: u8 = 10;
 
 /// Backoff for mesh calls whose callee cannot be placed. Thousands may wait for minutes.
-const CALL_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+const MESH_CALL_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// A mesh call waits through its callee's failed starts while the restart backoff is at most this.
 /// Beyond it, the callee is considered broken.
 const NEXT_START_MAX: Duration = Duration::from_secs(2);
 
 /// Queue locally, allowing admission to forward the request later.
-const WAITS: Step = Step::Wait {
+const WAITS: DispatchAction = DispatchAction::Wait {
     must_not_forward: false,
     waits_for_memory: false,
 };
 
 /// The next action for a request that found no free local permit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum DispatchAction {
     /// Forward the request to this peer.
     Forward(NodeId),
     /// Wait for a permit on this node.
@@ -47,37 +48,37 @@ pub enum Step {
         waits_for_memory: bool,
     },
     /// Back off briefly and retry, since peers may have capacity by then.
-    Pause,
+    Backoff,
     Fail(Failure),
 }
 
 /// The reason a peer did not accept a forwarded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotTaken {
+pub enum PeerRejection {
     /// In the peer's view, the instances are on other nodes. Transient.
-    Elsewhere,
+    Redirected,
     /// The peer cannot run the component or start an instance.
-    Refused,
+    Rejected,
     /// The peer was unreachable, or the connection was lost.
     Unreachable,
     /// The component repeatedly fails to start on the peer.
     Failing,
 }
 
-impl NotTaken {
-    /// Classifies a peer failure for which [`may_go_elsewhere`] holds.
+impl PeerRejection {
+    /// Classifies a peer failure for which [`is_retryable_elsewhere`] holds.
     pub fn of(failure: &Failure) -> Self {
-        if matches!(failure, Failure::NotStarted { .. }) && !is_passing(failure) {
+        if matches!(failure, Failure::NotStarted { .. }) && !is_transient(failure) {
             Self::Failing
         } else {
-            Self::Refused
+            Self::Rejected
         }
     }
 }
 
 /// Additional dispatch state of a service mesh call.
 #[derive(Debug, Clone, Copy)]
-struct Call {
+struct MeshCallState {
     /// The only node that can run the callee.
     home: Option<NodeId>,
     /// Number of retries so far.
@@ -86,7 +87,7 @@ struct Call {
 
 /// The instances eligible for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum DispatchScope {
     /// Any instance in the cluster; the request arrived on this node.
     Cluster,
     /// Local instances only; a peer forwarded the request.
@@ -98,7 +99,7 @@ pub enum Scope {
 /// Dispatch state of one request on one node. The default is a request without affinity.
 #[derive(Debug, Clone)]
 pub struct Dispatch {
-    scope: Scope,
+    scope: DispatchScope,
     /// The client's sticky instance, until it has been tried.
     instance: Option<InstanceId>,
     /// Nodes that did not accept the request.
@@ -118,13 +119,13 @@ pub struct Dispatch {
     /// The local admission failure.
     failure: Option<Failure>,
     /// Set for mesh calls, which wait for an unavailable callee.
-    call: Option<Call>,
+    call: Option<MeshCallState>,
 }
 
 impl Default for Dispatch {
     fn default() -> Self {
         Self {
-            scope: Scope::Cluster,
+            scope: DispatchScope::Cluster,
             instance: None,
             tried: Vec::new(),
             peers_left: PEERS_MAX,
@@ -142,7 +143,7 @@ impl Default for Dispatch {
 
 impl Dispatch {
     /// Creates the dispatch state. `instance` is the client's sticky instance, if any.
-    pub fn new(scope: Scope, instance: Option<InstanceId>) -> Self {
+    pub fn new(scope: DispatchScope, instance: Option<InstanceId>) -> Self {
         Self {
             scope,
             instance,
@@ -155,7 +156,7 @@ impl Dispatch {
     pub fn call(callee: &Component) -> Self {
         let home = callee.home.as_ref().map(|home| home.node);
         Self {
-            call: Some(Call { home, rounds: 0 }),
+            call: Some(MeshCallState { home, rounds: 0 }),
             ..Self::default()
         }
     }
@@ -171,20 +172,20 @@ impl Dispatch {
         self.call = None;
     }
 
-    /// Returns the backoff for a [`Step::Pause`] if a mesh call is waiting for its callee.
+    /// Returns the backoff for a [`DispatchAction::Backoff`] if a mesh call is waiting for its callee.
     pub fn long_pause(&self, random: impl FnOnce() -> u64) -> Option<Duration> {
         let call = self.call.filter(|call| call.rounds > 0)?;
-        Some(CALL_PAUSES.pause(call.rounds, random()))
+        Some(MESH_CALL_BACKOFF.pause(call.rounds, random()))
     }
 
     /// Schedules a retry of a mesh call after a transient failure. Returns false if the failure is
     /// final.
-    fn outlasts(&mut self, failure: &Failure) -> bool {
-        let Some(call) = self.call.as_mut().filter(|_| is_passing(failure)) else {
+    fn retry_mesh_call(&mut self, failure: &Failure) -> bool {
+        let Some(call) = self.call.as_mut().filter(|_| is_transient(failure)) else {
             return false;
         };
         call.rounds += 1;
-        self.begin_again();
+        self.restart();
         // The unreachable node may have recovered.
         self.peer_unreachable = false;
         true
@@ -196,30 +197,37 @@ impl Dispatch {
         self.instance.as_ref()
     }
 
-    /// Whether no instance in the scope will get the request. Never true for [`Scope::Cluster`].
+    /// Whether no instance in the scope will get the request. Never true for [`DispatchScope::Cluster`].
     pub fn is_exhausted(&self) -> bool {
         match self.scope {
-            Scope::Cluster => false,
-            Scope::Node => self.is_redirected,
-            Scope::Instance => self.instance.is_none(),
+            DispatchScope::Cluster => false,
+            DispatchScope::Node => self.is_redirected,
+            DispatchScope::Instance => self.instance.is_none(),
         }
     }
 
     /// Returns the next step towards [`Self::instance`], which runs on `host`; `me` is this node.
     /// `None` if the instance is gone, in which case the request restarts without affinity.
-    pub fn next_return(&mut self, me: Option<NodeId>, host: Option<NodeId>) -> Option<Step> {
-        if self.scope == Scope::Node || (host.is_some() && host == me) {
+    pub fn next_return(
+        &mut self,
+        me: Option<NodeId>,
+        host: Option<NodeId>,
+    ) -> Option<DispatchAction> {
+        if self.scope == DispatchScope::Node || (host.is_some() && host == me) {
             return Some(WAITS);
         }
         self.instance.take_if(|_| host.is_none());
-        host.map(Step::Forward)
+        host.map(DispatchAction::Forward)
     }
 
     /// Returns the next step. `destination` selects a node like [`super::forwarding::choose`],
     /// given the nodes already tried and whether admission redirected the request.
-    pub fn next(&mut self, destination: impl FnOnce(&[NodeId], bool) -> Destination) -> Step {
-        if self.scope == Scope::Node {
-            return Step::Wait {
+    pub fn next(
+        &mut self,
+        destination: impl FnOnce(&[NodeId], bool) -> Destination,
+    ) -> DispatchAction {
+        if self.scope == DispatchScope::Node {
+            return DispatchAction::Wait {
                 // An instance may already have received the request, and the peer would not count
                 // that attempt.
                 must_not_forward: self.peers_left == 0,
@@ -227,7 +235,7 @@ impl Dispatch {
             };
         }
         if std::mem::take(&mut self.must_pause) {
-            return Step::Pause;
+            return DispatchAction::Backoff;
         }
         // A first start on another node would probably fail as well.
         let needs_running = self.failure.as_ref().is_some_and(is_never_ready);
@@ -243,7 +251,7 @@ impl Dispatch {
         if let Some(node) = node.or(home).filter(|_| self.peers_left > 0) {
             self.peers_left -= 1;
             self.tried.push(node);
-            return Step::Forward(node);
+            return DispatchAction::Forward(node);
         }
         match self.failure.take() {
             Some(Failure::NoRoom { .. }) => {
@@ -258,18 +266,18 @@ impl Dispatch {
             // A local start failure says nothing about the peers.
             Some(_) if self.runs_elsewhere && self.rounds_left > 0 => {
                 self.rounds_left -= 1;
-                self.begin_again();
+                self.restart();
                 self.must_pause = false;
-                return Step::Pause;
+                return DispatchAction::Backoff;
             }
-            Some(failure) if self.outlasts(&failure) => {
+            Some(failure) if self.retry_mesh_call(&failure) => {
                 self.must_pause = false;
-                return Step::Pause;
+                return DispatchAction::Backoff;
             }
-            Some(failure) => return Step::Fail(failure),
+            Some(failure) => return DispatchAction::Fail(failure),
             None => {}
         }
-        Step::Wait {
+        DispatchAction::Wait {
             must_not_forward: self.must_not_forward() && !self.waits_for_memory,
             waits_for_memory: self.waits_for_memory,
         }
@@ -280,31 +288,31 @@ impl Dispatch {
     }
 
     /// Records that the peer did not accept the request.
-    pub fn peer_failed(&mut self, why: NotTaken) {
+    pub fn peer_failed(&mut self, why: PeerRejection) {
         if self.instance.take().is_some() {
             return;
         }
         self.is_redirected = false;
-        self.peer_unreachable |= why == NotTaken::Unreachable;
-        self.runs_elsewhere |= why == NotTaken::Elsewhere;
-        self.call.take_if(|_| why == NotTaken::Failing);
+        self.peer_unreachable |= why == PeerRejection::Unreachable;
+        self.runs_elsewhere |= why == PeerRejection::Redirected;
+        self.call.take_if(|_| why == PeerRejection::Failing);
     }
 
     /// Records that admission redirected the queued request, because a peer has capacity or no
     /// instance may start here.
     pub fn redirected(&mut self) {
-        if self.instance.take().is_some() && self.scope != Scope::Node {
+        if self.instance.take().is_some() && self.scope != DispatchScope::Node {
             return;
         }
         // Back off before retrying nodes that were just out of memory.
-        if (self.must_not_forward() || self.waits_for_memory) && self.scope != Scope::Node {
-            self.begin_again();
+        if (self.must_not_forward() || self.waits_for_memory) && self.scope != DispatchScope::Node {
+            self.restart();
         } else {
             self.is_redirected = true;
         }
     }
 
-    fn begin_again(&mut self) {
+    fn restart(&mut self) {
         *self = Self {
             peer_unreachable: self.peer_unreachable,
             must_pause: true,
@@ -319,7 +327,11 @@ impl Dispatch {
     /// # Errors
     /// Returns the failure, unless a peer may have what this node lacks: memory, the image, a
     /// working runtime or an instance.
-    pub fn refused(&mut self, me: Option<NodeId>, failure: Failure) -> Result<(), Failure> {
+    pub fn handle_rejection(
+        &mut self,
+        me: Option<NodeId>,
+        failure: Failure,
+    ) -> Result<(), Failure> {
         let may_fit_elsewhere = matches!(
             failure,
             Failure::NoRoom { .. }
@@ -332,16 +344,16 @@ impl Dispatch {
         // A request that already waited for memory has run out of time, or needs more than exists.
         let was_in_vain = self.waits_for_memory
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
-        let is_bound = self.scope == Scope::Node || self.instance.is_some();
+        let is_bound = self.scope == DispatchScope::Node || self.instance.is_some();
         if !may_fit_elsewhere || was_in_vain || is_bound {
-            return self.outlasts(&failure).then_some(()).ok_or(failure);
+            return self.retry_mesh_call(&failure).then_some(()).ok_or(failure);
         }
         let were_peers_asked = self.peers_left < PEERS_MAX;
         let is_nowhere = were_peers_asked && matches!(failure, Failure::Nowhere { .. });
         // The other nodes were full a moment ago.
         if (is_nowhere || self.waits_for_memory) && self.rounds_left > 0 {
             self.rounds_left -= 1;
-            self.begin_again();
+            self.restart();
             return Ok(());
         }
         self.tried.extend(me);
@@ -361,7 +373,7 @@ impl Dispatch {
 }
 
 /// Whether a failure is transient and the event was not delivered.
-fn is_passing(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     matches!(
         failure,
         Failure::Nowhere { .. } | Failure::Draining | Failure::QueueFull { .. }
@@ -381,7 +393,7 @@ fn is_never_ready(failure: &Failure) -> bool {
 
 /// Whether a request can be retried on another node after this peer failure. Not after a full
 /// queue, because the component is already at its maximum scale.
-pub fn may_go_elsewhere(failure: &Failure) -> bool {
+pub fn is_retryable_elsewhere(failure: &Failure) -> bool {
     match failure {
         Failure::Draining
         | Failure::NotStarted { .. }
@@ -404,13 +416,13 @@ pub fn may_go_elsewhere(failure: &Failure) -> bool {
 mod tests {
     use super::*;
 
-    const WAITS_HERE: Step = Step::Wait {
+    const WAITS_HERE: DispatchAction = DispatchAction::Wait {
         must_not_forward: true,
         waits_for_memory: false,
     };
 
     /// Returns the next step, given candidate nodes in order of preference.
-    fn next(dispatch: &mut Dispatch, nodes: &[u64]) -> Step {
+    fn next(dispatch: &mut Dispatch, nodes: &[u64]) -> DispatchAction {
         dispatch.next(|tried, _| {
             let nodes = nodes.iter().map(|&node| NodeId(node));
             let node = nodes.into_iter().find(|node| !tried.contains(node));
@@ -430,19 +442,19 @@ mod tests {
 
     const ME: Option<NodeId> = Some(NodeId(1));
 
-    fn returning(scope: Scope) -> Dispatch {
+    fn returning(scope: DispatchScope) -> Dispatch {
         let instance = InstanceId::new(&"api".parse().expect("a name"), 7);
         Dispatch::new(scope, Some(instance))
     }
 
     #[test]
     fn a_forwarded_request_is_not_forwarded_again_after_an_instance_has_died_with_it() {
-        let mut dispatch = Dispatch::new(Scope::Node, None);
+        let mut dispatch = Dispatch::new(DispatchScope::Node, None);
         dispatch.instance_failed(true);
         let step = dispatch.next(|_, _| Destination::Node(NodeId(2)));
         assert!(matches!(
             step,
-            Step::Wait {
+            DispatchAction::Wait {
                 must_not_forward: true,
                 ..
             }
@@ -452,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_asks_the_home_of_its_callee_again_and_again_until_starts_fail_there() {
+    fn mesh_call_retries_the_bound_node_until_starts_keep_failing() {
         let name = "db".parse().expect("a name");
         let mut db = Component::parse(&name, &serde_json::json!({"image": "db"})).expect("valid");
         let home = serde_json::json!({"node": NodeId(7), "name": "n7"});
@@ -464,41 +476,47 @@ mod tests {
         let mut dispatch = Dispatch::call(&db);
         let mut round = |why| {
             assert_eq!(dispatch.next(|_, _| Destination::Local), WAITS);
-            let refused = dispatch.refused(Some(NodeId(1)), nowhere.clone());
+            let refused = dispatch.handle_rejection(Some(NodeId(1)), nowhere.clone());
             assert_eq!(refused, Ok(()));
             let step = dispatch.next(|_, _| Destination::Local);
-            assert_eq!(step, Step::Forward(NodeId(7)));
+            assert_eq!(step, DispatchAction::Forward(NodeId(7)));
             dispatch.peer_failed(why);
             dispatch.next(|_, _| Destination::Local)
         };
         for _ in 0..100 {
-            assert_eq!(round(NotTaken::Unreachable), Step::Pause);
+            assert_eq!(round(PeerRejection::Unreachable), DispatchAction::Backoff);
         }
-        assert_eq!(round(NotTaken::Failing), Step::Fail(nowhere.clone()));
+        assert_eq!(
+            round(PeerRejection::Failing),
+            DispatchAction::Fail(nowhere.clone())
+        );
     }
 
     #[test]
-    fn a_request_first_returns_to_the_instance_of_its_client_unless_that_is_gone() {
+    fn sticky_instance_is_tried_first_unless_it_is_gone() {
         for (host, expected) in [
             (ME, Some(WAITS)),
-            (Some(NodeId(2)), Some(Step::Forward(NodeId(2)))),
+            (Some(NodeId(2)), Some(DispatchAction::Forward(NodeId(2)))),
             (None, None),
         ] {
-            let mut dispatch = returning(Scope::Cluster);
+            let mut dispatch = returning(DispatchScope::Cluster);
             assert_eq!(dispatch.next_return(ME, host), expected);
             assert_eq!(dispatch.instance().is_some(), host.is_some());
         }
     }
 
     #[test]
-    fn after_a_failed_return_a_request_is_like_a_new_one_unless_it_wants_no_other_instance() {
+    fn failed_sticky_attempt_falls_back_unless_pinned() {
         let setbacks: [fn(&mut Dispatch); 3] = [
-            |dispatch| dispatch.peer_failed(NotTaken::Unreachable),
+            |dispatch| dispatch.peer_failed(PeerRejection::Unreachable),
             |dispatch| dispatch.instance_failed(true),
             Dispatch::redirected,
         ];
         for setback in setbacks {
-            let (mut any, mut only) = (returning(Scope::Cluster), returning(Scope::Instance));
+            let (mut any, mut only) = (
+                returning(DispatchScope::Cluster),
+                returning(DispatchScope::Instance),
+            );
             setback(&mut any);
             assert_eq!((any.instance(), any.is_exhausted()), (None, false));
             assert_eq!(next(&mut any, &[]), WAITS);
@@ -510,54 +528,63 @@ mod tests {
 
     #[test]
     fn a_request_that_a_peer_forwarded_is_not_forwarded_again() {
-        let mut dispatch = returning(Scope::Node);
+        let mut dispatch = returning(DispatchScope::Node);
         assert_eq!(dispatch.next_return(ME, Some(NodeId(2))), Some(WAITS));
         dispatch.instance_failed(false);
         assert_eq!(next(&mut dispatch, &[2]), WAITS);
         let failure = not_started(Phase::Start);
-        assert_eq!(dispatch.refused(ME, failure.clone()), Err(failure));
+        assert_eq!(dispatch.handle_rejection(ME, failure.clone()), Err(failure));
         assert!(!dispatch.is_exhausted());
         dispatch.redirected();
         assert!(dispatch.is_exhausted());
     }
 
     #[test]
-    fn a_failed_start_on_this_node_is_not_the_answer_while_the_component_runs_on_others() {
+    fn local_start_failure_is_retried_while_peers_run_the_component() {
         let failure = not_started(Phase::Start);
         for (why, expected) in [
-            (NotTaken::Elsewhere, Step::Pause),
-            (NotTaken::Refused, Step::Fail(failure.clone())),
+            (PeerRejection::Redirected, DispatchAction::Backoff),
+            (
+                PeerRejection::Rejected,
+                DispatchAction::Fail(failure.clone()),
+            ),
         ] {
             let mut dispatch = Dispatch::default();
-            assert_eq!(dispatch.refused(ME, failure.clone()), Ok(()));
-            assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
+            assert_eq!(dispatch.handle_rejection(ME, failure.clone()), Ok(()));
+            assert_eq!(
+                next(&mut dispatch, &[2]),
+                DispatchAction::Forward(NodeId(2))
+            );
             dispatch.peer_failed(why);
             assert_eq!(next(&mut dispatch, &[2]), expected);
         }
     }
 
     #[test]
-    fn three_peers_are_asked_at_most_and_then_the_request_waits_until_it_is_served() {
+    fn at_most_three_peers_are_tried_before_queueing_locally() {
         let mut dispatch = Dispatch::default();
         for node in 2..5 {
             assert_eq!(
                 next(&mut dispatch, &[2, 3, 4, 5]),
-                Step::Forward(NodeId(node))
+                DispatchAction::Forward(NodeId(node))
             );
-            dispatch.peer_failed(NotTaken::Refused);
+            dispatch.peer_failed(PeerRejection::Rejected);
         }
         assert_eq!(next(&mut dispatch, &[2, 3, 4, 5]), WAITS_HERE);
     }
 
     #[test]
-    fn after_a_refusal_admission_may_send_the_request_to_others_but_not_to_an_unreachable_peer() {
+    fn redirect_is_allowed_after_rejection_but_not_to_an_unreachable_peer() {
         for (is_refused, expected) in [(true, WAITS), (false, WAITS_HERE)] {
             let mut dispatch = Dispatch::default();
-            assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
+            assert_eq!(
+                next(&mut dispatch, &[2]),
+                DispatchAction::Forward(NodeId(2))
+            );
             dispatch.peer_failed(if is_refused {
-                NotTaken::Refused
+                PeerRejection::Rejected
             } else {
-                NotTaken::Unreachable
+                PeerRejection::Unreachable
             });
             assert_eq!(next(&mut dispatch, &[2]), expected);
         }
@@ -576,58 +603,82 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_may_wait_nowhere_asks_all_peers_again_after_a_pause() {
+    fn unqueueable_request_retries_all_peers_after_backoff() {
         let mut dispatch = Dispatch::default();
-        assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-        dispatch.peer_failed(NotTaken::Unreachable);
+        assert_eq!(
+            next(&mut dispatch, &[2]),
+            DispatchAction::Forward(NodeId(2))
+        );
+        dispatch.peer_failed(PeerRejection::Unreachable);
         assert_eq!(next(&mut dispatch, &[2]), WAITS_HERE);
         dispatch.redirected();
-        assert_eq!(next(&mut dispatch, &[2]), Step::Pause);
-        assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
+        assert_eq!(next(&mut dispatch, &[2]), DispatchAction::Backoff);
+        assert_eq!(
+            next(&mut dispatch, &[2]),
+            DispatchAction::Forward(NodeId(2))
+        );
     }
 
     #[test]
     fn peers_are_asked_if_they_may_have_what_this_node_lacks_and_then_the_reason_is_reported() {
         let (me, failure) = (Some(NodeId(1)), not_started(Phase::Start));
         let mut dispatch = Dispatch::default();
-        assert_eq!(dispatch.refused(me, failure.clone()), Ok(()));
-        assert_eq!(next(&mut dispatch, &[1, 2]), Step::Forward(NodeId(2)));
-        dispatch.peer_failed(NotTaken::Refused);
-        assert_eq!(next(&mut dispatch, &[1, 2]), Step::Fail(failure));
+        assert_eq!(dispatch.handle_rejection(me, failure.clone()), Ok(()));
+        assert_eq!(
+            next(&mut dispatch, &[1, 2]),
+            DispatchAction::Forward(NodeId(2))
+        );
+        dispatch.peer_failed(PeerRejection::Rejected);
+        assert_eq!(next(&mut dispatch, &[1, 2]), DispatchAction::Fail(failure));
         let failure = Failure::Draining;
-        assert_eq!(dispatch.refused(me, failure.clone()), Err(failure));
+        assert_eq!(dispatch.handle_rejection(me, failure.clone()), Err(failure));
     }
 
     #[test]
     fn after_a_start_that_did_not_become_ready_only_peers_with_an_instance_are_asked() {
         let failure = not_started(Phase::Ready);
         for (destination, expected) in [
-            (Destination::Node(NodeId(2)), Step::Forward(NodeId(2))),
-            (Destination::First(NodeId(2)), Step::Fail(failure.clone())),
+            (
+                Destination::Node(NodeId(2)),
+                DispatchAction::Forward(NodeId(2)),
+            ),
+            (
+                Destination::First(NodeId(2)),
+                DispatchAction::Fail(failure.clone()),
+            ),
         ] {
             let mut dispatch = Dispatch::default();
-            assert_eq!(dispatch.refused(Some(NodeId(1)), failure.clone()), Ok(()));
+            assert_eq!(
+                dispatch.handle_rejection(Some(NodeId(1)), failure.clone()),
+                Ok(())
+            );
             assert_eq!(dispatch.next(|_, _| destination), expected);
         }
     }
 
     #[test]
-    fn where_the_component_cannot_run_peers_that_refused_are_asked_some_more_times() {
+    fn node_that_cannot_run_the_component_retries_rejecting_peers() {
         let mut dispatch = Dispatch::default();
         let nowhere = Failure::Nowhere {
             component: "api".parse().expect("a name"),
             reason: "no Docker".to_owned(),
         };
         for _ in 0..=ROUNDS_MAX {
-            assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-            dispatch.peer_failed(NotTaken::Refused);
+            assert_eq!(
+                next(&mut dispatch, &[2]),
+                DispatchAction::Forward(NodeId(2))
+            );
+            dispatch.peer_failed(PeerRejection::Rejected);
             assert_eq!(next(&mut dispatch, &[2]), WAITS);
-            assert_eq!(dispatch.refused(Some(NodeId(1)), nowhere.clone()), Ok(()));
+            assert_eq!(
+                dispatch.handle_rejection(Some(NodeId(1)), nowhere.clone()),
+                Ok(())
+            );
             if dispatch.must_pause {
-                assert_eq!(next(&mut dispatch, &[2]), Step::Pause);
+                assert_eq!(next(&mut dispatch, &[2]), DispatchAction::Backoff);
             }
         }
-        assert_eq!(next(&mut dispatch, &[2]), Step::Fail(nowhere));
+        assert_eq!(next(&mut dispatch, &[2]), DispatchAction::Fail(nowhere));
     }
 
     #[test]
@@ -636,15 +687,21 @@ mod tests {
         dispatch.instance_failed(true);
         assert_eq!(next(&mut dispatch, &[2]), WAITS_HERE);
         dispatch.redirected();
-        assert_eq!(next(&mut dispatch, &[2]), Step::Pause);
-        assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
+        assert_eq!(next(&mut dispatch, &[2]), DispatchAction::Backoff);
+        assert_eq!(
+            next(&mut dispatch, &[2]),
+            DispatchAction::Forward(NodeId(2))
+        );
     }
 
     #[test]
     fn a_request_that_no_instance_got_goes_to_another_node() {
         let mut dispatch = Dispatch::default();
         dispatch.instance_failed(false);
-        assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
+        assert_eq!(
+            next(&mut dispatch, &[2]),
+            DispatchAction::Forward(NodeId(2))
+        );
     }
 
     #[test]
@@ -657,14 +714,24 @@ mod tests {
         };
         let mut dispatch = Dispatch::default();
         assert_eq!(next(&mut dispatch, &[]), WAITS);
-        assert_eq!(dispatch.refused(Some(NodeId(1)), no_room()), Ok(()));
-        assert_eq!(next(&mut dispatch, &[2]), Step::Forward(NodeId(2)));
-        dispatch.peer_failed(NotTaken::Refused);
-        let patient = Step::Wait {
+        assert_eq!(
+            dispatch.handle_rejection(Some(NodeId(1)), no_room()),
+            Ok(())
+        );
+        assert_eq!(
+            next(&mut dispatch, &[2]),
+            DispatchAction::Forward(NodeId(2))
+        );
+        dispatch.peer_failed(PeerRejection::Rejected);
+        let patient = DispatchAction::Wait {
             must_not_forward: false,
             waits_for_memory: true,
         };
         assert_eq!(next(&mut dispatch, &[]), patient);
-        assert!(dispatch.refused(Some(NodeId(1)), no_room()).is_err());
+        assert!(
+            dispatch
+                .handle_rejection(Some(NodeId(1)), no_room())
+                .is_err()
+        );
     }
 }

@@ -90,10 +90,10 @@ pub fn active(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, N
 mod tests {
     use super::super::samples;
     use super::*;
-    use crate::placement::Presence;
+    use crate::placement::NodeLiveness;
 
     #[test]
-    fn a_partition_moves_only_when_its_poller_goes_or_a_better_one_comes() {
+    fn partition_moves_only_when_its_owner_leaves_or_is_outranked() {
         let mut nodes: BTreeMap<_, _> = (0..10)
             .map(|n| (NodeId(n), samples::node(n, 1024)))
             .collect();
@@ -105,8 +105,8 @@ mod tests {
         };
         let before = all(&nodes);
         let change: [fn(&mut Node); 4] = [
-            |node| node.presence = Presence::Down,
-            |node| node.presence = Presence::Missing,
+            |node| node.presence = NodeLiveness::Down,
+            |node| node.presence = NodeLiveness::Missing,
             |node| node.mode = NodeMode::Draining,
             |node| node.mode = NodeMode::Cordoned,
         ];
@@ -123,7 +123,7 @@ mod tests {
             nodes.insert(gone, samples::node(3, 1024));
             assert_eq!(all(&nodes), before);
         }
-        nodes.get_mut(&NodeId(3)).expect("a node").presence = Presence::Suspect;
+        nodes.get_mut(&NodeId(3)).expect("a node").presence = NodeLiveness::Suspect;
         assert_eq!(all(&nodes), before, "a suspicion moves nothing");
     }
 
@@ -138,7 +138,7 @@ mod tests {
             .for_each(|node| node.mode = NodeMode::Draining);
         assert_eq!(owner(&samples::name(1), &nodes), Some(first));
         assert_eq!(poller(&"orders".parse().expect("a name"), 0, &nodes), None);
-        nodes.get_mut(&first).expect("a node").presence = Presence::Down;
+        nodes.get_mut(&first).expect("a node").presence = NodeLiveness::Down;
         assert!(owner(&samples::name(1), &nodes).is_some_and(|next| next != first));
         assert_eq!(owner(&samples::name(1), &BTreeMap::new()), None);
     }

@@ -22,7 +22,7 @@ pub struct PeerLoad {
 }
 
 impl PeerLoad {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.ready > 0 && self.load < self.permits
     }
 
@@ -57,8 +57,8 @@ pub fn choose(
     random: u64,
     first: impl FnOnce() -> Option<NodeId>,
 ) -> Destination {
-    let free: Vec<&PeerLoad> = peers.iter().filter(|peer| peer.has_room()).collect();
-    if let Some(best) = better_of_two(&free, random) {
+    let free: Vec<&PeerLoad> = peers.iter().filter(|peer| peer.has_capacity()).collect();
+    if let Some(best) = power_of_two_choices(&free, random) {
         return Destination::Node(best.node);
     }
     if is_sent {
@@ -68,7 +68,7 @@ pub fn choose(
             .iter()
             .filter(|peer| peer.ready > 0 && peer.load <= peer.permits)
             .collect();
-        if let Some(best) = better_of_two(&open, random) {
+        if let Some(best) = power_of_two_choices(&open, random) {
             return Destination::Node(best.node);
         }
     }
@@ -81,7 +81,7 @@ pub fn choose(
         .iter()
         .filter(|peer| peer.ready + peer.starting > 0)
         .collect();
-    if let Some(best) = better_of_two(&busy, random) {
+    if let Some(best) = power_of_two_choices(&busy, random) {
         return Destination::Node(best.node);
     }
     match first() {
@@ -92,7 +92,7 @@ pub fn choose(
 
 /// Power of two choices: picks the less loaded of two random nodes. Nearly as balanced as
 /// least-loaded, and avoids herding on stale reports.
-fn better_of_two<'a>(of: &[&'a PeerLoad], random: u64) -> Option<&'a PeerLoad> {
+fn power_of_two_choices<'a>(of: &[&'a PeerLoad], random: u64) -> Option<&'a PeerLoad> {
     let count = of.len();
     let first = of.get((random & 0xffff_ffff) as usize % count.max(1))?;
     if count == 1 {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_runs_all_choose_the_first_in_rank() {
+    fn cold_start_goes_to_the_top_ranked_node() {
         assert_eq!(choose_alone(0, &[], 1), Destination::Local);
         assert_eq!(choose_alone(0, &[], 2), Destination::First(NodeId(2)));
         assert_eq!(
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_runs_or_comes_somewhere_is_not_started_a_second_time() {
+    fn running_or_starting_instance_prevents_a_second_cold_start() {
         assert_eq!(
             choose_alone(0, &[peer(3, 1, 0, 2)], 1),
             Destination::Node(NodeId(3))
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_goes_where_there_is_room_and_else_waits_where_instances_are() {
+    fn event_goes_to_free_capacity_or_queues_at_existing_instances() {
         assert_eq!(
             choose_alone(1, &[peer(3, 1, 0, 9)], 2),
             Destination::Node(NodeId(3))
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_with_room_the_freer_one_is_taken_and_a_full_one_never() {
+    fn less_loaded_peer_is_chosen_and_a_full_one_never() {
         let peers = [peer(2, 2, 0, 15), peer(3, 1, 0, 3), peer(4, 1, 0, 10)];
         for random in 0..1000_u64 {
             let random = random.wrapping_mul(0x9e37_79b9_7f4a_7c15);

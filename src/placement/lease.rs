@@ -21,7 +21,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::{ComponentName, NodeId};
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::Mono;
 
 /// Duration for which a vote binds the voter. Bounds a component's downtime after a node loss, so
@@ -86,7 +86,7 @@ struct Candidacy {
 
 /// A peer's response to this node while it is joining.
 #[derive(Debug, Clone, Copy)]
-struct Introduction {
+struct JoinAck {
     is_newcomer: bool,
     is_counted: bool,
 }
@@ -114,7 +114,7 @@ pub struct SingletonLeases {
     votes: BTreeMap<ComponentName, Vote>,
     last_requests: BTreeMap<NodeId, (u64, u64)>,
     /// Peers' responses while this node is joining; `None` once it is a voter.
-    introductions: Option<BTreeMap<NodeId, Introduction>>,
+    join_acks: Option<BTreeMap<NodeId, JoinAck>>,
     /// Whether this node is rejoining after a leave.
     has_left: bool,
     /// No other node has left, as far as this one knows.
@@ -144,7 +144,7 @@ impl SingletonLeases {
             claims: BTreeMap::new(),
             votes: BTreeMap::new(),
             last_requests: BTreeMap::new(),
-            introductions: None,
+            join_acks: None,
             has_left: false,
             is_only_one_away: false,
             no_votes_before: if has_voted { now.after(VOTE) } else { now },
@@ -154,9 +154,9 @@ impl SingletonLeases {
 
     /// Marks the node as joining a cluster, or rejoining it if `has_left`.
     #[must_use]
-    pub fn newcomer(self, has_left: bool, now: Mono) -> Self {
+    pub fn joining(self, has_left: bool, now: Mono) -> Self {
         Self {
-            introductions: Some(BTreeMap::new()),
+            join_acks: Some(BTreeMap::new()),
             has_left,
             next_request: Some(now),
             ..self
@@ -165,7 +165,7 @@ impl SingletonLeases {
 
     /// Makes this joining node the first voter of a new cluster, in which no votes can exist yet.
     pub fn bootstrap(&mut self) {
-        self.introductions = None;
+        self.join_acks = None;
     }
 
     /// Sets whether this rejoining node is the only one that had left.
@@ -174,8 +174,8 @@ impl SingletonLeases {
     }
 
     /// Whether the existing nodes do not count this one as a voter yet.
-    pub fn is_newcomer(&self) -> bool {
-        self.introductions.is_some()
+    pub fn is_joining(&self) -> bool {
+        self.join_acks.is_some()
     }
 
     /// Sets all known nodes, alive or not, except those that left or were removed.
@@ -217,17 +217,17 @@ impl SingletonLeases {
         let request = LeaseRequest {
             number: (self.start, self.last_number),
             claims: self.claims.keys().cloned().collect(),
-            is_newcomer: self.is_newcomer(),
+            is_newcomer: self.is_joining(),
         };
         let own = self.handle_request(self.me, &request, now);
         self.handle_response(self.me, self.last_number, &own, now);
         let is_missing = |claim: &Candidacy| self.term(claim).is_none_or(|end| end <= now);
-        let pause = if self.is_newcomer() || self.claims.values().any(is_missing) {
+        let pause = if self.is_joining() || self.claims.values().any(is_missing) {
             ACQUIRE_EVERY
         } else {
             RENEW_EVERY
         };
-        let has_more = self.is_newcomer() || !self.claims.is_empty();
+        let has_more = self.is_joining() || !self.claims.is_empty();
         self.next_request = has_more.then(|| now.after(pause));
         Some(request)
     }
@@ -244,12 +244,12 @@ impl SingletonLeases {
         request: &LeaseRequest,
         now: Mono,
     ) -> LeaseResponse {
-        if mutants::is(Bug::VotesForgotten) {
+        if mutants::is(Mutant::VotesForgotten) {
             self.no_votes_before = now;
         }
         let mut response = LeaseResponse {
             known: u32::try_from(self.known.len()).unwrap_or(u32::MAX),
-            is_newcomer: self.is_newcomer(),
+            is_newcomer: self.is_joining(),
             is_counted: self.known.contains(&from),
             only_renews: now < self.no_votes_before,
             ..LeaseResponse::default()
@@ -266,7 +266,7 @@ impl SingletonLeases {
             let votes = self.votes.iter();
             response.votes = votes.map(|(name, vote)| (name.clone(), vote.to)).collect();
         }
-        if self.is_newcomer() {
+        if self.is_joining() {
             return response;
         }
         for component in &request.claims {
@@ -334,17 +334,17 @@ impl SingletonLeases {
 
     /// While joining, records whether a peer counts this node, and inherits its votes.
     fn meet(&mut self, from: NodeId, response: &LeaseResponse, now: Mono) {
-        let Some(introductions) = &mut self.introductions else {
+        let Some(join_acks) = &mut self.join_acks else {
             return;
         };
         if from == self.me {
             return;
         }
-        let introduction = Introduction {
+        let join_ack = JoinAck {
             is_newcomer: response.is_newcomer,
             is_counted: response.is_counted,
         };
-        introductions.insert(from, introduction);
+        join_acks.insert(from, join_ack);
         for (component, holder) in &response.votes {
             let vote = Vote {
                 to: *holder,
@@ -354,7 +354,7 @@ impl SingletonLeases {
         }
         // Nodes that have not responded must be assumed to be established voters.
         let others = self.known.iter().filter(|node| **node != self.me);
-        let others = others.map(|node| introductions.get(node));
+        let others = others.map(|node| join_acks.get(node));
         let residents: Vec<_> = others
             .filter(|one| !one.is_some_and(|one| one.is_newcomer))
             .collect();
@@ -370,7 +370,7 @@ impl SingletonLeases {
             residents.len() / 2 + 1
         };
         if counted.count() >= needed {
-            self.introductions = None;
+            self.join_acks = None;
         }
     }
 
@@ -408,10 +408,10 @@ impl SingletonLeases {
             .filter(|(node, _)| self.known.contains(node));
         let mut votes: Vec<(Mono, NodeId)> = votes.map(|(node, asked)| (*asked, *node)).collect();
         votes.sort_unstable_by(|one, other| other.cmp(one));
-        if mutants::is(Bug::MajorityOfVoters) {
+        if mutants::is(Mutant::MajorityOfVoters) {
             return Some(votes.get(votes.len() / 2)?.0.after(HOLD));
         }
-        if mutants::is(Bug::TermTooLong) {
+        if mutants::is(Mutant::TermTooLong) {
             return Some(votes.get(self.known.len() / 2)?.0.after(VOTE));
         }
         let mut known = self.known.len();
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_two_has_it_at_once_and_the_other_when_it_is_given_up() {
+    fn first_claimant_acquires_immediately_and_second_after_release() {
         let mut cluster = Cluster::new(3);
         cluster.claim(1, true);
         cluster.pass(MS * 50, &[1, 2, 3]);
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_is_cut_off_has_stopped_before_another_may_begin() {
+    fn partitioned_holder_stops_before_another_acquires() {
         let mut cluster = Cluster::new(3);
         cluster.claim(1, true);
         cluster.pass(VOTE, &[1, 2, 3]);
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_known_nodes_is_no_majority_whoever_knows_them() {
+    fn half_of_the_largest_known_cluster_is_not_a_majority() {
         let mut cluster = Cluster::new(4);
         cluster.claim(1, true);
         cluster.pass(VOTE * 2, &[1, 2]);
@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_starts_again_says_nothing_until_what_it_said_is_over() {
+    fn restarted_voter_abstains_until_its_votes_expire() {
         let mut cluster = Cluster::new(3);
         cluster.claim(1, true);
         cluster.pass(VOTE * 2, &[1, 3]);
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_late_or_out_of_order_gives_nobody_a_vote() {
+    fn late_or_reordered_messages_grant_no_vote() {
         let mut voter = SingletonLeases::new(NodeId(3), 1, false, Mono(1));
         let request = |number, claims: &[ComponentName]| LeaseRequest {
             number: (1, number),
@@ -670,7 +670,7 @@ mod tests {
         let all: BTreeSet<NodeId> = old.union(&new).copied().collect();
         for id in new {
             let mut node =
-                SingletonLeases::new(id, 1, false, cluster.now).newcomer(false, cluster.now);
+                SingletonLeases::new(id, 1, false, cluster.now).joining(false, cluster.now);
             node.handle_known(all.clone());
             cluster.nodes.insert(id, node);
         }
@@ -681,7 +681,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joins_a_single_one_stops_nothing_and_votes_soon() {
+    fn joining_a_single_node_keeps_its_lease_and_soon_votes() {
         let mut cluster = Cluster::new(1);
         cluster.claim(1, true);
         cluster.pass(VOTE, &[1]);
@@ -698,7 +698,7 @@ mod tests {
     }
 
     #[test]
-    fn three_that_join_and_are_cut_off_at_once_are_no_majority() {
+    fn three_joiners_partitioned_immediately_are_not_a_majority() {
         for is_counted in [false, true] {
             let mut cluster = Cluster::new(1);
             cluster.claim(1, true);
@@ -715,7 +715,7 @@ mod tests {
     fn return_to(cluster: &mut Cluster, node: u64, is_only_one_away: bool) {
         let all: BTreeSet<NodeId> = cluster.nodes.keys().copied().collect();
         let mut back = SingletonLeases::new(NodeId(node), 2, true, cluster.now);
-        back = back.newcomer(true, cluster.now);
+        back = back.joining(true, cluster.now);
         back.set_only_one_away(is_only_one_away);
         back.handle_known(all);
         cluster.nodes.insert(NodeId(node), back);
@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_had_left_and_return_to_the_smaller_side_make_it_no_majority() {
+    fn two_nodes_rejoining_the_minority_do_not_make_it_a_majority() {
         let mut cluster = Cluster::new(7);
         return_to(&mut cluster, 6, false);
         return_to(&mut cluster, 7, false);
@@ -789,7 +789,7 @@ mod tests {
     }
 
     #[test]
-    fn two_never_hold_it_while_nodes_join_and_are_cut_off_at_any_moment() {
+    fn mutual_exclusion_holds_under_joins_and_partitions() {
         let mut held = BTreeSet::new();
         for seed in 0..60 {
             let mut rng = Rng::from_seed(seed);
@@ -827,7 +827,7 @@ mod tests {
     }
 
     #[test]
-    fn two_never_hold_it_although_clocks_run_at_other_speeds_and_the_network_keeps_changing() {
+    fn mutual_exclusion_holds_under_clock_drift_and_network_churn() {
         let mut held = BTreeSet::new();
         for seed in 0..50 {
             let mut rng = Rng::from_seed(seed);

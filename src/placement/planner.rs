@@ -38,9 +38,9 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use crate::base::id::{ComponentName, NodeId};
 
 use super::rendezvous::{InverseWeight, Key};
-use super::view::{ComponentNeeds, Node, NodeMode, Presence, Singleton, View};
+use super::view::{Node, NodeLiveness, NodeMode, PlacementRequest, Singleton, View};
 use allocations::Allocations;
-use rank::Rank;
+use rank::NodeRanking;
 use walk::{NO_HOST, START};
 
 mod allocations;
@@ -50,7 +50,7 @@ mod rank;
 mod tests;
 mod walk;
 
-pub use explain::{Explanation, Needs, Refusal, Verdict};
+pub use explain::{Explanation, NodeRequirements, NodeVerdict, UnschedulableReason};
 
 /// Load bound as a multiple of a node's fair share: 1.25. With a hundred typical instances per
 /// node, only 2 % of nodes reach it by chance, so few instances spill over, and a node at its bound
@@ -85,7 +85,7 @@ struct EdgeKey {
 
 /// An edge to evaluate. Field order defines the sort order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Task {
+struct PendingEdge {
     at: EdgeKey,
     name: ComponentName,
     entry: u32,
@@ -123,8 +123,8 @@ impl Host {
 struct Entry {
     name: ComponentName,
     key: Key,
-    want: ComponentNeeds,
-    rank: Rank,
+    want: PlacementRequest,
+    rank: NodeRanking,
     placements: Vec<Placement>,
     /// A copy of the last edge in `placements`; every change of `placements` must update this field. When a node
     /// changes, the planner reads this edge for all components, and the copy saves one cache miss per component.
@@ -149,7 +149,7 @@ pub struct Planner {
     total: u128,
     /// A superset of the components that some node has rejected.
     spilled: BTreeSet<u32>,
-    tasks: BinaryHeap<Reverse<Task>>,
+    tasks: BinaryHeap<Reverse<PendingEdge>>,
     /// For components touched since the last [`Self::settle`]: their targets at that time.
     before: BTreeMap<ComponentName, Targets>,
 }
@@ -185,7 +185,7 @@ impl Planner {
     }
 
     /// Adds, changes or removes a component.
-    pub fn handle_want(&mut self, name: &ComponentName, want: Option<ComponentNeeds>) {
+    pub fn handle_want(&mut self, name: &ComponentName, want: Option<PlacementRequest>) {
         match (self.entry_of.get(name).copied(), want) {
             (None, None) => {}
             (None, Some(want)) => self.add_entry(name, want),
@@ -195,7 +195,7 @@ impl Planner {
                 if !same_place {
                     self.clear_entry(entry);
                     let this = &mut self.entries[entry as usize];
-                    (this.key, this.rank) = (want.key(name), Rank::default());
+                    (this.key, this.rank) = (want.key(name), NodeRanking::default());
                 }
                 self.total -= demand(&self.entries[entry as usize].want);
                 self.total += demand(&want);
@@ -288,7 +288,7 @@ impl Planner {
             .map(|host| &self.hosts[*host as usize].node)
     }
 
-    pub fn want(&self, name: &ComponentName) -> Option<&ComponentNeeds> {
+    pub fn want(&self, name: &ComponentName) -> Option<&PlacementRequest> {
         self.entry_of
             .get(name)
             .map(|entry| &self.entries[*entry as usize].want)
@@ -317,7 +317,7 @@ impl Planner {
 
     fn remove_host(&mut self, host: u32) {
         let mut gone = self.hosts[host as usize].node.clone();
-        gone.presence = Presence::Left;
+        gone.presence = NodeLiveness::Left;
         self.change_host(host, gone);
         self.run();
         self.host_of.remove(&self.hosts[host as usize].id);
@@ -367,14 +367,14 @@ impl Planner {
         }
     }
 
-    fn add_entry(&mut self, name: &ComponentName, want: ComponentNeeds) {
+    fn add_entry(&mut self, name: &ComponentName, want: PlacementRequest) {
         self.total += demand(&want);
         let key = want.key(name);
         let new = Entry {
             name: name.clone(),
             key,
             want,
-            rank: Rank::default(),
+            rank: NodeRanking::default(),
             placements: Vec::new(),
             last: None,
             pending: None,
@@ -389,7 +389,7 @@ impl Planner {
         let this = &mut self.entries[entry as usize];
         self.total -= demand(&this.want);
         this.want.wanted = 0;
-        this.rank = Rank::default();
+        this.rank = NodeRanking::default();
         this.pending = None;
         self.spilled.remove(&entry);
         self.entry_of.remove(&this.name);
@@ -486,7 +486,7 @@ impl Entry {
     }
 }
 
-fn demand(want: &ComponentNeeds) -> u128 {
+fn demand(want: &PlacementRequest) -> u128 {
     u128::from(want.count()) * u128::from(want.reserve)
 }
 

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_logarithm_is_right_to_one_part_in_two_thousand_and_never_falls() {
+    fn logarithm_is_accurate_to_one_in_two_thousand_and_monotonic() {
         let mut last = u64::MAX;
         for power in 0..64 {
             for step in 0..5000_u64 {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cost_of_an_earlier_release_is_still_the_same() {
+    fn costs_are_stable_across_versions() {
         // The cost must be stable across releases, so that mixed-version clusters agree.
         let cost =
             |node, of| Key::component(&name(1)).cost(NodeId(node), InverseWeight::of(weight(of)));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_first_as_often_as_its_weight_says() {
+    fn nodes_rank_first_in_proportion_to_their_weight() {
         let nodes: Vec<_> = (0..10)
             .map(|n| (NodeId(n), weight(if n < 5 { 1024 } else { 3072 })))
             .collect();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_of_one_source_are_elected_apart() {
+    fn partitions_of_one_source_are_elected_independently() {
         let nodes: Vec<_> = (0..8).map(|n| (NodeId(n), weight(1))).collect();
         let source: SourceName = "orders".parse().expect("a name");
         let owners: Vec<_> = (0..64)

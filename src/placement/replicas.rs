@@ -12,7 +12,7 @@ use crate::base::id::NodeId;
 use crate::model::blob::Digest;
 
 /// Replication factor, which tolerates the loss of any one node.
-pub const COPIES: usize = 2;
+pub const REPLICATION_FACTOR: usize = 2;
 
 /// Ranks the nodes for fetching or storing a blob.
 pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
@@ -28,7 +28,7 @@ pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<No
 
 /// An artifact's missing replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shortage {
+pub struct UnderReplication {
     pub count: usize,
     /// Candidate nodes in order of preference. A node may decline because its disk is full.
     pub candidates: Vec<NodeId>,
@@ -38,14 +38,14 @@ pub struct Shortage {
 
 /// Computes an artifact's missing replicas. `holders` are the live nodes with all its blobs. Only
 /// replicas on `staying` nodes, which are not draining, count.
-pub fn shortage(
+pub fn under_replication(
     digest: Digest,
     holders: &BTreeSet<NodeId>,
     staying: &BTreeSet<NodeId>,
-) -> Shortage {
+) -> UnderReplication {
     let kept = holders.intersection(staying).count();
-    Shortage {
-        count: COPIES.min(staying.len()).saturating_sub(kept),
+    UnderReplication {
+        count: REPLICATION_FACTOR.min(staying.len()).saturating_sub(kept),
         candidates: ranked(digest, staying.difference(holders).copied()),
         asker: ranked(digest, holders.iter().copied()).first().copied(),
     }

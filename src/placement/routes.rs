@@ -19,7 +19,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The components and peers to which requests were forwarded recently.
 #[derive(Debug, Default)]
-pub struct Routes(Mutex<Table>);
+pub struct PeerLoadEstimates(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
@@ -39,16 +39,16 @@ struct Route {
 
 /// Counts a forwarded request as load of its peer, until dropped.
 #[derive(Debug)]
-pub struct Outstanding(Arc<Route>);
+pub struct OutstandingRequest(Arc<Route>);
 
-impl Routes {
+impl PeerLoadEstimates {
     /// Starts tracking a request forwarded to `node`.
-    pub fn begin(&self, component: &ComponentName, node: NodeId) -> Outstanding {
+    pub fn begin(&self, component: &ComponentName, node: NodeId) -> OutstandingRequest {
         let mut table = self.0.lock();
         let by_node = table.routes.entry(component.clone()).or_default();
         let route = by_node.entry(node).or_default();
         route.outstanding.fetch_add(1, Relaxed);
-        Outstanding(Arc::clone(route))
+        OutstandingRequest(Arc::clone(route))
     }
 
     /// Estimates the events in flight and waiting on `node`; 0 if nothing was forwarded there recently.
@@ -84,7 +84,7 @@ impl Routes {
     }
 }
 
-impl Outstanding {
+impl OutstandingRequest {
     /// Records a response. `load` is the peer's in-flight and queued events, excluding this one.
     pub fn complete(self, load: u32) {
         let own = self.0.outstanding.load(Relaxed).saturating_sub(1);
@@ -93,7 +93,7 @@ impl Outstanding {
     }
 }
 
-impl Drop for Outstanding {
+impl Drop for OutstandingRequest {
     fn drop(&mut self) {
         self.0.outstanding.fetch_sub(1, Relaxed);
     }
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn own_requests_count_once_and_a_piggybacked_load_expires() {
-        let (routes, api, peer) = (Routes::default(), name(1), NodeId(2));
+        let (routes, api, peer) = (PeerLoadEstimates::default(), name(1), NodeId(2));
         let [answered, cancelled, slow] = [(); 3].map(|()| routes.begin(&api, peer));
         assert_eq!(routes.load(&api, peer), 3);
         answered.complete(7);

@@ -7,7 +7,9 @@ use crate::base::rng::Rng;
 use crate::model::constraint::NODE;
 
 use super::scale::ScaleReason;
-use super::view::{ComponentNeeds, Constraint, Engine, Node, NodeMode, Presence, Singleton, View};
+use super::view::{
+    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton, View,
+};
 
 pub(super) const MIB: u64 = 1 << 20;
 
@@ -19,7 +21,7 @@ pub(super) fn name(index: u64) -> ComponentName {
 pub(super) fn node(index: u64, mib: u32) -> Node {
     Node {
         name: format!("node-{index}").parse().expect("a name"),
-        presence: Presence::Alive,
+        presence: NodeLiveness::Alive,
         mode: NodeMode::Active,
         capacity: u64::from(mib) * MIB,
         weight: NonZeroU32::new(mib).expect("some memory"),
@@ -47,8 +49,8 @@ pub(super) fn only_on(index: u64) -> Constraint {
 }
 
 /// A component without constraints.
-pub(super) fn want(wanted: u32, mib: u64) -> ComponentNeeds {
-    ComponentNeeds {
+pub(super) fn want(wanted: u32, mib: u64) -> PlacementRequest {
+    PlacementRequest {
         wanted,
         because: ScaleReason::Minimum,
         reserve: mib * MIB,
@@ -79,17 +81,17 @@ pub(super) fn cluster(nodes: u64, mib: u32, components: u64, rng: &mut Rng) -> V
 }
 
 /// A random node with little memory that may be gone, draining, or lack labels or engines.
-pub(super) fn odd_node(index: u64, rng: &mut Rng) -> Node {
+pub(super) fn random_node(index: u64, rng: &mut Rng) -> Node {
     let mut node = node(index, 64 << rng.below(6));
     if rng.below(4) == 0 {
         node.weight = NonZeroU32::new(1 + rng.below(5000) as u32).expect("not zero");
     }
     node.presence = match rng.below(12) {
-        0 => Presence::Down,
-        1 => Presence::Left,
-        2 => Presence::Missing,
-        3 => Presence::Suspect,
-        _ => Presence::Alive,
+        0 => NodeLiveness::Down,
+        1 => NodeLiveness::Left,
+        2 => NodeLiveness::Missing,
+        3 => NodeLiveness::Suspect,
+        _ => NodeLiveness::Alive,
     };
     node.mode = match rng.below(12) {
         0 => NodeMode::Draining,
@@ -106,7 +108,7 @@ pub(super) fn odd_node(index: u64, rng: &mut Rng) -> Node {
 }
 
 /// A random component that may have any constraint.
-pub(super) fn odd_want(rng: &mut Rng) -> ComponentNeeds {
+pub(super) fn random_component(rng: &mut Rng) -> PlacementRequest {
     let mut want = want(
         rng.below(7) as u32,
         [0, 1, 16, 64, 64, 128, 300, 1024][rng.below(8) as usize],

@@ -60,7 +60,7 @@ const MILLI: u64 = 1000;
 
 /// The scaling settings of a component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rule {
+pub struct ScalingPolicy {
     /// Events per instance above which another instance is added.
     pub target: NonZeroU32,
     /// Events that an instance handles at once; never below the target.
@@ -73,9 +73,9 @@ pub struct Rule {
     pub window: Duration,
 }
 
-impl From<&Component> for Rule {
+impl From<&Component> for ScalingPolicy {
     fn from(component: &Component) -> Self {
-        let is_stopped = component.orders.is_stopped;
+        let is_stopped = component.overrides.is_stopped;
         Self {
             target: component.concurrency_target,
             limit: component.concurrency,
@@ -171,7 +171,7 @@ impl fmt::Display for ScaleReason {
 /// Autoscaler state of one component, kept by its owner. A new owner resumes from the last
 /// published count.
 #[derive(Debug, Clone)]
-pub struct Scale {
+pub struct Autoscaler {
     count: u32,
     because: ScaleReason,
     demand: u32,
@@ -187,11 +187,11 @@ pub struct Scale {
     recent: VecDeque<(Mono, u32)>,
 }
 
-impl Scale {
+impl Autoscaler {
     /// Resumes from an existing count as if demand had required it until now, so that a change of
     /// owner does not cause a premature scale-down.
     #[must_use]
-    pub fn resume(rule: &Rule, count: u32, now: Mono) -> Self {
+    pub fn resume(rule: &ScalingPolicy, count: u32, now: Mono) -> Self {
         let count = count.clamp(rule.min, rule.max);
         let level = u64::from(count) * u64::from(rule.target.get()) * MILLI * 100 / (100 + MARGIN);
         let mut peaks = [0; WINDOW_STEPS + 1];
@@ -215,7 +215,7 @@ impl Scale {
     }
 
     /// Processes the current demand of the whole cluster and returns the desired count.
-    pub fn handle(&mut self, rule: &Rule, demand: u32, now: Mono) -> u32 {
+    pub fn handle(&mut self, rule: &ScalingPolicy, demand: u32, now: Mono) -> u32 {
         self.smooth(demand, now);
         self.slide(rule, now);
         if demand > 0 {
@@ -263,7 +263,7 @@ impl Scale {
 
     /// Returns the next deadline for [`Self::handle`], or `None` if only new input can change the
     /// count.
-    pub fn poll_timeout(&self, rule: &Rule) -> Option<Mono> {
+    pub fn poll_timeout(&self, rule: &ScalingPolicy) -> Option<Mono> {
         if self.demand > self.count.saturating_mul(rule.limit.get()) && self.count < rule.max {
             // Wake when the oldest sample leaves the [`BURST`] period.
             let due = self.recent.get(1).map(|(since, _)| since.after(BURST));
@@ -324,7 +324,7 @@ impl Scale {
         demands.min().unwrap_or(lowest)
     }
 
-    fn slide(&mut self, rule: &Rule, now: Mono) {
+    fn slide(&mut self, rule: &ScalingPolicy, now: Mono) {
         let part = rule.window / WINDOW_STEPS as u32;
         for _ in 0..=WINDOW_STEPS {
             if now.since(self.part_since) < part {
@@ -338,7 +338,13 @@ impl Scale {
         self.part_since = self.part_since.max(now);
     }
 
-    fn reason(&self, rule: &Rule, now: (u32, u64), recent: (u32, u64), burst: bool) -> ScaleReason {
+    fn reason(
+        &self,
+        rule: &ScalingPolicy,
+        now: (u32, u64),
+        recent: (u32, u64),
+        burst: bool,
+    ) -> ScaleReason {
         let target = rule.target.get();
         let events = |level: u64| u32::try_from(level.div_ceil(MILLI)).unwrap_or(u32::MAX);
         match self.count {
@@ -361,7 +367,7 @@ impl Scale {
     }
 }
 
-fn instances(level: u64, rule: &Rule) -> u32 {
+fn instances(level: u64, rule: &ScalingPolicy) -> u32 {
     u32::try_from(level.div_ceil(u64::from(rule.target.get()) * MILLI)).unwrap_or(u32::MAX)
 }
 

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::elect::{Candidate, leader};
-use super::planner::{Explanation, Needs, Planner, Targets};
+use super::planner::{Explanation, NodeRequirements, Planner, Targets};
 use super::rendezvous::Key;
-use super::scale::{Rule, Scale, ScaleReason, WINDOW};
+use super::scale::{Autoscaler, ScaleReason, ScalingPolicy, WINDOW};
 use super::snapshot::PlacementSnapshot;
-use super::view::{ComponentNeeds, Constraint, Engine, Node, NodeMode, Singleton};
+use super::view::{Constraint, Engine, Node, NodeMode, PlacementRequest, Singleton};
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, NodeId};
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::component::{Kind, RolloutOrder, Workload};
@@ -28,8 +28,8 @@ use crate::model::node_target::NodeTarget;
 
 /// The parts of a component's definition that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Definition {
-    pub rule: Rule,
+pub struct SchedulingSpec {
+    pub rule: ScalingPolicy,
     /// The memory in bytes that each instance reserves.
     pub reserve: u64,
     pub max_per_node: NonZeroU32,
@@ -46,17 +46,17 @@ pub struct Definition {
     pub is_global: bool,
 }
 
-impl Definition {
+impl SchedulingSpec {
     /// Builds the scheduler's definition from a component and its fingerprint.
     #[must_use]
     pub fn of(component: &Component, fingerprint: &str) -> Self {
-        let Needs {
+        let NodeRequirements {
             engine,
             constraints,
             reserve,
         } = needs(component);
         Self {
-            rule: Rule::from(component),
+            rule: ScalingPolicy::from(component),
             reserve,
             max_per_node: component.max_per_node,
             engine,
@@ -69,8 +69,8 @@ impl Definition {
         }
     }
 
-    fn needs(&self) -> Needs<'_> {
-        Needs {
+    fn needs(&self) -> NodeRequirements<'_> {
+        NodeRequirements {
             engine: self.engine,
             constraints: Cow::Borrowed(&self.constraints),
             reserve: self.reserve,
@@ -79,27 +79,31 @@ impl Definition {
 
     /// Returns the effective scaling limits. For a global component, both equal the number of
     /// eligible nodes.
-    fn rule(&self, nodes: &BTreeMap<NodeId, Node>, running: &BTreeMap<NodeId, Running>) -> Rule {
+    fn rule(
+        &self,
+        nodes: &BTreeMap<NodeId, Node>,
+        running: &BTreeMap<NodeId, InstanceCounts>,
+    ) -> ScalingPolicy {
         if !self.is_global || self.rule.max == 0 {
             return self.rule;
         }
         let has_one = |(id, node): &(&NodeId, &Node)| {
             let may_run = match node.mode {
-                NodeMode::Active => self.needs().lack(node).is_none(),
+                NodeMode::Active => self.needs().unmet_requirement(node).is_none(),
                 NodeMode::Cordoned => running.get(id).is_some_and(|there| there.ready > 0),
                 NodeMode::Draining => false,
             };
             may_run && node.presence.keeps_instances()
         };
         let count = u32::try_from(nodes.iter().filter(has_one).count()).unwrap_or(u32::MAX);
-        Rule {
+        ScalingPolicy {
             min: count,
             max: count.max(1),
             ..self.rule
         }
     }
 
-    fn want(&self, wanted: u32, because: ScaleReason) -> ComponentNeeds {
+    fn want(&self, wanted: u32, because: ScaleReason) -> PlacementRequest {
         let Self {
             reserve,
             max_per_node,
@@ -107,7 +111,7 @@ impl Definition {
             singleton,
             ..
         } = *self;
-        ComponentNeeds {
+        PlacementRequest {
             wanted,
             because,
             reserve,
@@ -120,8 +124,8 @@ impl Definition {
 }
 
 /// Returns a component's node requirements.
-pub fn needs(component: &Component) -> Needs<'_> {
-    Needs {
+pub fn needs(component: &Component) -> NodeRequirements<'_> {
+    NodeRequirements {
         engine: match component.workload {
             Workload::Image(_) => Engine::Docker,
             Workload::Command(_) => Engine::Process,
@@ -134,7 +138,7 @@ pub fn needs(component: &Component) -> Needs<'_> {
 /// Returns a component's constraints, with `node=NAME` resolved to the bound node's ID, since nodes
 /// may be renamed.
 fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
-    if mutants::is(Bug::NamesDecide) {
+    if mutants::is(Mutant::NamesDecide) {
         return Cow::Borrowed(&component.constraints);
     }
     let Some(home) = &component.home else {
@@ -147,7 +151,7 @@ fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
 
 /// A node's reported instances and load for one component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Running {
+pub struct InstanceCounts {
     /// In-flight and queued events. For peers this is a lower bound, except on the owner.
     pub events: u32,
     /// Total concurrency of the ready instances.
@@ -166,7 +170,7 @@ pub struct Running {
     pub is_failing: bool,
 }
 
-impl Running {
+impl InstanceCounts {
     fn has_old(&self) -> bool {
         self.current < self.ready
     }
@@ -183,11 +187,11 @@ pub struct DesiredCount {
 
 /// The locally observed state of a component.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Observed {
+pub struct ObservedComponent {
     /// `None` if the component does not exist.
-    pub definition: Option<Definition>,
+    pub definition: Option<SchedulingSpec>,
     /// Instances and load on each live node, including this one.
-    pub running: BTreeMap<NodeId, Running>,
+    pub running: BTreeMap<NodeId, InstanceCounts>,
     /// The counts that other nodes have published.
     pub wanted: BTreeMap<NodeId, DesiredCount>,
 }
@@ -205,10 +209,10 @@ pub enum Output {
 
 #[derive(Debug, Default)]
 struct Entry {
-    observed: Observed,
+    observed: ObservedComponent,
     owner: Option<NodeId>,
     /// Autoscaler state, present only while this node is the owner.
-    scale: Option<Scale>,
+    scale: Option<Autoscaler>,
     /// The count in effect; `wanted_from` is the node that it comes from.
     wanted: DesiredCount,
     wanted_from: Option<NodeId>,
@@ -311,7 +315,7 @@ impl Scheduler {
     }
 
     /// Sets the current state of a component.
-    pub fn handle_component(&mut self, name: &ComponentName, observed: Observed) {
+    pub fn handle_component(&mut self, name: &ComponentName, observed: ObservedComponent) {
         let nodes = &self.nodes;
         let entry = self.entries.entry(name.clone()).or_insert_with(|| Entry {
             owner: super::owner(name, nodes),
@@ -365,7 +369,7 @@ impl Scheduler {
     pub fn explain(
         &mut self,
         name: &ComponentName,
-        definition: &Definition,
+        definition: &SchedulingSpec,
     ) -> Option<Explanation> {
         let is_new = self.planner.want(name).is_none();
         if is_new {
@@ -373,7 +377,9 @@ impl Scheduler {
                 .handle_want(name, Some(definition.want(0, ScaleReason::Unused)));
         }
         let mut explanation = self.planner.explain(name);
-        if let (Some(explanation), Some((node, count))) = (&mut explanation, self.keeper(name)) {
+        if let (Some(explanation), Some((node, count))) =
+            (&mut explanation, self.last_resort_node(name))
+        {
             let mut verdicts = explanation.nodes.iter_mut();
             if let Some(verdict) = verdicts.find(|verdict| verdict.node == node) {
                 verdict.instances = count;
@@ -440,7 +446,7 @@ impl Scheduler {
                 .max(entry.wanted.count);
             let scale = entry
                 .scale
-                .get_or_insert_with(|| Scale::resume(&rule, most, now));
+                .get_or_insert_with(|| Autoscaler::resume(&rule, most, now));
             let demand = entry
                 .observed
                 .running
@@ -529,11 +535,11 @@ impl Scheduler {
     fn count_here(
         &self,
         targets: &BTreeMap<NodeId, u32>,
-        running: &BTreeMap<NodeId, Running>,
+        running: &BTreeMap<NodeId, InstanceCounts>,
     ) -> (u32, u32) {
         let planned = |node: &NodeId| targets.get(node).copied().unwrap_or(0);
         let count = planned(&self.me);
-        let is_kept = |(node, running): &(&NodeId, &Running)| {
+        let is_kept = |(node, running): &(&NodeId, &InstanceCounts)| {
             let mode = self.nodes.get(node).map(|node| node.mode);
             running.connected > 0 && mode.is_some_and(|mode| mode != NodeMode::Draining)
         };
@@ -626,7 +632,7 @@ impl Scheduler {
             .values()
             .fold(0_u32, |sum, count| sum.saturating_add(*count));
         let is_keeper = self.nodes.get(&self.me).is_some_and(|me| me.keeps_bound);
-        let kept_last = is_keeper.then(|| self.keeper(name)).flatten();
+        let kept_last = is_keeper.then(|| self.last_resort_node(name)).flatten();
         let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {
@@ -660,7 +666,7 @@ impl Scheduler {
                     || definition
                         .is_some_and(|definition| self.must_wait(entry, definition, targets))),
             fingerprint_hash: definition
-                .filter(|_| count.max(last) > 0 || here != Running::default())
+                .filter(|_| count.max(last) > 0 || here != InstanceCounts::default())
                 .map_or(0, |definition| {
                     hash64(definition.fingerprint.as_bytes()).max(1)
                 }),
@@ -717,7 +723,7 @@ impl Scheduler {
 impl Scheduler {
     /// Returns the draining node that keeps a component which fits nowhere else, and its instance
     /// count. Picks one if several qualify.
-    fn keeper(&self, name: &ComponentName) -> Option<(NodeId, u32)> {
+    fn last_resort_node(&self, name: &ComponentName) -> Option<(NodeId, u32)> {
         let entry = self.entries.get(name)?;
         let definition = entry.observed.definition.as_ref()?;
         let wanted = self.planner.want(name)?.count();
@@ -732,7 +738,7 @@ impl Scheduler {
             here.ready + here.starting > 0
         };
         let keepers = self.nodes.iter().filter(|(_, node)| {
-            node.keeps_bound && node.presence.can_act() && needs.lack(node).is_none()
+            node.keeps_bound && node.presence.can_act() && needs.unmet_requirement(node).is_none()
         });
         let (_, first) = keepers.map(|(id, _)| (!has_some(id), *id)).min()?;
         Some((first, wanted.min(definition.max_per_node.get())))
@@ -740,7 +746,7 @@ impl Scheduler {
 
     /// Whether this node must keep its outdated instances for now, because another node replaces
     /// its own first. The nodes take turns in the order of their ids.
-    fn must_wait(&self, entry: &Entry, definition: &Definition, targets: &Targets) -> bool {
+    fn must_wait(&self, entry: &Entry, definition: &SchedulingSpec, targets: &Targets) -> bool {
         let running = &entry.observed.running;
         let mut before = running.iter().filter(|(id, _)| **id < self.me);
         match definition.order {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::Candidate;
-use super::planner::{Needs, Planner, Refusal};
+use super::planner::{NodeRequirements, Planner, UnschedulableReason};
 use super::rendezvous::{InverseWeight, Key};
 use super::view::{Node, NodeMode};
 use crate::base::id::{ComponentName, NodeId};
@@ -50,14 +50,14 @@ impl PlacementSnapshot {
     pub fn first(
         &self,
         component: &ComponentName,
-        needs: &Needs<'_>,
+        needs: &NodeRequirements<'_>,
         avoid: &[NodeId],
         has_image: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let key = Key::component(component);
         let can = |id: &NodeId, planned: &PlannedNode| {
             planned.node.presence.can_act()
-                && self.misfit(needs, planned).is_none()
+                && self.unschedulable_reason(needs, planned).is_none()
                 && !avoid.contains(id)
         };
         let order = |(id, planned): (&NodeId, &PlannedNode)| {
@@ -76,12 +76,17 @@ impl PlacementSnapshot {
 
     /// Returns the reason a node is ineligible even when empty. A draining node stays eligible for
     /// components that no other node can run.
-    fn misfit(&self, needs: &Needs<'_>, planned: &PlannedNode) -> Option<Refusal> {
-        let refusal = needs.misfit(&planned.node)?;
-        let fits =
-            |one: &PlannedNode| one.node.presence.can_act() && needs.misfit(&one.node).is_none();
+    fn unschedulable_reason(
+        &self,
+        needs: &NodeRequirements<'_>,
+        planned: &PlannedNode,
+    ) -> Option<UnschedulableReason> {
+        let refusal = needs.unschedulable_reason(&planned.node)?;
+        let fits = |one: &PlannedNode| {
+            one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
+        };
         if planned.node.keeps_bound && !self.0.values().any(fits) {
-            return needs.lack(&planned.node);
+            return needs.unmet_requirement(&planned.node);
         }
         Some(refusal)
     }
@@ -93,32 +98,44 @@ impl PlacementSnapshot {
     }
 
     /// Whether `node` is the only node that could run an instance.
-    pub fn is_bound(&self, node: NodeId, needs: &Needs<'_>) -> bool {
+    pub fn is_bound(&self, node: NodeId, needs: &NodeRequirements<'_>) -> bool {
         let own = self.0.get(&node);
         let mut others = self.0.iter().filter(|(id, _)| **id != node);
-        own.is_some_and(|own| needs.lack(&own.node).is_none())
-            && !others
-                .any(|(_, one)| one.node.presence.can_act() && needs.misfit(&one.node).is_none())
+        own.is_some_and(|own| needs.unmet_requirement(&own.node).is_none())
+            && !others.any(|(_, one)| {
+                one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
+            })
     }
 
     /// Whether this node could run an instance if it were empty; `None` for an unknown node.
-    pub fn fits(&self, node: NodeId, needs: &Needs<'_>) -> Option<bool> {
-        Some(self.misfit(needs, self.0.get(&node)?).is_none())
+    pub fn fits(&self, node: NodeId, needs: &NodeRequirements<'_>) -> Option<bool> {
+        Some(
+            self.unschedulable_reason(needs, self.0.get(&node)?)
+                .is_none(),
+        )
     }
 
     /// Describes why a known node is ineligible, as a phrase that follows its name.
-    pub fn refusal(&self, node: NodeId, needs: &Needs<'_>) -> Option<String> {
-        Some(needs.misfit(&self.0.get(&node)?.node)?.to_string())
+    pub fn ineligibility_reason(
+        &self,
+        node: NodeId,
+        needs: &NodeRequirements<'_>,
+    ) -> Option<String> {
+        Some(
+            needs
+                .unschedulable_reason(&self.0.get(&node)?.node)?
+                .to_string(),
+        )
     }
 
     /// Whether a known node could run an instance if it were empty.
-    pub fn fits_anywhere(&self, needs: &Needs<'_>) -> bool {
+    pub fn fits_anywhere(&self, needs: &NodeRequirements<'_>) -> bool {
         let mut acting = self.0.values().filter(|one| one.node.presence.can_act());
-        acting.any(|planned| self.misfit(needs, planned).is_none())
+        acting.any(|planned| self.unschedulable_reason(needs, planned).is_none())
     }
 
     /// Explains in a sentence why no node can run the component.
-    pub fn explain_no_fit(&self, needs: &Needs<'_>) -> String {
+    pub fn explain_no_fit(&self, needs: &NodeRequirements<'_>) -> String {
         let misfits = self
             .0
             .values()
@@ -126,7 +143,7 @@ impl PlacementSnapshot {
         let name = |node: NodeId| self.0.get(&node).map(|planned| &planned.node.name);
         let mut words: Vec<String> = misfits
             .filter_map(|PlannedNode { node, .. }| {
-                let refusal = needs.misfit(node)?.named(&node.name, name);
+                let refusal = needs.unschedulable_reason(node)?.named(&node.name, name);
                 Some(format!("node {} {refusal}", node.name))
             })
             .collect();
@@ -151,7 +168,7 @@ impl PlacementSnapshot {
     }
 
     /// Whether a node is known and accepts new work.
-    pub fn takes_work(&self, node: NodeId) -> bool {
+    pub fn is_schedulable(&self, node: NodeId) -> bool {
         self.0.get(&node).is_some_and(|planned| {
             planned.node.presence.can_act() && planned.node.mode != NodeMode::Draining
         })

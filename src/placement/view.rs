@@ -21,7 +21,7 @@ pub struct View {
     /// All known nodes, including those that are gone.
     pub nodes: BTreeMap<NodeId, Node>,
     /// All components, including those that need no instance.
-    pub wants: BTreeMap<ComponentName, ComponentNeeds>,
+    pub wants: BTreeMap<ComponentName, PlacementRequest>,
     /// Whether this node sees more than half of the known members.
     pub majority: bool,
 }
@@ -30,7 +30,7 @@ pub struct View {
 pub struct Node {
     /// Used only in explanations.
     pub name: NodeName,
-    pub presence: Presence,
+    pub presence: NodeLiveness,
     pub mode: NodeMode,
     /// Whether the node is draining but keeps components that no other node can run.
     pub keeps_bound: bool,
@@ -47,12 +47,12 @@ pub struct Node {
 
 /// A node's liveness according to membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Presence {
+pub enum NodeLiveness {
     Alive,
     /// Unresponsive to some node. Suspicion moves no instances.
     Suspect,
     /// Declared dead in a mass failure, which suggests a network partition. Its instances still
-    /// count as placed until it returns or becomes [`Presence::Down`].
+    /// count as placed until it returns or becomes [`NodeLiveness::Down`].
     Missing,
     /// Declared dead.
     Down,
@@ -60,7 +60,7 @@ pub enum Presence {
     Left,
 }
 
-impl Presence {
+impl NodeLiveness {
     /// Whether instances on a node in this state count as placed.
     pub fn keeps_instances(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect | Self::Missing)
@@ -82,7 +82,7 @@ pub enum Engine {
 
 /// A component's desired count and placement requirements.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ComponentNeeds {
+pub struct PlacementRequest {
     /// The desired number of instances in the whole cluster; never above the component's maximum.
     pub wanted: u32,
     /// The reason for `wanted`.
@@ -96,7 +96,7 @@ pub struct ComponentNeeds {
     pub singleton: Singleton,
 }
 
-impl ComponentNeeds {
+impl PlacementRequest {
     /// The number of instances to plan: at most one for a singleton.
     pub fn count(&self) -> u32 {
         if self.singleton == Singleton::No {

@@ -15,7 +15,7 @@ use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::failure::Failure;
 pub use crate::placement::forwarding::Destination;
-pub use crate::placement::routes::Outstanding;
+pub use crate::placement::routes::OutstandingRequest;
 
 /// An event's request for a permit.
 #[derive(Debug, Clone)]
@@ -88,7 +88,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Counts a request as load of the peer to which it is forwarded.
-    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<Outstanding> {
+    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<OutstandingRequest> {
         let _ = (component, node);
         None
     }
@@ -124,11 +124,11 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
 
 /// The result of successful admission.
 #[derive(Debug)]
-pub enum Admitted {
+pub enum AdmissionOutcome {
     Permit(Permit),
     /// Another node should take the event: it has a free permit, or the component already has all
     /// its instances on other nodes.
-    Elsewhere(ForwardGuard),
+    Redirect(ForwardGuard),
 }
 
 /// Counts a redirected event as in flight until dropped.
@@ -163,16 +163,18 @@ impl Permit {
     pub async fn acquire(
         admission: &Arc<dyn Admission>,
         request: PermitRequest,
-    ) -> Result<Admitted, Failure> {
+    ) -> Result<AdmissionOutcome, Failure> {
         if request.instance.is_none()
             && let Some(permit) = Self::try_acquire(admission, &request.endpoints, &[])
         {
-            return Ok(Admitted::Permit(permit));
+            return Ok(AdmissionOutcome::Permit(permit));
         }
         let endpoints = Arc::clone(&request.endpoints);
         Ok(match admission.wait(request).await? {
-            Some(endpoint) => Admitted::Permit(Self::new(admission, &endpoints, endpoint, false)),
-            None => Admitted::Elsewhere(ForwardGuard {
+            Some(endpoint) => {
+                AdmissionOutcome::Permit(Self::new(admission, &endpoints, endpoint, false))
+            }
+            None => AdmissionOutcome::Redirect(ForwardGuard {
                 component: endpoints.component.clone(),
                 admission: Arc::clone(admission),
             }),

@@ -13,7 +13,7 @@ const COOKIE: &[u8] = b"maelstrom-instance-";
 
 /// Session affinity state of one request.
 #[derive(Debug)]
-pub(super) struct Visitor {
+pub(super) struct StickySession {
     /// The instance named by the request's cookie.
     pub(super) instance: Option<InstanceId>,
     affinity: Affinity,
@@ -22,7 +22,7 @@ pub(super) struct Visitor {
     is_https: bool,
 }
 
-impl Visitor {
+impl StickySession {
     /// Extracts and removes the affinity cookie. Call after rewriting the other headers for the
     /// instance.
     pub(super) fn of(parts: &mut request::Parts, component: &Component) -> Self {
@@ -112,7 +112,11 @@ mod tests {
         Component::parse(&"shop".parse().expect("a name"), &doc).expect("a component")
     }
 
-    fn visitor(component: &Component, method: Method, headers: &[(&'static str, &str)]) -> Visitor {
+    fn sticky_session(
+        component: &Component,
+        method: Method,
+        headers: &[(&'static str, &str)],
+    ) -> StickySession {
         parts(component, method, headers).0
     }
 
@@ -121,20 +125,20 @@ mod tests {
         component: &Component,
         method: Method,
         headers: &[(&'static str, &str)],
-    ) -> (Visitor, Option<String>) {
+    ) -> (StickySession, Option<String>) {
         let mut request = http::Request::builder().method(method);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let mut parts = request.body(()).expect("a request").into_parts().0;
-        let visitor = Visitor::of(&mut parts, component);
+        let visitor = StickySession::of(&mut parts, component);
         let cookie = parts.headers.get(header::COOKIE);
         let cookie = cookie.map(|cookie| cookie.to_str().expect("text").to_owned());
         (visitor, cookie)
     }
 
     /// Returns the affinity cookie set on a response with this header.
-    fn answer(visitor: &Visitor, header: (&'static str, &str)) -> Option<String> {
+    fn response_cookie(visitor: &StickySession, header: (&'static str, &str)) -> Option<String> {
         let mut response = Response::builder()
             .header(header.0, header.1)
             .body(())
@@ -155,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_instance_sees_only_the_cookies_that_are_not_ours() {
+    fn affinity_cookies_are_hidden_from_the_instance() {
         let shop = component(&[]);
         for (sent, seen, instance) in [
             ("a=1; b=2", Some("a=1; b=2"), None),
@@ -186,9 +190,9 @@ mod tests {
     }
 
     #[test]
-    fn by_default_only_answers_for_one_client_set_the_cookie() {
+    fn by_default_only_private_responses_set_the_cookie() {
         let shop = component(&[]);
-        let get = visitor(&shop, Method::GET, &[]);
+        let get = sticky_session(&shop, Method::GET, &[]);
         for (header, is_set) in [
             (("cache-control", "max-age=60, public"), false),
             (("cache-control", "no-cache"), false),
@@ -196,27 +200,35 @@ mod tests {
             (("cache-control", "no-store"), true),
             (("set-cookie", "session=1"), true),
         ] {
-            assert_eq!(answer(&get, header).is_some(), is_set, "{header:?}");
+            assert_eq!(
+                response_cookie(&get, header).is_some(),
+                is_set,
+                "{header:?}"
+            );
         }
-        let post = visitor(&shop, Method::POST, &[("x-forwarded-proto", "https")]);
+        let post = sticky_session(&shop, Method::POST, &[("x-forwarded-proto", "https")]);
         assert_eq!(
-            answer(&post, ("x-a", "1")).as_deref(),
+            response_cookie(&post, ("x-a", "1")).as_deref(),
             Some("maelstrom-instance-shop=abcdefgh; Path=/; HttpOnly; Secure; SameSite=None")
         );
         let known = [("cookie", "maelstrom-instance-shop=abcdefgh")];
-        let again = visitor(&shop, Method::POST, &known);
-        assert_eq!(answer(&again, ("x-a", "1")), None, "it has the cookie");
+        let again = sticky_session(&shop, Method::POST, &known);
+        assert_eq!(
+            response_cookie(&again, ("x-a", "1")),
+            None,
+            "it has the cookie"
+        );
     }
 
     #[test]
-    fn a_component_may_set_it_always_or_never_and_a_single_instance_needs_none() {
+    fn affinity_can_be_forced_or_disabled_and_single_instance_needs_none() {
         let plain = ("x-a", "1");
         let always = component(&[("affinity", "cookie"), ("max", "1")]);
-        assert!(answer(&visitor(&always, Method::GET, &[]), plain).is_some());
+        assert!(response_cookie(&sticky_session(&always, Method::GET, &[]), plain).is_some());
         for more in [("affinity", "none"), ("max", "1"), ("kind", "function")] {
             let never = component(&[more]);
-            let post = visitor(&never, Method::POST, &[]);
-            assert_eq!(answer(&post, plain), None, "{more:?}");
+            let post = sticky_session(&never, Method::POST, &[]);
+            assert_eq!(response_cookie(&post, plain), None, "{more:?}");
         }
     }
 }

@@ -49,7 +49,7 @@ const CODINGS: [&str; 5] = ["br", "zstd", "gzip", "deflate", ""];
 
 /// The asset cache shared by all components.
 #[derive(Debug)]
-pub struct KeptFiles {
+pub struct AssetCache {
     dir: PathBuf,
     wall: fn() -> Wall,
     /// Index of the files in `dir`, with their write times in Unix milliseconds.
@@ -61,7 +61,7 @@ pub struct KeptFiles {
 
 /// Metadata stored as the first line of a cache file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Head {
+struct AssetMetadata {
     /// The full cache key, for detecting hash collisions.
     key: String,
     /// Write time in Unix milliseconds.
@@ -71,7 +71,7 @@ struct Head {
 
 /// A cacheable request.
 #[derive(Debug, Clone)]
-pub(super) struct FileRequest {
+pub(super) struct AssetRequest {
     component: ComponentName,
     /// Host, path and query.
     url: String,
@@ -80,7 +80,7 @@ pub(super) struct FileRequest {
     accept: HeaderMap,
 }
 
-impl FileRequest {
+impl AssetRequest {
     /// Returns `None` if the request is not cacheable, e.g. because it is authenticated.
     pub(super) fn of(parts: &request::Parts, component: &ComponentName) -> Option<Self> {
         if parts.method != Method::GET || parts.headers.contains_key(header::AUTHORIZATION) {
@@ -125,16 +125,16 @@ impl FileRequest {
 
 /// Captures a response for the cache while it streams to the client.
 #[derive(Debug)]
-pub(super) struct FileCopy {
-    files: Arc<KeptFiles>,
+pub(super) struct AssetWriter {
+    files: Arc<AssetCache>,
     name: String,
-    head: Head,
+    head: AssetMetadata,
     body: Vec<Bytes>,
     length: usize,
     _permit: OwnedSemaphorePermit,
 }
 
-impl FileCopy {
+impl AssetWriter {
     /// Returns false if the file is too large.
     pub(super) fn push(&mut self, data: &Bytes) -> bool {
         self.length += data.len();
@@ -172,7 +172,7 @@ impl FileCopy {
     }
 }
 
-impl KeptFiles {
+impl AssetCache {
     /// Opens the cache in `dir`, which need not exist.
     pub fn open(dir: PathBuf, wall: fn() -> Wall) -> Arc<Self> {
         let files = Self {
@@ -231,7 +231,7 @@ impl KeptFiles {
     pub(super) fn keep(
         self: &Arc<Self>,
         response: Response<Body>,
-        request: impl FnOnce() -> Option<FileRequest>,
+        request: impl FnOnce() -> Option<AssetRequest>,
     ) -> Response<Body> {
         let Some(coding) = coding_of_file(&response) else {
             return response;
@@ -256,10 +256,10 @@ impl KeptFiles {
             let is_kept = *name != REQUEST_ID;
             is_kept.then(|| Some((name.to_string(), value.to_str().ok()?.to_owned())))?
         };
-        let copy = FileCopy {
+        let copy = AssetWriter {
             files: Arc::clone(self),
             name,
-            head: Head {
+            head: AssetMetadata {
                 key: request.key(coding),
                 at: (self.wall)().0,
                 headers: response.headers().iter().filter_map(text).collect(),
@@ -272,7 +272,7 @@ impl KeptFiles {
     }
 
     /// Looks up the cached response for a request.
-    pub(super) async fn find(self: &Arc<Self>, request: &FileRequest) -> Option<Response<Body>> {
+    pub(super) async fn find(self: &Arc<Self>, request: &AssetRequest) -> Option<Response<Body>> {
         let is_kept = |coding: &&&str| {
             request.accepts(coding) && self.names.lock().contains_key(&request.name(coding))
         };
@@ -298,7 +298,7 @@ impl KeptFiles {
     }
 }
 
-fn read(path: &Path) -> Option<(Head, Bytes)> {
+fn read(path: &Path) -> Option<(AssetMetadata, Bytes)> {
     let bytes = Bytes::from(fs::read(path).ok()?);
     let end = bytes.iter().position(|byte| *byte == b'\n')?;
     let head = serde_json::from_slice(&bytes[..end]).ok()?;
@@ -331,7 +331,7 @@ mod tests {
 
     use super::*;
 
-    fn request(uri: &str, headers: &[(&'static str, &str)]) -> Option<FileRequest> {
+    fn request(uri: &str, headers: &[(&'static str, &str)]) -> Option<AssetRequest> {
         let mut request = http::Request::builder()
             .uri(uri)
             .header("host", "shop.localhost");
@@ -339,7 +339,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let parts = request.body(()).expect("a request").into_parts().0;
-        FileRequest::of(&parts, &"shop".parse().expect("a name"))
+        AssetRequest::of(&parts, &"shop".parse().expect("a name"))
     }
 
     fn response(headers: &[(&'static str, &str)]) -> Response<Body> {
@@ -354,7 +354,7 @@ mod tests {
     const FOREVER: (&str, &str) = ("cache-control", "public, max-age=31536000, immutable");
 
     /// Streams a response to the client and waits for any cache write.
-    async fn pass(files: &Arc<KeptFiles>, request: &FileRequest, response: Response<Body>) {
+    async fn pass(files: &Arc<AssetCache>, request: &AssetRequest, response: Response<Body>) {
         let passed = files
             .keep(response, || Some(request.clone()))
             .into_body()
@@ -367,10 +367,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_never_changes_is_found_until_it_is_forgotten_or_a_day_old() {
+    async fn immutable_asset_is_served_until_purged_or_a_day_old() {
         let dir = tempfile::tempdir().expect("a directory");
         let now = || Wall(UNIX_EPOCH.elapsed().expect("after 1970").as_millis() as u64);
-        let files = KeptFiles::open(dir.path().join("files"), now);
+        let files = AssetCache::open(dir.path().join("files"), now);
         let app = request("/app.1.js?x=1", &[("accept-encoding", "gzip, br")]).expect("a file");
         let gzip = response(&[
             FOREVER,
@@ -388,11 +388,11 @@ mod tests {
         let plain = request("/app.1.js?x=1", &[]).expect("a file");
         assert!(files.find(&plain).await.is_none(), "it cannot read gzip");
 
-        let again = KeptFiles::open(dir.path().join("files"), now);
+        let again = AssetCache::open(dir.path().join("files"), now);
         assert!(again.find(&app).await.is_some(), "it outlives the daemon");
         let tomorrow =
             || Wall((UNIX_EPOCH.elapsed().expect("after 1970") + AGE_MAX).as_millis() as u64);
-        let later = KeptFiles::open(dir.path().join("files"), tomorrow);
+        let later = AssetCache::open(dir.path().join("files"), tomorrow);
         assert!(later.find(&app).await.is_none(), "it is a day old");
 
         pass(&again, &plain, response(&[FOREVER])).await;
@@ -403,9 +403,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_concerns_one_client_or_may_change_is_not_kept() {
+    async fn private_or_mutable_responses_are_not_cached() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = KeptFiles::open(dir.path().to_owned(), || Wall(0));
+        let files = AssetCache::open(dir.path().to_owned(), || Wall(0));
         let app = request("/app.js", &[]).expect("a file");
         for headers in [
             vec![("cache-control", "max-age=60")],

@@ -22,11 +22,11 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use crate::base::connections::ActiveRequest;
 use crate::base::telemetry;
 use crate::proxy::admission::Permit;
-use crate::proxy::asset_cache::FileCopy;
+use crate::proxy::asset_cache::AssetWriter;
 use crate::proxy::headers;
 use crate::proxy::hop::body::PeerBody;
-use crate::proxy::long_lived::Registered;
-use crate::proxy::upstream::Link;
+use crate::proxy::long_lived::LongLivedGuard;
+use crate::proxy::upstream::BodyConnection;
 
 /// An error that ended a body early.
 #[derive(Debug, thiserror::Error)]
@@ -45,14 +45,14 @@ pub enum BodyError {
 
 /// State of a streamed request body, shared with the task awaiting the response.
 #[derive(Debug, Default)]
-pub(crate) struct Progress(AtomicU8);
+pub(crate) struct UploadProgress(AtomicU8);
 
 const RUNNING: u8 = 0;
 const DONE: u8 = 1;
 const TOO_LARGE: u8 = 2;
 const BROKEN: u8 = 3;
 
-impl Progress {
+impl UploadProgress {
     pub(crate) fn is_running(&self) -> bool {
         self.0.load(Ordering::Acquire) == RUNNING
     }
@@ -80,7 +80,7 @@ impl Progress {
     }
 }
 
-impl Source {
+impl BodySource {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
             Self::Empty => Poll::Ready(None),
@@ -93,14 +93,14 @@ impl Source {
                 .poll_frame(cx)
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             Self::Upload(upload) => upload.poll_frame(cx),
-            Self::Pieces { pieces, left } => {
+            Self::Chunks { pieces, left } => {
                 Poll::Ready(match std::task::ready!(pieces.poll_recv(cx)) {
-                    Some(Piece::Frame(frame)) => {
+                    Some(BodyChunk::Frame(frame)) => {
                         let length = frame.data_ref().map_or(0, |data| data.len() as u64);
                         *left = left.map(|left| left.saturating_sub(length));
                         Some(Ok(frame))
                     }
-                    Some(Piece::End) => {
+                    Some(BodyChunk::End) => {
                         *self = Self::Empty;
                         None
                     }
@@ -116,7 +116,7 @@ impl Source {
         match self {
             Self::Empty => true,
             Self::Full(_) => false,
-            Self::Pieces { left, .. } => *left == Some(0),
+            Self::Chunks { left, .. } => *left == Some(0),
             Self::Incoming(body) => body.is_end_stream(),
             Self::Upload(upload) => upload.is_end(),
             Self::Peer(body) => body.is_over(),
@@ -136,10 +136,10 @@ impl Source {
                 .map(HttpBody::size_hint)
                 .unwrap_or_default(),
             // `Content-Length`, if there was one.
-            Self::Pieces {
+            Self::Chunks {
                 left: Some(left), ..
             } => SizeHint::with_exact(*left),
-            Self::Pieces { left: None, .. } | Self::Peer(_) => SizeHint::default(),
+            Self::Chunks { left: None, .. } | Self::Peer(_) => SizeHint::default(),
         }
     }
 }
@@ -147,14 +147,14 @@ impl Source {
 /// The body of a request on its way to an instance.
 #[derive(Debug, Default)]
 pub struct Payload {
-    source: Source,
+    source: BodySource,
     /// Remaining byte allowance.
     left: Option<u64>,
-    progress: Option<Arc<Progress>>,
+    progress: Option<Arc<UploadProgress>>,
 }
 
 #[derive(Debug, Default)]
-enum Source {
+enum BodySource {
     #[default]
     Empty,
     Full(Bytes),
@@ -163,8 +163,8 @@ enum Source {
     /// A client's request body.
     Upload(Upload),
     /// Frames fed by another task, from a peer or a buffer.
-    Pieces {
-        pieces: mpsc::Receiver<Piece>,
+    Chunks {
+        pieces: mpsc::Receiver<BodyChunk>,
         /// Remaining bytes, if the length is known.
         left: Option<u64>,
     },
@@ -179,11 +179,11 @@ struct Upload {
     body: Option<Incoming>,
     is_http2: bool,
     /// Whether an unread remainder is drained on drop, for up to [`LINGER`].
-    is_read_anyway: bool,
+    drains_on_drop: bool,
     /// Timer that delays the received end of stream.
     end: Option<Pin<Box<Sleep>>>,
     /// Whether the end of stream is delayed by [`RESET_GRACE`].
-    is_patient: bool,
+    delays_end: bool,
 }
 
 /// Node.js cancels an upload by ending its body and resetting the stream some 4 ms later, and the
@@ -219,7 +219,7 @@ impl Upload {
                 self.body = None;
                 Poll::Ready(None)
             }
-            None if body.is_end_stream() && !self.is_patient => Poll::Ready(None),
+            None if body.is_end_stream() && !self.delays_end => Poll::Ready(None),
             None if body.is_end_stream() => {
                 self.end = Some(Box::pin(tokio::time::sleep(RESET_GRACE)));
                 self.poll_frame(cx)
@@ -234,13 +234,13 @@ impl Upload {
     fn is_end(&self) -> bool {
         self.body
             .as_ref()
-            .is_none_or(|body| !self.is_patient && body.is_end_stream())
+            .is_none_or(|body| !self.delays_end && body.is_end_stream())
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let is_unread = |body: &Incoming| self.is_read_anyway && !body.is_end_stream();
+        let is_unread = |body: &Incoming| self.drains_on_drop && !body.is_end_stream();
         let Some(mut rest) = self.body.take().filter(is_unread) else {
             return;
         };
@@ -256,7 +256,7 @@ impl Drop for Upload {
 
 /// A message on a channel-fed body.
 #[derive(Debug)]
-pub(crate) enum Piece {
+pub(crate) enum BodyChunk {
     Frame(Frame<Bytes>),
     /// The body is complete.
     End,
@@ -265,9 +265,9 @@ pub(crate) enum Piece {
 impl From<Bytes> for Payload {
     fn from(bytes: Bytes) -> Self {
         let source = if bytes.is_empty() {
-            Source::Empty
+            BodySource::Empty
         } else {
-            Source::Full(bytes)
+            BodySource::Full(bytes)
         };
         Self {
             source,
@@ -286,10 +286,10 @@ impl Payload {
         let is_http2 = head.version == http::Version::HTTP_2;
         let is_grpc = headers::is_grpc(&head.headers);
         Self {
-            source: Source::Upload(Upload {
-                is_patient: is_http2 && !is_grpc && body.size_hint().exact().is_none(),
+            source: BodySource::Upload(Upload {
+                delays_end: is_http2 && !is_grpc && body.size_hint().exact().is_none(),
                 is_http2,
-                is_read_anyway: is_http2 || !headers::expects_continue(&head.headers),
+                drains_on_drop: is_http2 || !headers::expects_continue(&head.headers),
                 body: Some(body),
                 end: None,
             }),
@@ -299,9 +299,9 @@ impl Payload {
     }
 
     /// Creates a channel-fed body. `length` is its size in bytes, if known.
-    pub(crate) fn pieces(pieces: mpsc::Receiver<Piece>, length: Option<u64>) -> Self {
+    pub(crate) fn pieces(pieces: mpsc::Receiver<BodyChunk>, length: Option<u64>) -> Self {
         Self {
-            source: Source::Pieces {
+            source: BodySource::Chunks {
                 pieces,
                 left: length,
             },
@@ -313,13 +313,13 @@ impl Payload {
     /// Returns the number of bytes already in memory.
     pub(crate) fn held(&self) -> u64 {
         match &self.source {
-            Source::Full(bytes) => bytes.len() as u64,
-            Source::Empty
-            | Source::Incoming(_)
-            | Source::Upload(_)
-            | Source::Pieces { .. }
-            | Source::Peer(_)
-            | Source::Other(_) => 0,
+            BodySource::Full(bytes) => bytes.len() as u64,
+            BodySource::Empty
+            | BodySource::Incoming(_)
+            | BodySource::Upload(_)
+            | BodySource::Chunks { .. }
+            | BodySource::Peer(_)
+            | BodySource::Other(_) => 0,
         }
     }
 
@@ -329,7 +329,7 @@ impl Payload {
         self.size_hint().lower() <= max
     }
 
-    pub(crate) fn progress(&self) -> Option<Arc<Progress>> {
+    pub(crate) fn progress(&self) -> Option<Arc<UploadProgress>> {
         self.progress.clone()
     }
 
@@ -393,12 +393,12 @@ impl HttpBody for Payload {
 /// instance.
 #[derive(Default)]
 pub struct Body {
-    source: Source,
-    hold: Option<(Link, Permit)>,
+    source: BodySource,
+    hold: Option<(BodyConnection, Permit)>,
     /// Ends an event stream whose instance is stopping.
-    watch: Option<Box<Watch>>,
+    watch: Option<Box<ShutdownWatch>>,
     /// Captures the body for the asset cache.
-    copy: Option<Box<FileCopy>>,
+    copy: Option<Box<AssetWriter>>,
     /// Dropped together with the body.
     guard: Option<ActiveRequest>,
     count: Option<Box<dyn ByteCount>>,
@@ -409,8 +409,8 @@ pub trait ByteCount: Send {
     fn sent(&mut self, bytes: usize);
 }
 
-struct Watch {
-    registered: Registered,
+struct ShutdownWatch {
+    registered: LongLivedGuard,
     end: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
@@ -449,7 +449,7 @@ impl Body {
     }
 
     #[must_use]
-    pub(super) fn copied(mut self, copy: FileCopy) -> Self {
+    pub(super) fn copied(mut self, copy: AssetWriter) -> Self {
         self.copy = Some(Box::new(copy));
         self
     }
@@ -459,15 +459,15 @@ impl Body {
         body: impl HttpBody<Data = Bytes, Error = BodyError> + Send + Sync + 'static,
     ) -> Self {
         Self {
-            source: Source::Other(body.boxed()),
+            source: BodySource::Other(body.boxed()),
             ..Self::default()
         }
     }
 
     /// Creates a channel-fed body. `left` is its size in bytes, if known.
-    pub(crate) fn pieces(pieces: mpsc::Receiver<Piece>, left: Option<u64>) -> Self {
+    pub(crate) fn pieces(pieces: mpsc::Receiver<BodyChunk>, left: Option<u64>) -> Self {
         Self {
-            source: Source::Pieces { pieces, left },
+            source: BodySource::Chunks { pieces, left },
             ..Self::default()
         }
     }
@@ -475,14 +475,14 @@ impl Body {
     /// The body of a response from a peer.
     pub(crate) fn from_peer(body: Box<PeerBody>) -> Self {
         Self {
-            source: Source::Peer(body),
+            source: BodySource::Peer(body),
             ..Self::default()
         }
     }
 
-    pub(crate) fn streamed(body: Incoming, link: Link, permit: Permit) -> Self {
+    pub(crate) fn streamed(body: Incoming, link: BodyConnection, permit: Permit) -> Self {
         let mut this = Self {
-            source: Source::Incoming(body),
+            source: BodySource::Incoming(body),
             hold: Some((link, permit)),
             ..Self::default()
         };
@@ -495,13 +495,13 @@ impl Body {
     /// Like [`Body::streamed`], for an event stream that ends when `registered` is cancelled.
     pub(crate) fn events(
         body: Incoming,
-        link: Link,
+        link: BodyConnection,
         permit: Permit,
-        registered: Registered,
+        registered: LongLivedGuard,
     ) -> Self {
         let end = Box::pin(registered.end.clone().cancelled_owned());
         Self {
-            watch: Some(Box::new(Watch { registered, end })),
+            watch: Some(Box::new(ShutdownWatch { registered, end })),
             ..Self::streamed(body, link, permit)
         }
     }
@@ -528,7 +528,7 @@ impl HttpBody for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let polled = match (&mut this.source, &mut this.hold) {
-            (Source::Incoming(body), Some((link, _))) => link
+            (BodySource::Incoming(body), Some((link, _))) => link
                 .poll_body(body, cx)
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             (source, _) => source.poll(cx),
@@ -538,7 +538,7 @@ impl HttpBody for Body {
                 watch.registered.note();
             } else if watch.end.as_mut().poll(cx).is_ready() {
                 // End the stream cleanly, so that browsers reconnect.
-                (this.source, this.hold, this.watch) = (Source::Empty, None, None);
+                (this.source, this.hold, this.watch) = (BodySource::Empty, None, None);
                 return Poll::Ready(None);
             }
         }

@@ -9,12 +9,12 @@ use crate::model::Component;
 use crate::model::cfg::CfgName;
 
 /// A component and its live instances.
-pub type Live = (Arc<Component>, Arc<EndpointSet>);
+pub type LiveComponent = (Arc<Component>, Arc<EndpointSet>);
 
 /// Looks up components; implemented by the daemon's catalog.
-pub trait Components: fmt::Debug + Send + Sync + 'static {
+pub trait ComponentLookup: fmt::Debug + Send + Sync + 'static {
     /// The current definition and its live instances; `None` if there is no such component.
-    fn live(&self, name: &ComponentName) -> Option<Live>;
+    fn live(&self, name: &ComponentName) -> Option<LiveComponent>;
 
     /// A host under which clients reach the component.
     fn host(&self, name: &ComponentName) -> Option<String>;

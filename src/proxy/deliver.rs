@@ -1,7 +1,7 @@
 //! Protocol-independent delivery loop: acquires a permit, tries an instance or peer, and retries.
 //! [`Dispatch`] decides each step.
 //!
-//! A [`Carrier`] sends the event and decides whether a retry is safe.
+//! A [`ProtocolSender`] sends the event and decides whether a retry is safe.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::base::id::{InstanceId, NodeId};
 use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::failure::{Failure, Phase};
-use crate::placement::dispatch::{Dispatch, NotTaken, Step};
-use crate::proxy::admission::{Admission, Admitted, ForwardGuard, Permit, PermitRequest};
+use crate::placement::dispatch::{Dispatch, DispatchAction, PeerRejection};
+use crate::proxy::admission::{Admission, AdmissionOutcome, ForwardGuard, Permit, PermitRequest};
 
 /// Grace period after the deadline for admission's own rejection, which carries the specific
 /// reason.
-const REASON_TIME: Duration = Duration::from_millis(100);
+const REJECTION_GRACE: Duration = Duration::from_millis(100);
 
 /// Sends one kind of event, such as an HTTP request. Returning an error ends the delivery.
-pub(super) trait Carrier {
+pub(super) trait ProtocolSender {
     type Event;
     type Answer;
 
@@ -35,7 +35,7 @@ pub(super) trait Carrier {
     ) -> Result<Attempt<Self>, Failure>;
 
     /// Forwards the event to a peer. `instance` is the client's sticky instance, if any.
-    async fn ask_peer(
+    async fn try_peer(
         &mut self,
         delivery: &mut Delivery<'_>,
         node: NodeId,
@@ -45,22 +45,22 @@ pub(super) trait Carrier {
 }
 
 /// The result of one attempt. The event is returned if another attempt is allowed.
-pub(super) enum Attempt<C: Carrier + ?Sized> {
-    Answered(C::Answer),
+pub(super) enum Attempt<C: ProtocolSender + ?Sized> {
+    Responded(C::Answer),
     /// The peer did not accept the event, or was lost while handling it.
-    NotTaken(C::Event, NotTaken),
+    NotAccepted(C::Event, PeerRejection),
     /// The instance did not accept the event.
-    Refused(C::Event),
+    Rejected(C::Event),
     /// The event may have crashed the instance.
     Failed(C::Event),
 }
 
 /// The non-error result of a delivery.
 pub(super) enum Outcome<A> {
-    Answered(A),
+    Responded(A),
     /// No instance in the [`Dispatch`]'s scope accepted the event. Carries a guard if admission
     /// redirected it.
-    Elsewhere(Option<ForwardGuard>),
+    Redirect(Option<ForwardGuard>),
 }
 
 /// Delivery state of one event, shared across attempts.
@@ -118,7 +118,7 @@ impl<'a> Delivery<'a> {
     }
 
     /// Delivers the event, retrying as far as the sender and `dispatch` allow.
-    pub(super) async fn run<C: Carrier>(
+    pub(super) async fn run<C: ProtocolSender>(
         &mut self,
         carrier: &mut C,
         dispatch: &mut Dispatch,
@@ -131,19 +131,19 @@ impl<'a> Delivery<'a> {
             let mut permit = self.try_acquire(dispatch.instance());
             if permit.is_none() {
                 match self.next_step(dispatch) {
-                    Some(Step::Forward(node)) => {
+                    Some(DispatchAction::Forward(node)) => {
                         let instance = dispatch.instance().cloned();
-                        let attempt = carrier.ask_peer(self, node, instance, event).await?;
+                        let attempt = carrier.try_peer(self, node, instance, event).await?;
                         let why;
                         (event, why) = match attempt {
-                            Attempt::Answered(answer) => return Ok(Outcome::Answered(answer)),
-                            Attempt::NotTaken(event, why) => (event, why),
-                            Attempt::Refused(event) => (event, NotTaken::Refused),
-                            Attempt::Failed(event) => (event, NotTaken::Unreachable),
+                            Attempt::Responded(answer) => return Ok(Outcome::Responded(answer)),
+                            Attempt::NotAccepted(event, why) => (event, why),
+                            Attempt::Rejected(event) => (event, PeerRejection::Rejected),
+                            Attempt::Failed(event) => (event, PeerRejection::Unreachable),
                         };
                         dispatch.peer_failed(why);
                     }
-                    Some(Step::Wait {
+                    Some(DispatchAction::Wait {
                         must_not_forward,
                         waits_for_memory,
                     }) => {
@@ -151,17 +151,17 @@ impl<'a> Delivery<'a> {
                         let instance = dispatch.instance().cloned();
                         let admitted = self.wait(instance, must_not_forward, waits_for_memory);
                         match admitted.await {
-                            Ok(Admitted::Permit(granted)) => permit = Some(granted),
-                            Ok(Admitted::Elsewhere(guard)) => {
+                            Ok(AdmissionOutcome::Permit(granted)) => permit = Some(granted),
+                            Ok(AdmissionOutcome::Redirect(guard)) => {
                                 forwarding = Some(guard);
                                 dispatch.redirected();
                             }
                             Err(failure) => dispatch
-                                .refused(self.admission.node(), failure)
+                                .handle_rejection(self.admission.node(), failure)
                                 .map_err(|failure| self.explain(failure))?,
                         }
                     }
-                    Some(Step::Pause) => {
+                    Some(DispatchAction::Backoff) => {
                         let pause = dispatch.long_pause(|| self.admission.random());
                         let pause = pause.unwrap_or(self.backoff);
                         if self.remaining() <= pause {
@@ -169,7 +169,7 @@ impl<'a> Delivery<'a> {
                         }
                         tokio::time::sleep(pause).await;
                     }
-                    Some(Step::Fail(failure)) => return Err(self.explain(failure)),
+                    Some(DispatchAction::Fail(failure)) => return Err(self.explain(failure)),
                     None => {}
                 }
             }
@@ -178,15 +178,15 @@ impl<'a> Delivery<'a> {
             let attempt = carrier.try_instance(self, permit, event).await?;
             let is_sent = matches!(attempt, Attempt::Failed(_));
             event = match attempt {
-                Attempt::Answered(answer) => return Ok(Outcome::Answered(answer)),
-                Attempt::NotTaken(event, _) | Attempt::Refused(event) | Attempt::Failed(event) => {
-                    event
-                }
+                Attempt::Responded(answer) => return Ok(Outcome::Responded(answer)),
+                Attempt::NotAccepted(event, _)
+                | Attempt::Rejected(event)
+                | Attempt::Failed(event) => event,
             };
             self.failed.push(instance);
             dispatch.instance_failed(is_sent);
         }
-        Ok(Outcome::Elsewhere(forwarding))
+        Ok(Outcome::Redirect(forwarding))
     }
 
     pub(super) fn try_standby(&self) -> Option<Permit> {
@@ -220,7 +220,7 @@ impl<'a> Delivery<'a> {
     }
 
     /// Returns the next step when no permit is free, or `None` to retry acquisition.
-    fn next_step(&self, dispatch: &mut Dispatch) -> Option<Step> {
+    fn next_step(&self, dispatch: &mut Dispatch) -> Option<DispatchAction> {
         let (admission, name) = (self.admission, &self.component.name);
         match dispatch.instance() {
             Some(instance) => dispatch.next_return(admission.node(), admission.host_of(instance)),
@@ -236,7 +236,7 @@ impl<'a> Delivery<'a> {
         instance: Option<InstanceId>,
         must_not_forward: bool,
         waits_for_memory: bool,
-    ) -> Result<Admitted, Failure> {
+    ) -> Result<AdmissionOutcome, Failure> {
         let started = self.admission.now();
         let request = PermitRequest {
             endpoints: Arc::clone(self.endpoints),
@@ -260,7 +260,7 @@ impl<'a> Delivery<'a> {
             };
             Permit::acquire(self.admission, request).await
         };
-        let limit = self.deadline.since(started) + REASON_TIME;
+        let limit = self.deadline.since(started) + REJECTION_GRACE;
         let admitted = tokio::time::timeout(limit, work).await;
         self.waited += self.admission.now().since(started);
         admitted.unwrap_or_else(|_| Err(self.deadline_passed(Phase::Queue)))
@@ -289,7 +289,7 @@ mod tests {
     use super::*;
     use crate::activation::endpoints::Endpoint;
     use crate::base::id::ComponentName;
-    use crate::placement::dispatch::Scope;
+    use crate::placement::dispatch::DispatchScope;
     use crate::proxy::admission::{Destination, WaitResult};
 
     /// Fake admission that redirects every queued event to peers 2 and 3.
@@ -324,7 +324,7 @@ mod tests {
     #[derive(Default)]
     struct Connections(Vec<String>);
 
-    impl Carrier for Connections {
+    impl ProtocolSender for Connections {
         type Event = DuplexStream;
         type Answer = DuplexStream;
 
@@ -335,10 +335,10 @@ mod tests {
             connection: DuplexStream,
         ) -> Result<Attempt<Self>, Failure> {
             self.0.push("instance".to_owned());
-            Ok(Attempt::Refused(connection))
+            Ok(Attempt::Rejected(connection))
         }
 
-        async fn ask_peer(
+        async fn try_peer(
             &mut self,
             _: &mut Delivery<'_>,
             node: NodeId,
@@ -347,15 +347,15 @@ mod tests {
         ) -> Result<Attempt<Self>, Failure> {
             self.0.push(format!("peer {}", node.0));
             Ok(match node {
-                NodeId(3) => Attempt::Answered(connection),
-                _ => Attempt::Refused(connection),
+                NodeId(3) => Attempt::Responded(connection),
+                _ => Attempt::Rejected(connection),
             })
         }
     }
 
     /// Delivers a connection on a node with one instance. Returns the attempts and the outcome.
     async fn deliver(
-        scope: Scope,
+        scope: DispatchScope,
         connection: DuplexStream,
     ) -> (Vec<String>, Outcome<DuplexStream>) {
         let name: ComponentName = "db".parse().expect("a name");
@@ -381,12 +381,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_raw_connection_goes_past_an_instance_and_a_peer_that_refuse_it() {
+    async fn raw_connection_is_retried_past_a_rejecting_instance_and_peer() {
         let (mut client, connection) = tokio::io::duplex(16);
         client.write_u8(42).await.expect("room");
-        let (asked, outcome) = deliver(Scope::Cluster, connection).await;
+        let (asked, outcome) = deliver(DispatchScope::Cluster, connection).await;
         assert_eq!(asked, ["instance", "peer 2", "peer 3"]);
-        let Outcome::Answered(mut arrived) = outcome else {
+        let Outcome::Responded(mut arrived) = outcome else {
             panic!("nobody took the connection");
         };
         assert_eq!(arrived.read_u8().await.expect("a byte"), 42);

@@ -3,11 +3,11 @@
 
 mod connect;
 mod exchange;
-mod missing;
 mod response;
 mod sender;
 mod serve;
-mod trial;
+mod standby;
+mod version_skew;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,29 +23,29 @@ use crate::base::id::InstanceId;
 use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
-use crate::observe::metrics::Class;
-use crate::placement::dispatch::{Dispatch, Scope};
+use crate::observe::metrics::StatusClass;
+use crate::placement::dispatch::{Dispatch, DispatchScope};
 use crate::proxy::admission::Admission;
-use crate::proxy::affinity::Visitor;
-use crate::proxy::asset_cache::{FileRequest, KeptFiles};
+use crate::proxy::affinity::StickySession;
+use crate::proxy::asset_cache::{AssetCache, AssetRequest};
 use crate::proxy::body::{Body, Payload};
 use crate::proxy::deliver::Outcome;
 use crate::proxy::headers::{self, ForwardingInfo};
-use crate::proxy::hop::Peers;
+use crate::proxy::hop::PeerStreamOpener;
 use crate::proxy::origin::{Origin, TrustedProxies};
 use crate::proxy::pool::Pool;
 use crate::proxy::router::{Target, pattern};
 use crate::proxy::tcp::TcpConnections;
 use crate::proxy::upgrade::Tunnels;
-pub use connect::{Accepted, Callee};
-use response::Delivered;
-pub use serve::Unfinished;
+pub use connect::{AcceptedConnection, UpstreamConnection};
+use response::UpstreamResponse;
+pub use serve::StreamHandoff;
 
 /// The shortest time between two sweeps, so that no setting makes the timer spin.
 const SWEEP_MIN: Duration = Duration::from_millis(10);
 
 /// Poll interval while waiting for upgraded connections to close at shutdown.
-const TUNNEL_CHECK: Duration = Duration::from_millis(50);
+const TUNNEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Options for upstream connections to instances.
 #[derive(Debug, Clone)]
@@ -103,14 +103,18 @@ pub struct Forwarder {
     tcp: TcpConnections,
     /// Whether requests forwarded by peers are rejected because of shutdown.
     is_leaving: AtomicBool,
-    peers: Arc<dyn Peers>,
-    files: Option<Arc<KeptFiles>>,
+    peers: Arc<dyn PeerStreamOpener>,
+    files: Option<Arc<AssetCache>>,
 }
 
 impl Forwarder {
     /// A request that finds no free instance on this node may be forwarded to `peers`. Opens no
     /// connection before the first request.
-    pub fn new(admission: Arc<dyn Admission>, peers: Arc<dyn Peers>, options: Options) -> Self {
+    pub fn new(
+        admission: Arc<dyn Admission>,
+        peers: Arc<dyn PeerStreamOpener>,
+        options: Options,
+    ) -> Self {
         let pool = Pool::new(options.idle_per_instance);
         Self {
             admission,
@@ -126,7 +130,7 @@ impl Forwarder {
 
     /// Enables the asset cache.
     #[must_use]
-    pub fn with_files(self, files: Arc<KeptFiles>) -> Self {
+    pub fn with_files(self, files: Arc<AssetCache>) -> Self {
         let files = Some(files);
         Self { files, ..self }
     }
@@ -147,7 +151,7 @@ impl Forwarder {
     }
 
     /// Starts rejecting requests forwarded by peers, which could not be completed before shutdown.
-    pub fn refuse_peers(&self) {
+    pub fn reject_peer_requests(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
 
@@ -159,7 +163,7 @@ impl Forwarder {
     /// Waits until no upgraded connection is open.
     pub async fn tunnels_ended(&self) {
         while self.tunnels() > 0 {
-            tokio::time::sleep(TUNNEL_CHECK).await;
+            tokio::time::sleep(TUNNEL_POLL_INTERVAL).await;
         }
     }
 
@@ -229,7 +233,7 @@ impl Forwarder {
             return Err(Failure::NoComponent(target.component.clone()));
         };
         let component = &live.0;
-        if component.orders.is_stopped {
+        if component.overrides.is_stopped {
             return Err(Failure::Stopped(component.name.clone()));
         }
         // A gRPC stream may have any length; gRPC servers limit each message instead.
@@ -258,7 +262,7 @@ impl Forwarder {
         };
         headers::to_instance(&mut parts, &info);
         headers::trace(&mut parts.headers, trace);
-        let visitor = Visitor::of(&mut parts, component);
+        let sticky = StickySession::of(&mut parts, component);
         address(&mut parts, target.strip.as_deref(), is_grpc);
         if !is_grpc && !payload.is_end_stream() && payload.size_hint().exact().is_none() {
             // Without this header, hyper's client drops the body of a GET.
@@ -270,29 +274,30 @@ impl Forwarder {
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
         let dispatch = &mut if origin.is_call() {
-            Dispatch::call(component).returning_to(visitor.instance.clone())
+            Dispatch::call(component).returning_to(sticky.instance.clone())
         } else {
-            Dispatch::new(Scope::Cluster, visitor.instance.clone())
+            Dispatch::new(DispatchScope::Cluster, sticky.instance.clone())
         };
         let (mut delivery, mut carrier) =
             self.prepare(live, target.port, limit, &request, dispatch);
-        let is_visit = component.kind == Kind::Service && !is_grpc && !origin.is_internal();
+        let is_client_request =
+            component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let mut outcome = delivery.run(&mut carrier, dispatch, request).await;
-        if let Ok(Outcome::Answered(first)) = &mut outcome
-            && is_visit
+        if let Ok(Outcome::Responded(first)) = &mut outcome
+            && is_client_request
             && first.status() == StatusCode::NOT_FOUND
         {
             // Boxed, or it would enlarge the future of every request, which is copied several times.
-            Box::pin(self.ask_other_version(&mut delivery, &mut carrier, first)).await;
+            Box::pin(self.retry_on_other_version(&mut delivery, &mut carrier, first)).await;
         }
         let answered = match outcome {
-            Ok(Outcome::Answered(Delivered::Local(local))) => {
+            Ok(Outcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)
             }
-            Ok(Outcome::Answered(Delivered::Remote(head, rest))) => {
+            Ok(Outcome::Responded(UpstreamResponse::Remote(head, rest))) => {
                 self.peer_response(head, rest, upgrade, request_id)
             }
-            Ok(Outcome::Elsewhere(_)) => unreachable!("no instance is outside of the cluster"),
+            Ok(Outcome::Redirect(_)) => unreachable!("no instance is outside of the cluster"),
             Err(failure) => Err(match (carrier.progress.as_deref(), max_body) {
                 (Some(progress), Some(limit)) if progress.is_too_large() => too_large(limit),
                 // Attribute the failure to the client, whose body never arrived.
@@ -310,19 +315,19 @@ impl Forwarder {
                 Failure::BodyTooLarge { .. } | Failure::BrokenBody(_)
             );
             let class = if is_clients {
-                Class::ClientError
+                StatusClass::ClientError
             } else {
-                Class::Unanswered
+                StatusClass::Unanswered
             };
             live.1
                 .meter("")
                 .count(class, limit.saturating_sub(delivery.remaining()));
         })?;
-        if is_visit {
+        if is_client_request {
             let head = carrier.retries.head();
-            let file = || Some(FileRequest::of(head?, &component.name)?.through(target));
-            response = self.with_kept_files(response, file).await;
-            visitor.mark(&mut response, &timing.instance);
+            let file = || Some(AssetRequest::of(head?, &component.name)?.through(target));
+            response = self.apply_asset_cache(response, file).await;
+            sticky.mark(&mut response, &timing.instance);
         }
         Ok((response, timing))
     }

@@ -333,7 +333,7 @@ pub(super) fn join_cookies(headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::origin::{Ends, Scheme};
+    use crate::proxy::origin::{ConnectionInfo, Scheme};
 
     fn parts(headers: &[(&'static str, &str)]) -> request::Parts {
         let mut request = http::Request::builder().uri("/");
@@ -347,7 +347,7 @@ mod tests {
         let mut parts = parts(headers);
         let info = ForwardingInfo {
             origin: &Origin::connection(
-                Ends {
+                ConnectionInfo {
                     client: ([192, 0, 2, 7], 50_000).into(),
                     local: ([127, 0, 0, 1], 8008).into(),
                     scheme: Scheme::Http,
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_may_say_that_it_came_over_tls_but_nothing_in_our_name() {
+    fn schedule_may_set_forwarded_proto_but_no_reserved_headers() {
         let mut parts = parts(&[("x-forwarded-proto", "https"), ("maelstrom-event", "http")]);
         let ours = [(HeaderName::from_static("maelstrom-event"), "schedule")];
         let ours = ours.map(|(name, value)| (name, HeaderValue::from_static(value)));

@@ -7,7 +7,7 @@
 //! Each side closes its sending half in the same packet as its last frame. Dropping the reading
 //! half notifies the other side, so a client disconnect cancels the request.
 //!
-//! The transport is abstract: [`Peers`] opens streams, and the caller passes in accepted ones.
+//! The transport is abstract: [`PeerStreamOpener`] opens streams, and the caller passes in accepted ones.
 
 use std::fmt;
 use std::future::Future;
@@ -25,7 +25,7 @@ pub(crate) mod wire;
 
 /// The initial buffer for a head: more than most need, and below the largest size that the
 /// allocator serves from its thread cache (1,032 bytes in glibc). It grows if necessary.
-pub(crate) const ROOM: usize = 1000;
+pub(crate) const HEAD_BUFFER_CAPACITY: usize = 1000;
 
 /// Both halves of a stream to a peer. Dropping a half ends it: the peer then reads the end of the
 /// stream, or can write no more.
@@ -41,7 +41,7 @@ impl fmt::Debug for PeerStream {
 }
 
 /// An incoming streaming RPC from a peer, as opposed to a forwarded request.
-pub struct Question<A> {
+pub struct IncomingRpc<A> {
     /// The encoded RPC request.
     pub bytes: bytes::Bytes,
     /// The stream, for the reply and any further input.
@@ -50,7 +50,7 @@ pub struct Question<A> {
     pub abandoned: A,
 }
 
-impl<A> fmt::Debug for Question<A> {
+impl<A> fmt::Debug for IncomingRpc<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("IncomingRpc")
             .field("bytes", &self.bytes.len())
@@ -59,12 +59,13 @@ impl<A> fmt::Debug for Question<A> {
 }
 
 /// Watch channel that is true while a peer is not acknowledging packets.
-pub type Silence = tokio::sync::watch::Receiver<bool>;
+pub type PeerStallWatch = tokio::sync::watch::Receiver<bool>;
 
 /// The future of a stream being opened.
-pub type Opening<'a> = Pin<Box<dyn Future<Output = io::Result<(PeerStream, Silence)>> + Send + 'a>>;
+pub type OpenStreamFuture<'a> =
+    Pin<Box<dyn Future<Output = io::Result<(PeerStream, PeerStallWatch)>> + Send + 'a>>;
 
 /// Opens streams to peers.
-pub trait Peers: fmt::Debug + Send + Sync + 'static {
-    fn open(&self, node: NodeId) -> Opening<'_>;
+pub trait PeerStreamOpener: fmt::Debug + Send + Sync + 'static {
+    fn open(&self, node: NodeId) -> OpenStreamFuture<'_>;
 }

@@ -27,18 +27,20 @@ use http::Response;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::connections::{self, Client, Connections, Limits, Seat, Seats, Usage};
+use crate::base::connections::{
+    self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections, Limits,
+};
 use crate::base::id::ComponentName;
 use crate::model::failure::Failure;
-use crate::proxy::components::Components;
+use crate::proxy::components::ComponentLookup;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::router::{Table, Target};
-use crate::proxy::{Body, Ends, Forwarder, Scheme, TrustedProxies};
+use crate::proxy::{Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
 use buffers::Buffers;
 use error_response::ErrorFormat;
-use policy::Rates;
+use policy::RateLimiter;
 pub use stream::Stream;
-pub use tls::{CHALLENGE, Keys, Tls};
+pub use tls::{CHALLENGE, Tls, TlsKeys};
 
 /// Path of the node's own health endpoint.
 pub const HEALTH: &str = "/.well-known/maelstrom/health";
@@ -83,7 +85,7 @@ pub struct Options {
     /// Sink for access logs, failure reasons and limit events.
     pub logs: Option<Arc<dyn LogSink>>,
     /// Lookup for the settings that hold event sources' credentials.
-    pub settings: Option<Arc<dyn Components>>,
+    pub settings: Option<Arc<dyn ComponentLookup>>,
     /// TLS configuration for [`Port::Https`].
     pub tls: Option<Arc<Tls>>,
 }
@@ -138,17 +140,17 @@ impl HttpSource {
     ) -> Self {
         let limits = Limits {
             name: "HTTP listener",
-            connections: Seats::room(options.connections),
+            connections: ConnectionSlots::accept_limit(options.connections),
             linger: options.linger,
             drain: options.drain,
         };
         let connections = Connections::new(limits, shutdown);
         let shared = Arc::new(Server {
             routes: Routes::Table(table),
-            edge: Some(Edge {
-                seats: Seats::new(options.connections),
+            edge: Some(ClientLimits {
+                seats: ConnectionSlots::new(options.connections),
                 buffers: Buffers::new(&options),
-                rates: Rates::default(),
+                rates: RateLimiter::default(),
             }),
             forwarder,
             options,
@@ -160,7 +162,7 @@ impl HttpSource {
 
     /// Serves a connection that was accepted elsewhere. It ends and drains like those of the listener;
     /// the caller limits how many there are.
-    pub fn serve_stream(&self, stream: impl Stream, ends: Ends) {
+    pub fn serve_stream(&self, stream: impl Stream, ends: ConnectionInfo) {
         let server = Arc::clone(&self.shared);
         let connection = async move { connection::serve(&server, stream, ends, Port::Http).await };
         self.shared.connections.serve(connection);
@@ -169,25 +171,25 @@ impl HttpSource {
 
 /// A service mesh route for HTTP requests from one component to another.
 #[derive(Debug)]
-pub struct Call {
+pub struct MeshRoute {
     pub caller: ComponentName,
     pub callee: ComponentName,
-    pub components: Arc<dyn Components>,
+    pub components: Arc<dyn ComponentLookup>,
 }
 
-impl Call {
+impl MeshRoute {
     /// Serves one of the caller's connections, draining with `connections`. All requests go to the
     /// callee, regardless of host.
     pub async fn serve(
         self,
         stream: TcpStream,
-        ends: Ends,
+        ends: ConnectionInfo,
         forwarder: Arc<Forwarder>,
         options: Options,
         connections: Arc<Connections>,
     ) {
         let server = Arc::new(Server {
-            routes: Routes::Call(self),
+            routes: Routes::Mesh(self),
             edge: None,
             forwarder,
             options,
@@ -201,14 +203,14 @@ impl Call {
 #[derive(Debug)]
 enum Routes {
     Table(Arc<ArcSwap<Table>>),
-    Call(Call),
+    Mesh(MeshRoute),
 }
 
 impl Routes {
     fn lookup(&self, host: &str, path: &str) -> Option<Arc<Target>> {
         match self {
             Self::Table(table) => table.load().lookup(host, path).map(Arc::clone),
-            Self::Call(call) => Some(Arc::new(Target {
+            Self::Mesh(call) => Some(Arc::new(Target {
                 component: call.callee.clone(),
                 live: call.components.live(&call.callee),
                 strip: None,
@@ -219,11 +221,11 @@ impl Routes {
         }
     }
 
-    /// As [`Table::guarded_alike`].
-    fn guarded_alike(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
+    /// As [`Table::protected_aliases`].
+    fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
         match self {
-            Self::Table(table) => table.load().guarded_alike(host, path),
-            Self::Call(_) => Vec::new(),
+            Self::Table(table) => table.load().protected_aliases(host, path),
+            Self::Mesh(_) => Vec::new(),
         }
     }
 }
@@ -232,7 +234,7 @@ impl Routes {
 struct Server {
     routes: Routes,
     /// `None` for service mesh calls, which are unrestricted as on a Docker network.
-    edge: Option<Edge>,
+    edge: Option<ClientLimits>,
     forwarder: Arc<Forwarder>,
     options: Options,
     connections: Arc<Connections>,
@@ -240,14 +242,18 @@ struct Server {
 
 /// Limits that isolate external clients from each other.
 #[derive(Debug)]
-struct Edge {
-    seats: Arc<Seats>,
+struct ClientLimits {
+    seats: Arc<ConnectionSlots>,
     buffers: Buffers,
-    rates: Rates,
+    rates: RateLimiter,
 }
 
 impl Server {
-    fn seat(&self, address: IpAddr, usage: &Arc<Usage>) -> Option<Seat> {
+    fn acquire_slot(
+        &self,
+        address: IpAddr,
+        usage: &Arc<ConnectionActivity>,
+    ) -> Option<ConnectionSlot> {
         let is_proxy = self.options.trusted_proxies.contains(address);
         let seat = self
             .edge
@@ -260,7 +266,7 @@ impl Server {
         Some(seat)
     }
 
-    fn limited(&self, client: Client, what: &'static str) {
+    fn limited(&self, client: ClientKey, what: &'static str) {
         if let Some(logs) = &self.options.logs {
             logs.limited(client, what);
         }
@@ -274,10 +280,10 @@ impl Server {
         let logs = self.options.logs.as_ref();
         error_response::failed(failure, format, |component, reason| {
             match (&self.edge, logs) {
-                (None, _) => error_response::Shown::Reason(reason),
-                (Some(_), logs) => {
-                    error_response::Shown::Id(logs.and_then(|logs| logs.failed(component, reason)))
-                }
+                (None, _) => error_response::ErrorDisclosure::Reason(reason),
+                (Some(_), logs) => error_response::ErrorDisclosure::Id(
+                    logs.and_then(|logs| logs.failed(component, reason)),
+                ),
             }
         })
     }
@@ -319,7 +325,7 @@ async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, p
         watch(&stream);
         // A socket on `[::]` reports IPv4-mapped IPv6 addresses.
         let plain = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
-        let ends = Ends {
+        let ends = ConnectionInfo {
             client: plain(client),
             local: plain(local),
             scheme: if port == Port::Https {
@@ -348,7 +354,7 @@ fn backlog(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
 
 /// A connection is closed if its client acknowledges or reads nothing for this long, as in nginx
 /// (`send_timeout`).
-const STALLED: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Enables TCP keepalive and a user timeout, so that dead or non-reading clients cannot hold a
 /// permit forever.
@@ -356,9 +362,9 @@ fn watch(stream: &TcpStream) {
     use rustix::net::sockopt;
     // Ignore options that the system does not support; requests are served without them.
     let _ = sockopt::set_socket_keepalive(stream, true);
-    let _ = sockopt::set_tcp_keepidle(stream, STALLED);
+    let _ = sockopt::set_tcp_keepidle(stream, SEND_TIMEOUT);
     let _ = sockopt::set_tcp_user_timeout(
         stream,
-        u32::try_from(STALLED.as_millis()).unwrap_or(u32::MAX),
+        u32::try_from(SEND_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
     );
 }

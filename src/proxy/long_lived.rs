@@ -11,36 +11,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::activation::endpoints::{Endpoint, Grace};
+use crate::activation::endpoints::{Endpoint, GracePeriod};
 use crate::base::time::Mono;
 
 /// The open connections by number. Bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
-pub(crate) struct LongLived {
+pub(crate) struct LongLivedTracker {
     next: AtomicU64,
-    open: Mutex<BTreeMap<u64, Open>>,
+    open: Mutex<BTreeMap<u64, TrackedConnection>>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct TrackedConnection {
     endpoint: Arc<Endpoint>,
     /// For an event stream: how many frames it has sent.
     frames: Option<Arc<AtomicU64>>,
-    grace: Grace,
+    grace: GracePeriod,
     end: CancellationToken,
 }
 
 /// Guard that deregisters a long-lived connection on drop.
 #[derive(Debug)]
-pub(crate) struct Registered {
-    all: Arc<LongLived>,
+pub(crate) struct LongLivedGuard {
+    all: Arc<LongLivedTracker>,
     number: u64,
     /// Cancelled when the connection must be closed.
     pub(crate) end: CancellationToken,
     frames: Option<Arc<AtomicU64>>,
 }
 
-impl Registered {
+impl LongLivedGuard {
     /// Counts a frame of an event stream.
     pub(crate) fn note(&self) {
         if let Some(frames) = &self.frames {
@@ -49,20 +49,20 @@ impl Registered {
     }
 }
 
-impl Drop for Registered {
+impl Drop for LongLivedGuard {
     fn drop(&mut self) {
         self.all.open.lock().remove(&self.number);
     }
 }
 
-impl LongLived {
+impl LongLivedTracker {
     /// Registers an upgraded connection.
-    pub(crate) fn tunnel(self: &Arc<Self>, endpoint: &Arc<Endpoint>) -> Registered {
+    pub(crate) fn tunnel(self: &Arc<Self>, endpoint: &Arc<Endpoint>) -> LongLivedGuard {
         self.register(endpoint, None)
     }
 
     /// Registers a response that is an event stream.
-    pub(crate) fn events(self: &Arc<Self>, endpoint: &Arc<Endpoint>) -> Registered {
+    pub(crate) fn events(self: &Arc<Self>, endpoint: &Arc<Endpoint>) -> LongLivedGuard {
         self.register(endpoint, Some(Arc::default()))
     }
 
@@ -70,19 +70,19 @@ impl LongLived {
         self: &Arc<Self>,
         endpoint: &Arc<Endpoint>,
         frames: Option<Arc<AtomicU64>>,
-    ) -> Registered {
+    ) -> LongLivedGuard {
         let (number, end) = (
             self.next.fetch_add(1, Ordering::Relaxed),
             CancellationToken::new(),
         );
-        let open = Open {
+        let open = TrackedConnection {
             endpoint: Arc::clone(endpoint),
             frames: frames.clone(),
-            grace: Grace::default(),
+            grace: GracePeriod::default(),
             end: end.clone(),
         };
         self.open.lock().insert(number, open);
-        Registered {
+        LongLivedGuard {
             all: Arc::clone(self),
             number,
             end,
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn connections_to_a_running_instance_stay_open() {
-        let (all, endpoint) = (Arc::<LongLived>::default(), endpoint());
+        let (all, endpoint) = (Arc::<LongLivedTracker>::default(), endpoint());
         let (socket, events) = (all.tunnel(&endpoint), all.events(&endpoint));
         (0..1000).for_each(|second| all.sweep(at(second)));
         assert!(!socket.end.is_cancelled() && !events.end.is_cancelled());
@@ -126,9 +126,8 @@ mod tests {
     }
 
     #[test]
-    fn a_websocket_ends_ten_seconds_after_its_instance_stops_and_an_event_stream_once_it_is_silent()
-    {
-        let (all, endpoint) = (Arc::<LongLived>::default(), endpoint());
+    fn websocket_closes_after_grace_period_and_sse_when_idle() {
+        let (all, endpoint) = (Arc::<LongLivedTracker>::default(), endpoint());
         let (socket, events) = (all.tunnel(&endpoint), all.events(&endpoint));
         endpoint.close();
         for second in 0..30 {
@@ -142,8 +141,8 @@ mod tests {
     }
 
     #[test]
-    fn where_the_successor_waits_a_websocket_ends_at_once_and_an_event_stream_in_ten_seconds() {
-        let (all, endpoint) = (Arc::<LongLived>::default(), endpoint());
+    fn waiting_successor_closes_websocket_immediately_and_sse_after_grace_period() {
+        let (all, endpoint) = (Arc::<LongLivedTracker>::default(), endpoint());
         let (socket, events) = (all.tunnel(&endpoint), all.events(&endpoint));
         endpoint.close_and_disconnect();
         for second in 0..12 {

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 
 use super::headers::{FORWARDED_FOR, FORWARDED_PROTO};
 use crate::base::id::ComponentName;
-use crate::model::Refusal;
+use crate::model::ValueError;
 
 /// Identifies the calling component. Stripped from all client requests.
 const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
@@ -78,12 +78,12 @@ fn networks(texts: &[&str]) -> impl Iterator<Item = IpNet> {
 }
 
 impl FromStr for TrustedProxies {
-    type Err = Refusal;
+    type Err = ValueError;
 
     /// Parses a comma-separated list of networks, addresses, `private` and `loopback`, or `none`
     /// alone. It replaces the default; an empty text stands for that. As in Caddy, `private` includes
     /// this machine.
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         if text.trim() == "none" {
             return Ok(Self(Vec::new()));
         }
@@ -103,7 +103,7 @@ impl FromStr for TrustedProxies {
                     let refuse = |_| {
                         let allowed = "networks and addresses such as 10.0.0.0/8,2001:db8::7, \
                                        private or loopback; or only none";
-                        Refusal::new(format!("{part:?} is not a network"), allowed)
+                        ValueError::new(format!("{part:?} is not a network"), allowed)
                     };
                     trusted.push(network.map_err(refuse)?);
                 }
@@ -151,13 +151,13 @@ pub enum Scheme {
 
 /// Addresses and scheme of a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ends {
+pub struct ConnectionInfo {
     pub client: SocketAddr,
     pub local: SocketAddr,
     pub scheme: Scheme,
 }
 
-impl Ends {
+impl ConnectionInfo {
     fn local_host(&self) -> HeaderValue {
         HeaderValue::try_from(self.local.to_string())
             .unwrap_or(HeaderValue::from_static("localhost"))
@@ -166,13 +166,13 @@ impl Ends {
 
 /// Origin of a request; created once per connection.
 #[derive(Debug, Clone)]
-pub struct Origin(Kind);
+pub struct Origin(OriginKind);
 
 #[derive(Debug, Clone)]
-enum Kind {
+enum OriginKind {
     Connection(Connection),
     /// A service mesh call, with the caller's name and the dialed address.
-    Call {
+    Mesh {
         caller: HeaderValue,
         host: HeaderValue,
     },
@@ -189,14 +189,14 @@ struct Connection {
     /// `for=ADDRESS;proto=SCHEME;host=`
     forwarded: String,
     /// Cached headers for the first requested host, which rarely changes within a connection.
-    first_host: OnceLock<ForHost>,
+    first_host: OnceLock<HostHeaders>,
     scheme: Scheme,
     is_trusted: bool,
 }
 
 /// The forwarding headers that depend on the host.
 #[derive(Debug, Clone)]
-struct ForHost {
+struct HostHeaders {
     host: HeaderValue,
     port: HeaderValue,
     forwarded: Option<HeaderValue>,
@@ -205,13 +205,13 @@ struct ForHost {
 impl Origin {
     /// A client's connection. If `is_trusted`, the client is a proxy and its forwarding headers are
     /// kept.
-    pub fn connection(ends: Ends, is_trusted: bool) -> Self {
+    pub fn connection(ends: ConnectionInfo, is_trusted: bool) -> Self {
         let client = ends.client.ip().to_canonical();
         let node = match client {
             IpAddr::V4(address) => address.to_string(),
             IpAddr::V6(address) => format!("\"[{address}]\""),
         };
-        Self(Kind::Connection(Connection {
+        Self(OriginKind::Connection(Connection {
             // An IP address is always a valid header value.
             address: HeaderValue::try_from(client.to_string())
                 .unwrap_or(HeaderValue::from_static("unknown")),
@@ -226,8 +226,8 @@ impl Origin {
     /// A service mesh connection. Forwarding headers pass through unchanged, as on a Docker
     /// network, because applications that trust one proxy treat the last `X-Forwarded-For` entry as
     /// the client.
-    pub fn call(ends: Ends, caller: &ComponentName) -> Self {
-        Self(Kind::Call {
+    pub fn call(ends: ConnectionInfo, caller: &ComponentName) -> Self {
+        Self(OriginKind::Mesh {
             // A component name is always a valid header value.
             caller: HeaderValue::from_str(caller.as_str())
                 .unwrap_or(HeaderValue::from_static("unknown")),
@@ -236,21 +236,23 @@ impl Origin {
     }
 
     pub(super) fn is_call(&self) -> bool {
-        matches!(&self.0, Kind::Call { .. })
+        matches!(&self.0, OriginKind::Mesh { .. })
     }
 
     /// This node itself: a schedule, a queue, an invocation. No forwarding headers are added.
     /// `event_headers` are the `maelstrom-*` headers that describe the event; they replace any that
     /// the request has.
     pub fn internal(event_headers: HeaderMap) -> Self {
-        Self(Kind::Internal(event_headers))
+        Self(OriginKind::Internal(event_headers))
     }
 
     /// Fallback host for HTTP/1.0 requests. Upstream requests use HTTP/1.1, which requires one.
     pub(super) fn host(&self) -> Option<&HeaderValue> {
         match &self.0 {
-            Kind::Connection(Connection { host, .. }) | Kind::Call { host, .. } => Some(host),
-            Kind::Internal(_) => None,
+            OriginKind::Connection(Connection { host, .. }) | OriginKind::Mesh { host, .. } => {
+                Some(host)
+            }
+            OriginKind::Internal(_) => None,
         }
     }
 
@@ -258,32 +260,32 @@ impl Origin {
     /// applications redirect requests not marked as HTTPS.
     pub(super) fn is_trusted(&self) -> bool {
         match &self.0 {
-            Kind::Connection(connection) => connection.is_trusted,
-            Kind::Call { .. } | Kind::Internal(_) => true,
+            OriginKind::Connection(connection) => connection.is_trusted,
+            OriginKind::Mesh { .. } | OriginKind::Internal(_) => true,
         }
     }
 
     /// Whether the request came through a public listener, directly or from a proxy.
     pub(super) fn is_external(&self) -> bool {
-        matches!(&self.0, Kind::Connection(_))
+        matches!(&self.0, OriginKind::Connection(_))
     }
 
     /// Whether the request comes from a source of events, not from an HTTP client.
     pub(super) fn is_internal(&self) -> bool {
-        matches!(&self.0, Kind::Internal(_))
+        matches!(&self.0, OriginKind::Internal(_))
     }
 
     /// Adds the headers that describe the origin. `headers` must contain no forwarding headers
     /// except those of a trusted proxy.
     pub(super) fn mark(&self, headers: &mut HeaderMap, host: Option<&HeaderValue>) {
         match &self.0 {
-            Kind::Call { caller, .. } => drop(headers.insert(CALLER, caller.clone())),
-            Kind::Internal(event_headers) => headers.extend(
+            OriginKind::Mesh { caller, .. } => drop(headers.insert(CALLER, caller.clone())),
+            OriginKind::Internal(event_headers) => headers.extend(
                 event_headers
                     .iter()
                     .map(|(name, value)| (name.clone(), value.clone())),
             ),
-            Kind::Connection(connection)
+            OriginKind::Connection(connection)
                 if connection.is_trusted
                     && headers
                         .keys()
@@ -291,7 +293,7 @@ impl Origin {
             {
                 connection.extend_for_proxy(headers, host);
             }
-            Kind::Connection(connection) => connection.add_for_client(headers, host),
+            OriginKind::Connection(connection) => connection.add_for_client(headers, host),
         }
     }
 }
@@ -318,14 +320,14 @@ impl Connection {
         headers.insert(FORWARDED_HOST, values.host);
     }
 
-    fn for_host(&self, host: &HeaderValue) -> ForHost {
+    fn for_host(&self, host: &HeaderValue) -> HostHeaders {
         // The port that the client used. The local port differs behind `docker run -p 80:8008` or a
         // load balancer.
         let default = match self.scheme {
             Scheme::Http => 80,
             Scheme::Https => 443,
         };
-        ForHost {
+        HostHeaders {
             // Copy to avoid retaining the connection's read buffer.
             host: HeaderValue::from_bytes(host.as_bytes()).unwrap_or_else(|_| host.clone()),
             port: port_of(host).unwrap_or(default).into(),
@@ -478,7 +480,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_replaces_the_default_which_is_this_machine() {
+    fn explicit_list_replaces_loopback_default() {
         let trusts = |list: &str, address: &str| {
             let trusted: TrustedProxies = list.parse().expect("a list");
             trusted.contains(address.parse().expect("an address"))
@@ -526,7 +528,7 @@ mod tests {
         said: &[(&'static str, &'static str)],
     ) -> HeaderMap {
         let origin = Origin::connection(
-            Ends {
+            ConnectionInfo {
                 client: ([192, 0, 2, 7], 50_000).into(),
                 local: ([127, 0, 0, 1], 8008).into(),
                 scheme: Scheme::Http,
@@ -542,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn the_forwarded_port_is_that_of_the_address_that_the_client_used() {
+    fn forwarded_port_comes_from_host_header() {
         for (host, port) in [
             ("shop.example", "80"),
             ("shop.example:9000", "9000"),
@@ -583,12 +585,12 @@ mod tests {
     }
 
     #[test]
-    fn a_trusted_address_that_says_nothing_is_the_client() {
+    fn trusted_peer_without_forwarding_headers_is_the_client() {
         assert_eq!(marked(true, "a", &[]), marked(false, "a", &[]));
     }
 
     #[test]
-    fn headers_that_a_framework_takes_for_a_forwarding_header_are_known() {
+    fn detects_forwarding_header_lookalikes() {
         for (name, expected) in [
             ("x-forwarded-for", HeaderKind::Forwarding),
             ("x-real-ip", HeaderKind::Forwarding),

@@ -25,7 +25,7 @@ use crate::proxy::upstream::{ConnectError, Destination, Upstream, dial};
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// An instance and one of its ports; `None` is its main port.
-type Key = (InstanceId, Option<u16>);
+type PoolKey = (InstanceId, Option<u16>);
 
 /// All connections to instances.
 ///
@@ -33,7 +33,7 @@ type Key = (InstanceId, Option<u16>);
 /// request only takes the lock of its own instance, for a push or a pop.
 #[derive(Debug)]
 pub struct Pool {
-    instances: ArcSwap<BTreeMap<Key, Arc<InstancePool>>>,
+    instances: ArcSwap<BTreeMap<PoolKey, Arc<InstancePool>>>,
     /// Maximum idle connections per instance.
     capacity: usize,
 }
@@ -110,7 +110,7 @@ impl Pool {
         self.remove(|key| key.0 == *instance);
     }
 
-    fn remove(&self, which: impl Fn(&Key) -> bool) {
+    fn remove(&self, which: impl Fn(&PoolKey) -> bool) {
         let before = self.instances.rcu(|instances| {
             let mut instances = BTreeMap::clone(instances);
             instances.retain(|key, _| !which(key));
@@ -133,7 +133,7 @@ impl Pool {
     /// two of them.
     pub fn sweep(&self) {
         let instances = self.instances.load_full();
-        let empty: Vec<&Key> = instances
+        let empty: Vec<&PoolKey> = instances
             .iter()
             .filter(|(_, pool)| pool.sweep())
             .map(|(id, _)| id)

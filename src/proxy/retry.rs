@@ -21,12 +21,12 @@ pub(crate) enum AttemptError {
     /// The connection failed after the request was written and before a response came.
     Lost(String),
     /// The instance has the request, but is being replaced because its health checks fail.
-    GivenUp,
+    Unhealthy,
 }
 
 /// Retry budget of one request.
 #[derive(Debug)]
-pub(crate) struct Retries {
+pub(crate) struct RetryBudget {
     left: u32,
     /// The head of a safe request, retained for one retry after it was sent.
     head: Option<request::Parts>,
@@ -34,7 +34,7 @@ pub(crate) struct Retries {
     is_sent: bool,
 }
 
-impl Retries {
+impl RetryBudget {
     /// `tries` is the maximum number of attempts. Jobs are never rerun here; that is up to their
     /// event source.
     pub(crate) fn new(tries: u32, kind: Kind, request: &Request<Payload>) -> Self {
@@ -66,11 +66,11 @@ impl Retries {
     }
 
     /// Whether the request can be retried even though it was already sent.
-    pub(crate) fn may_repeat(&self) -> bool {
+    pub(crate) fn is_replayable(&self) -> bool {
         self.head.is_some() && self.left > 0
     }
 
-    /// As [`Retries::next`], after a peer failed that may have handed the request to an instance.
+    /// As [`RetryBudget::next`], after a peer failed that may have handed the request to an instance.
     ///
     /// # Errors
     /// [`Failure::NodeLost`] if there is no next attempt.
@@ -99,7 +99,7 @@ impl Retries {
         let (request, sent, reason) = match error {
             AttemptError::Unsent(request, reason) => (Some(*request), false, reason),
             AttemptError::Lost(reason) => (self.repeated(), true, reason),
-            AttemptError::GivenUp => (self.repeated(), true, "its health checks fail".to_owned()),
+            AttemptError::Unhealthy => (self.repeated(), true, "its health checks fail".to_owned()),
         };
         let request = request
             .filter(|_| self.left > 0)
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn an_unsent_request_is_retried_as_often_as_allowed() {
-        let mut retries = Retries::new(3, Kind::Service, &request(Method::POST, "x"));
+        let mut retries = RetryBudget::new(3, Kind::Service, &request(Method::POST, "x"));
         for _ in 0..2 {
             let error =
                 AttemptError::Unsent(Box::new(request(Method::POST, "x")), "refused".into());
@@ -169,7 +169,7 @@ mod tests {
             (Method::GET, "x", false),
             (Method::POST, "", false),
         ] {
-            let mut retries = Retries::new(3, Kind::Service, &request(method.clone(), body));
+            let mut retries = RetryBudget::new(3, Kind::Service, &request(method.clone(), body));
             assert_eq!(
                 retries
                     .next(&api(), AttemptError::Lost("reset".into()))
@@ -181,13 +181,14 @@ mod tests {
             assert_eq!(second.err(), failure(true, "reset"));
         }
         let get = request(Method::GET, "");
-        let job = Retries::new(3, Kind::Job, &get).next(&api(), AttemptError::Lost("reset".into()));
+        let job =
+            RetryBudget::new(3, Kind::Job, &get).next(&api(), AttemptError::Lost("reset".into()));
         assert_eq!(job.err(), failure(true, "reset"));
         let mut once = request(Method::GET, "");
         once.headers_mut()
             .insert(DELIVERY, http::HeaderValue::from_static("at-most-once"));
-        let lost =
-            Retries::new(3, Kind::Service, &once).next(&api(), AttemptError::Lost("reset".into()));
+        let lost = RetryBudget::new(3, Kind::Service, &once)
+            .next(&api(), AttemptError::Lost("reset".into()));
         assert_eq!(lost.err(), failure(true, "reset"));
     }
 }

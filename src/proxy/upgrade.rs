@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::proxy::admission::Permit;
 use crate::proxy::hop::PeerStream;
-use crate::proxy::long_lived::LongLived;
+use crate::proxy::long_lived::LongLivedTracker;
 
 /// Buffer size per direction of a tunnel. WebSocket messages are small and there may be many
 /// tunnels, so this is tokio's default of 8 KiB.
@@ -22,7 +22,7 @@ const BUFFER: usize = 8 * 1024;
 pub(crate) struct Tunnels {
     open: AtomicUsize,
     closing: CancellationToken,
-    pub(crate) endless: Arc<LongLived>,
+    pub(crate) endless: Arc<LongLivedTracker>,
 }
 
 impl Tunnels {
@@ -62,7 +62,7 @@ impl Tunnels {
         permit: Option<&Permit>,
     ) {
         self.open.fetch_add(1, Ordering::AcqRel);
-        let _open = Open(&self.open);
+        let _open = TunnelGuard(&self.open);
         let registered = permit.map(|permit| self.endless.tunnel(permit.endpoint()));
         let stopping = async {
             match &registered {
@@ -81,9 +81,9 @@ impl Tunnels {
     }
 }
 
-struct Open<'a>(&'a AtomicUsize);
+struct TunnelGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Open<'_> {
+impl Drop for TunnelGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }

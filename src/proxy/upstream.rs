@@ -96,14 +96,14 @@ pub(crate) async fn dial(to: Destination, limit: Duration) -> Result<TcpStream, 
 /// each slow client would retain several such chunks.
 const BUFFER_MAX: usize = 64 * 1024;
 
-type Driver = http1::Connection<TokioIo<InstanceStream>, Payload>;
+type ConnectionDriver = http1::Connection<TokioIo<InstanceStream>, Payload>;
 
 /// A connection that carries one request at a time.
 pub(crate) struct Upstream {
     sender: http1::SendRequest<Payload>,
     /// `None` once the connection is closed, or if a task drives it.
-    driver: Option<Driver>,
-    task: Option<Task>,
+    driver: Option<ConnectionDriver>,
+    task: Option<AbortOnDrop>,
     /// When the head of the last response arrived.
     pub(crate) answered: Mono,
 }
@@ -144,7 +144,7 @@ impl Upstream {
     ) -> Result<Box<Self>, ConnectError> {
         let mut this = Self::open(to, limit).await?;
         if let Some(driver) = this.driver.take() {
-            this.task = Some(Task::spawn(async move {
+            this.task = Some(AbortOnDrop::spawn(async move {
                 // The error also reaches the task that waits for the response or its body.
                 driver.with_upgrades().await.ok();
             }));
@@ -183,17 +183,21 @@ impl Upstream {
 
     /// Turns the connection into the link that delivers the body. `early`: the response began
     /// before the request was fully sent.
-    pub(crate) fn into_link(mut self: Box<Self>, pool: Arc<InstancePool>, early: bool) -> Link {
+    pub(crate) fn into_link(
+        mut self: Box<Self>,
+        pool: Arc<InstancePool>,
+        early: bool,
+    ) -> BodyConnection {
         if let Some(task) = self.task.take() {
-            return Link::Task(task);
+            return BodyConnection::Task(task);
         }
         match self.driver.take() {
-            Some(driver) if early => Link::Task(Task::spawn(async move {
+            Some(driver) if early => BodyConnection::Task(AbortOnDrop::spawn(async move {
                 driver.await.ok();
             })),
             driver => {
                 self.driver = driver;
-                Link::Own(self, pool)
+                BodyConnection::Own(self, pool)
             }
         }
     }
@@ -206,7 +210,7 @@ impl Upstream {
     }
 }
 
-fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
+fn drive(driver: &mut Option<ConnectionDriver>, cx: &mut Context<'_>) {
     if let Some(connection) = driver
         && Pin::new(connection).poll(cx).is_ready()
     {
@@ -217,17 +221,17 @@ fn drive(driver: &mut Option<Driver>, cx: &mut Context<'_>) {
 
 /// The upstream connection backing a response body.
 #[derive(Debug)]
-pub(crate) enum Link {
+pub(crate) enum BodyConnection {
     /// The reader of the body drives the connection, which returns to its pool at the end.
     Own(Box<Upstream>, Arc<InstancePool>),
     /// A task drives the connection: it may switch its protocol, or the response began before the
     /// request was fully sent. Both must make progress even if nobody reads the response.
-    Task(#[expect(dead_code, reason = "held for its drop, which ends the connection")] Task),
+    Task(#[expect(dead_code, reason = "held for its drop, which ends the connection")] AbortOnDrop),
     /// A stream of a shared HTTP/2 connection.
     Stream,
 }
 
-impl Link {
+impl BodyConnection {
     pub(crate) fn poll_body(
         &mut self,
         body: &mut Incoming,
@@ -262,15 +266,15 @@ impl Link {
 
 /// A task that is aborted when its owner is dropped.
 #[derive(Debug)]
-pub(crate) struct Task(JoinHandle<()>);
+pub(crate) struct AbortOnDrop(JoinHandle<()>);
 
-impl Task {
+impl AbortOnDrop {
     pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(telemetry::spawn("upstream", work))
     }
 }
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -15,11 +15,11 @@ use crate::crdt::{Dot, Key, Kind, Registry};
 
 /// Maximum retained deletions; more than the largest components have. Needed only for the seconds
 /// until the rest of the removal has replicated.
-const KEPT: usize = 1024;
+const RETAINED_MAX: usize = 1024;
 
 /// A component's dependent row that a peer deleted.
 #[derive(Debug)]
-struct Removed {
+struct DeletedRow {
     /// All rows that one write deletes have the same dot.
     by: Dot,
     component: ComponentName,
@@ -27,9 +27,9 @@ struct Removed {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct RemovedAlong(VecDeque<Removed>);
+pub(crate) struct CascadeDeletes(VecDeque<DeletedRow>);
 
-impl RemovedAlong {
+impl CascadeDeletes {
     /// Records the deletions among `keys`. `definitions` is the state before the change.
     pub(super) fn note(&mut self, registry: &Registry, definitions: &Definitions, keys: &[Key]) {
         for key in keys {
@@ -43,10 +43,10 @@ impl RemovedAlong {
             let Some((component, restores)) = definitions.restore(key) else {
                 continue;
             };
-            if self.0.len() == KEPT {
+            if self.0.len() == RETAINED_MAX {
                 self.0.pop_front();
             }
-            self.0.push_back(Removed {
+            self.0.push_back(DeletedRow {
                 by: deleted.dot,
                 component,
                 restores,
@@ -56,7 +56,7 @@ impl RemovedAlong {
 
     /// Returns the surviving components and the edits that restore their dependent rows.
     pub(super) fn restore(&mut self, registry: &Registry) -> Vec<(ComponentName, Edit)> {
-        let lives_on = |removed: &Removed| {
+        let lives_on = |removed: &DeletedRow| {
             let key = Key::new(Kind::COMPONENT, removed.component.as_str()).ok();
             let register = key.and_then(|key| registry.register(&key));
             register.is_some_and(|register| {
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
     use crate::base::id::NodeId;
     use crate::base::time::Wall;
-    use crate::crdt::{Expect, Hlc, Register};
+    use crate::crdt::{Hlc, Register, WritePrecondition};
     use crate::model::{Component, Source};
     use crate::registry::rows::{components, sources};
 
@@ -96,10 +96,10 @@ mod tests {
 
     fn component(command: &str) -> Edit {
         let (name, doc) = ("shop".parse(), serde_json::json!({ "command": command }));
-        Edit::from(components::Put {
+        Edit::from(components::PutComponent {
             component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
-            says_kind: false,
-            expect: Expect::Any,
+            has_explicit_kind: false,
+            expect: WritePrecondition::Any,
             ends: false,
             home: None,
             serves: false,
@@ -113,7 +113,7 @@ mod tests {
             "http": { "host": format!("{name}.test") },
         });
         let source = Source::parse(&name.parse().expect("a name"), &doc);
-        sources::put(source.expect("valid"), Expect::Any)
+        sources::put(source.expect("valid"), WritePrecondition::Any)
     }
 
     fn rows(registry: &Registry) -> Vec<(Key, Register)> {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_return_only_if_they_were_removed_along_with_a_component_that_lives_on() {
+    fn restores_only_cascade_deleted_sources_of_surviving_component() {
         for (changed_at, expected) in [(500, vec!["web"]), (300, vec![])] {
             let mut one = Registry::restore(NodeId(1), Hlc::default(), []);
             edit(
@@ -139,16 +139,16 @@ mod tests {
             let removals = vec![
                 (
                     200,
-                    sources::remove("old".parse().expect("a name"), Expect::Any),
+                    sources::remove("old".parse().expect("a name"), WritePrecondition::Any),
                 ),
                 (
                     400,
-                    components::remove("shop".parse().expect("a name"), Expect::Any),
+                    components::remove("shop".parse().expect("a name"), WritePrecondition::Any),
                 ),
             ];
             edit(&mut one, removals);
             // The rows arrive one by one, the component before or after its sources.
-            let mut removed = RemovedAlong::default();
+            let mut removed = CascadeDeletes::default();
             let mut back = Vec::new();
             for (key, register) in rows(&one) {
                 two.merge(key.clone(), register);

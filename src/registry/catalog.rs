@@ -21,7 +21,7 @@ use crate::model::blob::Artifact;
 use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue};
 use crate::model::node_mode::NodeMode;
 use crate::node::ComponentDefinitions;
-use crate::proxy::components::Components;
+use crate::proxy::components::ComponentLookup;
 use crate::proxy::router::Table;
 
 /// Why a setting cannot be delivered to an instance.
@@ -57,7 +57,7 @@ pub(crate) struct Catalog {
     changed: Mutex<BTreeSet<ComponentName>>,
     has_changed: Notify,
     /// Notifies tasks that follow the runs of a schedule.
-    run_news: Mutex<BTreeMap<SourceName, watch::Sender<u64>>>,
+    run_updates: Mutex<BTreeMap<SourceName, watch::Sender<u64>>>,
 }
 
 impl Catalog {
@@ -80,7 +80,7 @@ impl Catalog {
             changes: watch::Sender::new(0),
             changed: Mutex::default(),
             has_changed: Notify::new(),
-            run_news: Mutex::default(),
+            run_updates: Mutex::default(),
         };
         catalog.route();
         catalog
@@ -102,16 +102,16 @@ impl Catalog {
     }
 
     /// Subscribes to durable changes of a schedule's run history.
-    pub(crate) fn run_news(&self, name: &SourceName) -> watch::Receiver<u64> {
-        let mut news = self.run_news.lock();
+    pub(crate) fn run_updates(&self, name: &SourceName) -> watch::Receiver<u64> {
+        let mut news = self.run_updates.lock();
         news.entry(name.clone())
             .or_insert_with(|| watch::Sender::new(0))
             .subscribe()
     }
 
     /// Notifies subscribers to a schedule's run history.
-    pub(crate) fn tell_runs(&self, name: &SourceName) {
-        let mut news = self.run_news.lock();
+    pub(crate) fn notify_runs(&self, name: &SourceName) {
+        let mut news = self.run_updates.lock();
         if let Some(sender) = news.get(name) {
             if sender.receiver_count() == 0 {
                 news.remove(name);
@@ -238,7 +238,7 @@ impl ComponentDefinitions for Catalog {
     }
 }
 
-impl Components for Catalog {
+impl ComponentLookup for Catalog {
     fn live(&self, name: &ComponentName) -> Option<(Arc<Component>, Arc<EndpointSet>)> {
         let component = Arc::clone(&self.read().component(name)?.value);
         Some((component, self.endpoint_sets.get(name)))
@@ -266,12 +266,12 @@ impl Components for Catalog {
 
 /// Up to this many items are processed on one thread: at two microseconds each they take a quarter
 /// of a millisecond, less than starting threads.
-pub(crate) const FEW: usize = 128;
+pub(crate) const PARALLEL_THRESHOLD: usize = 128;
 
 /// Order-preserving map that runs in parallel on all CPUs for large inputs.
-pub(crate) fn on_all_cores<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> Vec<O> {
+pub(crate) fn parallel_map<I: Sync, O: Send>(items: &[I], act: impl Fn(&I) -> O + Sync) -> Vec<O> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    if items.len() <= FEW || cores == 1 {
+    if items.len() <= PARALLEL_THRESHOLD || cores == 1 {
         return items.iter().map(act).collect();
     }
     let act = &act;
@@ -316,11 +316,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_all_cores_do_comes_back_in_order_whatever_its_length() {
-        for count in [0, 1, FEW, FEW + 1, 1000] {
+    fn parallel_map_preserves_order() {
+        for count in [0, 1, PARALLEL_THRESHOLD, PARALLEL_THRESHOLD + 1, 1000] {
             let items: Vec<usize> = (0..count).collect();
             assert_eq!(
-                on_all_cores(&items, |item| item * 2),
+                parallel_map(&items, |item| item * 2),
                 items.iter().map(|item| item * 2).collect::<Vec<_>>()
             );
         }

@@ -9,24 +9,28 @@ use crate::base::time::Wall;
 use crate::crdt::writer::WriteError;
 use crate::crdt::{PutError, Version, Write};
 use crate::model::cfg::{CfgKey, CfgName};
-use crate::model::{Invalid, suggest};
+use crate::model::{ValidationErrors, suggest};
 use crate::registry::audit::AuditEntry;
 
-type Check = dyn FnOnce(&Definitions, Wall) -> Result<Edited, EditError> + Send + Sync;
+type EditFn = dyn FnOnce(&Definitions, Wall) -> Result<EditOutcome, EditError> + Send + Sync;
 
 /// A registry change, validated against the definitions current when it is applied.
-pub(crate) struct Edit(Box<Check>);
+pub(crate) struct Edit(Box<EditFn>);
 
 impl Edit {
     /// `check` gets the definitions and the time. It returns the rows to write, or why the change is not
     /// possible.
     pub(crate) fn new(
-        check: impl FnOnce(&Definitions, Wall) -> Result<Edited, EditError> + Send + Sync + 'static,
+        check: impl FnOnce(&Definitions, Wall) -> Result<EditOutcome, EditError> + Send + Sync + 'static,
     ) -> Self {
         Self(Box::new(check))
     }
 
-    pub(crate) fn check(self, definitions: &Definitions, now: Wall) -> Result<Edited, EditError> {
+    pub(crate) fn check(
+        self,
+        definitions: &Definitions,
+        now: Wall,
+    ) -> Result<EditOutcome, EditError> {
         self.0(definitions, now)
     }
 }
@@ -39,7 +43,7 @@ impl fmt::Debug for Edit {
 
 /// The result of a change.
 #[derive(Debug, Default)]
-pub(crate) struct Edited {
+pub(crate) struct EditOutcome {
     /// Rows to write atomically. The registry writer consumes them and sets `version` (of the last
     /// row) and `changed`.
     pub(crate) writes: Vec<Write>,
@@ -54,7 +58,7 @@ pub(crate) struct Edited {
     pub(crate) settings: Vec<CfgName>,
 }
 
-impl Edited {
+impl EditOutcome {
     pub(super) fn of(writes: impl IntoIterator<Item = Write>) -> Self {
         Self {
             writes: writes.into_iter().collect(),
@@ -73,7 +77,7 @@ impl Edited {
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum EditError {
     #[error("{0}")]
-    Invalid(Invalid),
+    Invalid(ValidationErrors),
     #[error("{kind} {name} does not exist")]
     NotFound {
         kind: &'static str,
@@ -83,7 +87,7 @@ pub(crate) enum EditError {
     #[error(
         "event source {other} already has this host and path; change or disable one of the two"
     )]
-    Taken { other: SourceName },
+    RouteInUse { other: SourceName },
     #[error("component {name} {problem}")]
     NoRevision {
         name: ComponentName,
@@ -99,9 +103,9 @@ pub(crate) enum EditError {
     #[error("{0}")]
     Stale(PutError),
     #[error("somebody else has changed the project since the plan was made")]
-    Overtaken,
+    Conflict,
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     #[error("the change was not made, because it cannot be written to disk: {0}")]
     Disk(String),
     #[error("too many changes wait for the disk; try again in a second")]
@@ -120,7 +124,7 @@ impl From<PutError> for EditError {
             | PutError::TooLong { .. }
             | PutError::Repeated(_)
             | PutError::Encode { .. }
-            | PutError::Clock => Self::Refused(error.to_string()),
+            | PutError::Clock => Self::Rejected(error.to_string()),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::runtime::Runtime;
 
 /// An image digest could not be resolved from a registry.
 #[derive(Debug)]
-pub(crate) struct Unresolved {
+pub(crate) struct UnresolvedDigest {
     /// User-facing warning.
     pub(crate) note: String,
     /// Whether the currently pinned digest is retained.
@@ -27,7 +27,7 @@ pub(crate) async fn pin(
     catalog: &Catalog,
     name: &ComponentName,
     mut doc: Value,
-) -> (Value, Option<Unresolved>) {
+) -> (Value, Option<UnresolvedDigest>) {
     let Ok(Component {
         workload: Workload::Image(mut image),
         ..
@@ -73,7 +73,7 @@ pub(crate) async fn pin(
             format!("{}@{digest}", image.reference).into(),
         );
     }
-    (doc, note.map(|note| Unresolved { note, is_kept }))
+    (doc, note.map(|note| UnresolvedDigest { note, is_kept }))
 }
 
 /// Returns the digest pinned for the same tag in the current definition.
@@ -93,11 +93,12 @@ mod tests {
     use super::*;
     use crate::base::id::{InstanceId, NodeId};
     use crate::base::time::Wall;
-    use crate::crdt::{Expect, Hlc, Kind, Registry};
+    use crate::crdt::{Hlc, Kind, Registry, WritePrecondition};
     use crate::model::failure::Phase;
     use crate::registry::rows::{Definitions, json_row};
     use crate::runtime::{
-        BoxFuture, Found, ImageDigest, InstanceSpec, OnProgress, RuntimeError, Started,
+        AdoptedInstance, BoxFuture, ImageDigest, InstanceSpec, ProgressCallback, RunningInstance,
+        RuntimeError,
     };
 
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
@@ -121,8 +122,8 @@ mod tests {
         fn start<'a>(
             &'a self,
             _: &'a InstanceSpec,
-            _: OnProgress,
-        ) -> BoxFuture<'a, Result<Started, RuntimeError>> {
+            _: ProgressCallback,
+        ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
             unreachable!("nothing is started here")
         }
         fn freeze<'a>(&'a self, _: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>> {
@@ -139,7 +140,7 @@ mod tests {
         ) -> BoxFuture<'a, Result<(), RuntimeError>> {
             unreachable!("nothing is stopped here")
         }
-        fn adopt(&self) -> BoxFuture<'_, Result<Vec<Found>, RuntimeError>> {
+        fn adopt(&self) -> BoxFuture<'_, Result<Vec<AdoptedInstance>, RuntimeError>> {
             unreachable!("nothing is adopted here")
         }
     }
@@ -169,7 +170,7 @@ mod tests {
         if let Some(before) = before {
             let row = json_row(&before.to_doc());
             registry
-                .put(Kind::COMPONENT, "api", row, Expect::Any, Wall(1))
+                .put(Kind::COMPONENT, "api", row, WritePrecondition::Any, Wall(1))
                 .expect("written");
         }
         let secret = crate::transport::token::Secret::from_bytes([1; 32]);
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tag_is_kept_as_it_was_written_and_its_digest_is_what_runs() {
+    async fn tag_is_preserved_and_pinned_digest_runs() {
         let (component, note) = put(Ok(ONE), &catalog(None), json!({"image": "team/app:1"})).await;
         assert_eq!((runs(&component), note), (format!("team/app@{ONE}"), None));
         assert_eq!(component.to_doc()["image"], "team/app:1");
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_registry_that_is_away_makes_a_note_and_what_was_pinned_stays_so() {
+    async fn unreachable_registry_warns_and_keeps_pin() {
         let away = Err("registry docker.io cannot be reached");
         let (component, note) = put(away, &catalog(None), json!({"image": "team/app:1"})).await;
         assert_eq!(runs(&component), "team/app:1");
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_names_its_digest_or_is_never_fetched_is_left_alone() {
+    async fn digest_references_and_never_pulled_images_are_not_pinned() {
         let exact = format!("team/app@{ONE}");
         for doc in [
             json!({"image": exact}),

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use super::catalog::Catalog;
 use super::rows::{Definitions, revisions};
 use crate::admin::api::{
-    RevisionOutcome, RevisionView, RolloutNode, RolloutView, TrialView, rfc3339,
+    BakeView, RevisionOutcome, RevisionView, RolloutNode, RolloutView, rfc3339,
 };
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
-use crate::deploy::{ChangeReason, Evidence, NodeProgress, Outcome, Revision, State, progress};
+use crate::deploy::{BakeAnalysis, ChangeReason, NodeProgress, Outcome, Revision, State, progress};
 use crate::model::Component;
 use crate::node::ClusterView;
 use crate::node::status::Counters;
@@ -25,24 +25,22 @@ pub(crate) fn status(
     counters: &BTreeMap<NodeId, Counters>,
 ) -> Option<RolloutView> {
     let definitions = catalog.read();
-    let revision = revisions::in_force(&definitions, name)?;
+    let revision = revisions::current_revision(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
     let min = component.min_instances;
     let age = Clock::wall().since(revision.at());
-    let is_on_trial = definitions
-        .revisions(name)?
-        .is_on_trial(revision.number, age);
+    let is_on_trial = definitions.revisions(name)?.is_baking(revision.number, age);
     drop(definitions);
     let view = cluster.status();
     let trials = counters.values().filter_map(|one| one.trial.as_ref());
-    let evidence = Evidence::of(trials.filter(|trial| trial.version == revision.fingerprint));
+    let evidence = BakeAnalysis::of(trials.filter(|trial| trial.version == revision.fingerprint));
     // An unresponsive node must not make a failed revision look recovered.
     let is_partial = counters.iter().any(|(node, one)| {
         one.trial.is_none() && view.load(name, *node).is_some_and(|load| load.has_trial)
     });
     let (mut state, nodes) = progress(
         &revision,
-        (!component.orders.is_stopped).then_some(min),
+        (!component.overrides.is_stopped).then_some(min),
         view.instance_reports(name),
         view.start_failures(name),
     );
@@ -79,8 +77,8 @@ pub(crate) fn status(
         state = State::Failed;
     }
     Some(RolloutView {
-        trial: (is_on_trial && !component.rollout.trial.is_zero()).then(|| TrialView {
-            answers: evidence.all.answers(),
+        trial: (is_on_trial && !component.rollout.trial.is_zero()).then(|| BakeView {
+            answers: evidence.all.responses(),
             failed: evidence.all.failed,
             in_doubt: evidence.is_in_doubt(),
         }),
@@ -156,7 +154,7 @@ pub(crate) fn history(
     name: &ComponentName,
 ) -> Option<Vec<RevisionView>> {
     let entry = definitions.component(name)?;
-    let now = revisions::in_force(definitions, name)?.number;
+    let now = revisions::current_revision(definitions, name)?.number;
     let shown = |doc: &serde_json::Value| {
         Component::parse_stored(name, doc, definitions.image_volumes.of(name))
             .ok()

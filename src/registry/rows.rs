@@ -1,7 +1,7 @@
 //! Registry row kinds. Each submodule defines one kind: its number, key, merge rule, typed view,
 //! edits and audit entries. To add a kind, add a module here and a line in `kinds!`.
 //!
-//! `orders` is the smallest example with a custom merge. `put` and `remove` in `settings` show
+//! `overrides` is the smallest example with a custom merge. `put` and `remove` in `settings` show
 //! typical edits with versions and secrets.
 
 use std::collections::BTreeMap;
@@ -12,22 +12,24 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::catalog::{Catalog, on_all_cores};
+use super::catalog::{Catalog, parallel_map};
 use super::edit::{Edit, EditError};
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
-use crate::crdt::{Expect, Key, Kind, PutError, Register, Registry, Row, Sibling, Version, Write};
+use crate::crdt::{
+    Key, Kind, PutError, Register, Registry, Row, Sibling, Version, Write, WritePrecondition,
+};
 
-pub(crate) mod alert_ledgers;
 pub(crate) mod alerts;
 pub(crate) mod certificates;
 pub(crate) mod components;
-pub(crate) mod homes;
 pub(crate) mod image_volumes;
 pub(crate) mod keyring;
+pub(crate) mod node_bindings;
 pub(crate) mod node_labels;
 pub(crate) mod nodes;
-pub(crate) mod orders;
+pub(crate) mod notification_logs;
+pub(crate) mod overrides;
 pub(crate) mod projects;
 pub(crate) mod releases;
 pub(crate) mod revisions;
@@ -79,11 +81,15 @@ pub(crate) trait Rows: Default {
 
     /// The write that replaces a row. `None` deletes it.
     fn write(name: &Self::Name, row: Option<Row>) -> Result<Write, EditError> {
-        Self::write_if(name, row, Expect::Any)
+        Self::write_if(name, row, WritePrecondition::Any)
     }
 
     /// Like `write`, but conditional on `expect`.
-    fn write_if(name: &Self::Name, row: Option<Row>, expect: Expect) -> Result<Write, EditError> {
+    fn write_if(
+        name: &Self::Name,
+        row: Option<Row>,
+        expect: WritePrecondition,
+    ) -> Result<Write, EditError> {
         let key = Self::key(name)?;
         Ok(Write { key, row, expect })
     }
@@ -157,15 +163,15 @@ kinds! {
     nodes: NodeRows,
     revisions: RevisionRows,
     runs: RunRows,
-    homes: HomeRows,
-    orders: OrderRows,
+    node_bindings: NodeBindingRows,
+    overrides: OverrideRows,
     image_volumes: ImageVolumeRows,
     volume_claims: ClaimRows,
     volume_moves: MoveRows,
     projects: ProjectRows,
     releases: ReleaseRows,
     alerts: AlertRows,
-    alert_ledgers: AlertLedgerRows,
+    notification_logs: NotificationLogRows,
     certificates: CertificateRows,
     tls_keys: TlsKeyRows,
     keyring: KeyringRows,
@@ -180,12 +186,12 @@ impl Definitions {
     pub(crate) fn of(registry: &Registry) -> Self {
         let mut all = Self::default();
         let rows: Vec<(&Key, &Register)> = registry.registers().collect();
-        let read = on_all_cores(&rows, |(key, register)| {
+        let read = parallel_map(&rows, |(key, register)| {
             Definition::read(key, Some(register))
         });
         read.into_iter().flatten().for_each(|one| all.set(one));
         // All components are reconciled at startup anyway.
-        all.homes.take_changed();
+        all.node_bindings.take_changed();
         all
     }
 }

@@ -186,7 +186,7 @@ pub(crate) fn plain(value: &[u8]) -> Row {
 }
 
 /// The value of a row if it is not encrypted. A row that cannot be read counts as encrypted.
-pub(crate) fn shown(row: &Row) -> Option<Vec<u8>> {
+pub(crate) fn plaintext_value(row: &Row) -> Option<Vec<u8>> {
     match decode(row) {
         Ok(StoredValue::Plain(value)) => Some(value),
         Ok(StoredValue::Sealed { .. }) | Err(_) => None,
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_of_the_cluster_opens_a_secret_and_no_other_does() {
+    fn only_cluster_members_can_decrypt() {
         let row = seal(1, 2).encrypt(&key("A"), b"hush").expect("sealed");
         assert_eq!(seal(1, 2).decrypt(&key("A"), &row), Ok(b"hush".to_vec()));
         for other in [seal(1, 3), seal(2, 2)] {
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_in_another_row_does_not_open() {
+    fn ciphertext_is_bound_to_its_row() {
         let seal = seal(1, 2);
         let row = seal.encrypt(&key("api/A"), b"hush").expect("sealed");
         for other in ["api/B", "A", "apiA", "web/A"] {
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_is_cut_or_altered_does_not_open() {
+    fn truncated_or_tampered_ciphertext_is_rejected() {
         let seal = seal(1, 2);
         let row = seal.encrypt(&key("A"), b"hush").expect("sealed");
         for end in 0..row.bytes.len() {
@@ -270,42 +270,46 @@ mod tests {
                 "{end}"
             );
             assert_eq!(
-                shown(&altered).filter(|value| value.windows(4).any(|four| four == b"hush")),
+                plaintext_value(&altered)
+                    .filter(|value| value.windows(4).any(|four| four == b"hush")),
                 None
             );
         }
     }
 
     #[test]
-    fn the_same_secret_never_looks_the_same_and_never_like_itself() {
+    fn ciphertext_is_randomized_and_hides_plaintext() {
         let seal = seal(1, 2);
         let rows = [(); 2].map(|()| seal.encrypt(&key("A"), b"hush-hush").expect("sealed"));
         assert_ne!(rows[0], rows[1]);
         for row in &rows {
             assert!(!row.bytes.windows(4).any(|four| four == b"hush"));
-            assert_eq!(shown(row), None);
+            assert_eq!(plaintext_value(row), None);
         }
         assert_eq!(format!("{seal:?}"), "ClusterKey(hidden)");
     }
 
     #[test]
-    fn a_plain_value_is_shown_and_its_bytes_are_those_of_earlier_releases() {
+    fn plain_value_is_visible_and_encoding_is_stable() {
         let row = plain(b"ab");
         assert_eq!((row.format, &*row.bytes), (1, &[1, 0, 2, b'a', b'b'][..]));
         assert_eq!(
-            (shown(&row), seal(1, 2).decrypt(&key("A"), &row)),
+            (plaintext_value(&row), seal(1, 2).decrypt(&key("A"), &row)),
             (Some(b"ab".to_vec()), Ok(b"ab".to_vec()))
         );
     }
 
     #[test]
-    fn what_a_newer_release_wrote_is_named_as_such_and_shown_to_nobody() {
+    fn newer_format_is_reported_and_hidden() {
         let newer = Row {
             format: 2,
             ..plain(b"ab")
         };
         assert_eq!(
-            (shown(&newer), seal(1, 2).decrypt(&key("A"), &newer)),
+            (
+                plaintext_value(&newer),
+                seal(1, 2).decrypt(&key("A"), &newer)
+            ),
             (None, Err(SecretError::Newer))
         );
     }
@@ -320,10 +324,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(format in 0..3_u16, bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_do_not_panic(format in 0..3_u16, bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let row = Row { format, bytes: bytes.into() };
             let _ = seal(1, 2).decrypt(&key("A"), &row);
-            let _ = shown(&row);
+            let _ = plaintext_value(&row);
         }
     }
 }

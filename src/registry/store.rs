@@ -49,7 +49,7 @@ pub const SYNCED: &str = "synced";
 
 /// An unreadable row, preserved unchanged in the quarantine table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Quarantined {
+pub struct QuarantinedRow {
     /// The row's key, as far as it can be read.
     pub key: String,
     pub why: String,
@@ -57,7 +57,7 @@ pub struct Quarantined {
 
 /// The contents of the data directory.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedState {
     pub node: NodeId,
     /// The cluster of the node. It is random at the first start; a node that joins a cluster takes
     /// over that cluster's id.
@@ -71,7 +71,7 @@ pub struct Loaded {
     /// All rows, sorted by the hash of their key.
     pub registers: Vec<(Key, Register)>,
     /// Rows quarantined during this startup. The caller should warn about each.
-    pub quarantined: Vec<Quarantined>,
+    pub quarantined: Vec<QuarantinedRow>,
     /// Whether the directory had no database.
     pub is_first_start: bool,
 }
@@ -94,13 +94,13 @@ impl Store {
     /// Opens the data directory and bumps the incarnation. On first start, creates it with IDs
     /// derived from `seed`, which must come from the system RNG.
     ///
-    /// A full disk does not prevent startup; see [`Loaded::is_durable`]. `now` keeps the
+    /// A full disk does not prevent startup; see [`LoadedState::is_durable`]. `now` keeps the
     /// incarnation increasing even if previous ones were never persisted.
     ///
     /// # Errors
     /// The directory is locked, inaccessible, incompatible or corrupt. Never panics on file
     /// contents or overwrites an unreadable file.
-    pub fn open(dir: &Path, seed: u64, now: Wall) -> Result<(Self, Loaded), StoreError> {
+    pub fn open(dir: &Path, seed: u64, now: Wall) -> Result<(Self, LoadedState), StoreError> {
         create_dir(dir)?;
         let lock = lock(dir)?;
         let path = dir.join(DATABASE);
@@ -198,7 +198,7 @@ impl Store {
     ///
     /// # Errors
     /// Another process uses the data directory, or the file cannot be renamed.
-    pub fn put_aside(dir: &Path, why: &str, now: Wall) -> Result<PathBuf, StoreError> {
+    pub fn quarantine_database(dir: &Path, why: &str, now: Wall) -> Result<PathBuf, StoreError> {
         let _lock = lock(dir)?;
         let (path, aside) = (
             dir.join(DATABASE),
@@ -249,16 +249,18 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::commit`].
-    pub fn set_note(&mut self, name: &str, bytes: Option<&[u8]>) -> Result<(), StoreError> {
-        self.with("write", |database| file::set_note(database, name, bytes))
+    pub fn set_metadata(&mut self, name: &str, bytes: Option<&[u8]>) -> Result<(), StoreError> {
+        self.with("write", |database| {
+            file::set_metadata(database, name, bytes)
+        })
     }
 
     /// Reads a metadata key.
     ///
     /// # Errors
     /// The file is unreadable or the value is corrupt.
-    pub fn note(&mut self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        self.with("read", |database| file::note(database, name))
+    pub fn metadata(&mut self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+        self.with("read", |database| file::get_metadata(database, name))
     }
 
     /// Takes a consistent snapshot for an online backup.
@@ -284,7 +286,7 @@ impl Store {
         dir: &Path,
         node: impl FnOnce(NodeId) -> NodeId,
         notes: &[&str],
-        edit: impl FnOnce(&mut Self, Loaded) -> Result<(), E>,
+        edit: impl FnOnce(&mut Self, LoadedState) -> Result<(), E>,
     ) -> Result<(), E> {
         create_dir(dir)?;
         let lock = lock(dir)?;
@@ -326,7 +328,7 @@ impl Store {
         };
         edit(&mut store, loaded)?;
         store.database = None;
-        Ok(put_in_place(dir, &new, &path)?)
+        Ok(durable_rename(dir, &new, &path)?)
     }
 
     /// Counter incremented before and after each operation, so odd while one is in progress. Lets
@@ -479,7 +481,7 @@ fn create(dir: &Path, path: &Path, seed: u64) -> Result<(), StoreError> {
     let mut rng = Rng::from_seed(seed);
     let (node, cluster) = (NodeId(rng.next_u64()), ClusterId(rng.next_u64()));
     catch_panic(&new, "create", || file::create(&new, node, cluster))?;
-    put_in_place(dir, &new, path)
+    durable_rename(dir, &new, path)
 }
 
 fn create_dir(dir: &Path) -> Result<(), StoreError> {
@@ -524,7 +526,7 @@ fn copy_private(from: &Path, to: &Path) -> Result<(), StoreError> {
 }
 
 /// Durably renames a complete database into place.
-fn put_in_place(dir: &Path, new: &Path, path: &Path) -> Result<(), StoreError> {
+fn durable_rename(dir: &Path, new: &Path, path: &Path) -> Result<(), StoreError> {
     let moved = File::open(new)
         .and_then(|file| file.sync_all())
         .and_then(|()| fs::rename(new, path));
@@ -538,7 +540,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_that_is_not_written_changes_nothing_and_has_an_epoch_of_its_own() {
+    fn unpersisted_start_changes_nothing_and_gets_unique_epoch() {
         let dir = tempfile::tempdir().expect("a folder");
         drop(Store::open(dir.path(), 1, Wall(0)).expect("a store"));
         let start = |now, is_durable| {
@@ -559,14 +561,14 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_makes_another_node_with_the_same_notes_and_half_of_one_makes_none() {
+    fn restore_keeps_metadata_and_rejects_truncated_backup() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = |name: &str| dir.path().join(name);
         let (mut store, old) = Store::open(&path("old"), 1, Wall(5)).expect("a store");
-        store.set_note("kept", Some(b"yes")).expect("durable");
-        store.set_note("left", Some(b"yes")).expect("durable");
+        store.set_metadata("kept", Some(b"yes")).expect("durable");
+        store.set_metadata("left", Some(b"yes")).expect("durable");
         let snapshot = store.snapshot().expect("readable");
-        store.set_note("kept", Some(b"later")).expect("durable");
+        store.set_metadata("kept", Some(b"later")).expect("durable");
         snapshot.write(&path("backup"), &["kept"]).expect("written");
 
         let restore = |to: &Path| {
@@ -576,8 +578,11 @@ mod tests {
         restore(&path("new")).expect("restored");
         let (mut new, loaded) = Store::open(&path("new"), 2, Wall(5)).expect("a store");
         assert_eq!((loaded.node, loaded.cluster), (NodeId(7), old.cluster));
-        assert_eq!(new.note("kept").expect("readable"), Some(b"yes".to_vec()));
-        assert_eq!(new.note("left").expect("readable"), None);
+        assert_eq!(
+            new.metadata("kept").expect("readable"),
+            Some(b"yes".to_vec())
+        );
+        assert_eq!(new.metadata("left").expect("readable"), None);
         drop(new);
         assert!(matches!(
             restore(&path("new")),
@@ -608,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_ends_with_its_owner_although_a_process_that_is_being_started_has_a_copy() {
+    fn lock_is_released_despite_inherited_descriptor() {
         let dir = tempfile::tempdir().expect("a folder");
         let first = lock(dir.path()).expect("free");
         let copy = first.0.try_clone().expect("as a fork makes it");

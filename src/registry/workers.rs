@@ -11,7 +11,7 @@ use crate::model::component::Kind;
 
 /// Whether a definition sets `kind` explicitly. Otherwise it is a service or keeps its previous
 /// kind.
-pub(crate) fn says_kind(doc: &Value) -> bool {
+pub(crate) fn has_explicit_kind(doc: &Value) -> bool {
     doc.get("kind").is_some_and(|kind| !kind.is_null())
 }
 
@@ -20,26 +20,26 @@ pub(crate) fn says_kind(doc: &Value) -> bool {
 pub(crate) fn checked(
     definitions: &Definitions,
     new: Component,
-    says_kind: bool,
+    has_explicit_kind: bool,
 ) -> Result<Component, EditError> {
     let sources = definitions.sources.of(&new.name);
     let sources: Vec<&str> = sources.map(SourceName::as_str).collect();
     if new.kind == Kind::Worker && !sources.is_empty() {
         let (name, sources) = (&new.name, sources.join(" "));
-        return Err(EditError::Refused(format!(
+        return Err(EditError::Rejected(format!(
             "a worker gets no events, but component {name} has event sources; remove them first: \
              `maelctl es rm {sources}`"
         )));
     }
     let before = definitions.component(&new.name);
     let was_worker = before.is_some_and(|before| before.value.kind == Kind::Worker);
-    let stays = was_worker && !says_kind && sources.is_empty();
+    let stays = was_worker && !has_explicit_kind && sources.is_empty();
     Ok(new.as_worker().filter(|_| stays).unwrap_or(new))
 }
 
 /// Converts a service to a worker. `None` if there is evidence of a server: a port, health check,
 /// event source, or earlier revision that served.
-pub(crate) fn taken(definitions: &Definitions, service: &Component) -> Option<Component> {
+pub(crate) fn infer_worker(definitions: &Definitions, service: &Component) -> Option<Component> {
     let has_served = definitions.revisions(&service.name).is_some_and(|all| {
         all.iter().any(|revision| {
             let kind = revision.doc.as_ref().and_then(|doc| doc.get("kind"));
@@ -53,12 +53,12 @@ pub(crate) fn taken(definitions: &Definitions, service: &Component) -> Option<Co
 }
 
 /// Rejects an event source for a worker.
-pub(super) fn refuse_source(component: &Component) -> Result<(), EditError> {
+pub(super) fn check_accepts_events(component: &Component) -> Result<(), EditError> {
     let name = &component.name;
     if component.kind != Kind::Worker {
         return Ok(());
     }
-    Err(EditError::Refused(format!(
+    Err(EditError::Rejected(format!(
         "component {name} is a worker and gets no events; if it listens on a port, put it with \
          --kind service, and if its command is meant for one event, with --kind job"
     )))

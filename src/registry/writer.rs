@@ -11,18 +11,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::cascade::RemovedAlong;
-use super::catalog::{Catalog, FEW, on_all_cores, run_both};
-use super::edit::{Edit, EditError, Edited};
+use super::cascade::CascadeDeletes;
+use super::catalog::{Catalog, PARALLEL_THRESHOLD, parallel_map, run_both};
+use super::edit::{Edit, EditError, EditOutcome};
 use super::rows::{Definition, Definitions, runs};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId, SourceName};
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::base::wire;
-use crate::crdt::replica::{Lag, Replica, SyncState};
+use crate::crdt::replica::{Replica, ReplicationLag, SyncState};
 use crate::crdt::writer::{BATCH_MAX, Commit, Output};
-use crate::crdt::{Key, Kind, PeerChange, Registry, Writer, Written};
+use crate::crdt::{Key, Kind, PeerChange, Registry, WriteReceipt, Writer};
 use crate::registry::rows::runs::RunClaim;
 use crate::registry::store::{Snapshot, Store, StoreError};
 
@@ -34,22 +34,22 @@ const SLOW_WRITE: Duration = Duration::from_secs(2);
 const LAGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Metadata entry written to probe the disk. Larger than any row the node writes on its own.
-const TEST_NOTE: (&str, [u8; 16 * 1024]) = ("trial", [0; 16 * 1024]);
+const DISK_PROBE: (&str, [u8; 16 * 1024]) = ("trial", [0; 16 * 1024]);
 
 /// Queue slots reserved for requests that must not be dropped. Unavailable to peer frames.
-const RESERVED: usize = REQUESTS / 4;
+const RESERVED: usize = QUEUE_CAPACITY / 4;
 
 /// Throttles routing table rebuilds under load: the delay is this multiple of the last build time,
 /// capping rebuilds at 20% of a full sync.
 const ROUTE_PAUSE_FACTOR: u32 = 4;
 
 /// Request queue capacity: about one second of work at a few milliseconds per disk write.
-const REQUESTS: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
-type Reply = oneshot::Sender<Result<Edited, EditError>>;
+type Reply = oneshot::Sender<Result<EditOutcome, EditError>>;
 
 /// An edit's reply channel and the result to send once it is durable.
-type Receipt = (Option<Reply>, Edited);
+type PendingReply = (Option<Reply>, EditOutcome);
 
 /// A request to the thread.
 enum Request {
@@ -59,9 +59,9 @@ enum Request {
     /// The members of the cluster have changed.
     Peer(PeerChange),
     /// Queries the replication lag of peers.
-    Lags(Vec<NodeId>, oneshot::Sender<Vec<Lag>>),
+    Lags(Vec<NodeId>, oneshot::Sender<Vec<ReplicationLag>>),
     /// Stores a metadata entry.
-    Note(&'static str, Vec<u8>, oneshot::Sender<()>),
+    SetMetadata(&'static str, Vec<u8>, oneshot::Sender<()>),
     /// Requests a grant for an at-most-once run.
     Grant(RunClaim, oneshot::Sender<bool>),
     /// Requests a store snapshot.
@@ -82,14 +82,14 @@ impl RegistryWriter {
         store: Store,
         catalog: Arc<Catalog>,
         clock: Clock,
-        push: Push,
+        push: FrameSender,
         disk: watch::Sender<bool>,
     ) -> (Self, tokio::task::JoinHandle<()>) {
-        let (sender, requests) = mpsc::channel(REQUESTS);
+        let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
         let handle = tokio::runtime::Handle::current();
         let watch = telemetry::spawn_critical("disk", watch_disk(store.steps(), disk.clone()));
         let writer = Writer::new(replica, *disk.borrow(), clock.mono());
-        let thread = Thread {
+        let thread = WriterThread {
             writer,
             store,
             catalog,
@@ -98,8 +98,8 @@ impl RegistryWriter {
             disk,
             parsed: Vec::new(),
             disk_error: String::new(),
-            removed_along: RemovedAlong::default(),
-            routes: Routes::default(),
+            cascade_deletes: CascadeDeletes::default(),
+            routes: RouteBuildState::default(),
         };
         let run = move || {
             let _guard = telemetry::TaskGuard::critical("registry writer");
@@ -114,7 +114,7 @@ impl RegistryWriter {
         let _ = self.0.send(Request::Close).await;
     }
 
-    pub(crate) async fn edit(&self, edit: Edit) -> Result<Edited, EditError> {
+    pub(crate) async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         let (reply, answer) = oneshot::channel();
         self.0
             .try_send(Request::Edit(edit, reply))
@@ -147,7 +147,7 @@ impl RegistryWriter {
         // Encoding addresses and short names cannot fail.
         let bytes = wire::encode(value).unwrap_or_default();
         let (done, stored) = oneshot::channel();
-        let _ = self.0.send(Request::Note(name, bytes, done)).await;
+        let _ = self.0.send(Request::SetMetadata(name, bytes, done)).await;
         let _ = stored.await;
     }
 
@@ -165,7 +165,7 @@ impl RegistryWriter {
     }
 
     /// Returns the replication lag of `peers`, in order. Empty during shutdown or a disk stall.
-    pub(crate) async fn lags(&self, peers: Vec<NodeId>) -> Vec<Lag> {
+    pub(crate) async fn lags(&self, peers: Vec<NodeId>) -> Vec<ReplicationLag> {
         let (reply, answer) = oneshot::channel();
         let lags = async {
             let _ = self.0.send(Request::Lags(peers, reply)).await;
@@ -200,33 +200,33 @@ fn check_progress(before: u64, steps: &AtomicU64, disk: &watch::Sender<bool>) ->
 }
 
 /// Queues a replication frame for a peer. Returns false if the peer is unreachable or its queue is full.
-type Push = Box<dyn Fn(NodeId, Bytes) -> bool + Send>;
+type FrameSender = Box<dyn Fn(NodeId, Bytes) -> bool + Send>;
 
 /// The state of the thread.
-struct Thread {
-    writer: Writer<Receipt>,
+struct WriterThread {
+    writer: Writer<PendingReply>,
     store: Store,
     catalog: Arc<Catalog>,
     clock: Clock,
-    push: Push,
+    push: FrameSender,
     disk: watch::Sender<bool>,
     /// The rows of peers that were parsed during their commit.
     parsed: Vec<Option<Definition>>,
     /// The error of the last failed commit.
     disk_error: String,
-    removed_along: RemovedAlong,
-    routes: Routes,
+    cascade_deletes: CascadeDeletes,
+    routes: RouteBuildState,
 }
 
 /// The last build of the routing table, and whether the table is out of date.
 #[derive(Debug, Default, Clone, Copy)]
-struct Routes {
+struct RouteBuildState {
     stale: bool,
     built: Mono,
     took: Duration,
 }
 
-impl Thread {
+impl WriterThread {
     fn run(mut self, mut requests: mpsc::Receiver<Request>, handle: &tokio::runtime::Handle) {
         loop {
             let timer = self.clock.sleep_until(self.writer.poll_timeout());
@@ -243,9 +243,9 @@ impl Thread {
             for request in batch {
                 self.handle(request, &mut requests);
             }
-            self.carry_out();
+            self.drain_outputs();
             self.restore();
-            let Routes { stale, built, took } = self.routes;
+            let RouteBuildState { stale, built, took } = self.routes;
             let is_rested = self.clock.mono().since(built) >= took * ROUTE_PAUSE_FACTOR;
             if stale && (requests.is_empty() || is_rested) {
                 self.route();
@@ -260,17 +260,17 @@ impl Thread {
             Request::Peer(change) => self.writer.handle_peer(change),
             Request::Lags(peers, reply) => {
                 // Flush first, so that the response reflects durable state.
-                self.carry_out();
+                self.drain_outputs();
                 let replica = self.writer.replica();
                 let _ = reply.send(peers.into_iter().map(|peer| replica.lag(peer)).collect());
             }
             Request::Grant(claim, reply) => {
-                self.carry_out();
+                self.drain_outputs();
                 let _ = reply.send(self.grant(&claim));
             }
             Request::Snapshot(reply) => drop(reply.send(self.store.snapshot())),
-            Request::Note(name, bytes, done) => {
-                if let Err(error) = self.store.set_note(name, Some(&bytes)) {
+            Request::SetMetadata(name, bytes, done) => {
+                if let Err(error) = self.store.set_metadata(name, Some(&bytes)) {
                     tracing::warn!(%error, name, "cannot write a note to disk");
                 }
                 let _ = done.send(());
@@ -287,7 +287,7 @@ impl Thread {
         let checked = edit.check(&self.catalog.read(), now.wall);
         let written = checked.and_then(|mut edited| {
             let writes = std::mem::take(&mut edited.writes);
-            let receipt = |written: &Written, _: &Replica| {
+            let receipt = |written: &WriteReceipt, _: &Replica| {
                 edited.version = written.version;
                 edited.changed = !written.is_unchanged();
                 edited.created &= edited.changed;
@@ -297,12 +297,12 @@ impl Thread {
         });
         match written {
             Ok(keys) => self.define(read(self.writer.replica().registry(), &keys), &keys),
-            Err(error) => answer(reply, Err(error)),
+            Err(error) => send_reply(reply, Err(error)),
         }
     }
 
     /// Executes the writer's outputs in order.
-    fn carry_out(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(output) = self.writer.poll_output(self.clock.now()) {
             match output {
                 Output::Send { to, frame } => {
@@ -312,26 +312,26 @@ impl Thread {
                 }
                 Output::Commit(commit) => self.commit(commit),
                 Output::TestDisk => {
-                    let (name, bytes) = &TEST_NOTE;
-                    let written = self.store.set_note(name, Some(bytes));
-                    let removed = written.and_then(|()| self.store.set_note(name, None));
+                    let (name, bytes) = &DISK_PROBE;
+                    let written = self.store.set_metadata(name, Some(bytes));
+                    let removed = written.and_then(|()| self.store.set_metadata(name, None));
                     self.writer.handle_test(removed.is_ok(), self.clock.mono());
                 }
                 Output::Merged(keys) => {
                     let registry = self.writer.replica().registry();
-                    (self.removed_along).note(registry, &self.catalog.read(), &keys);
+                    (self.cascade_deletes).note(registry, &self.catalog.read(), &keys);
                     let parsed = std::mem::take(&mut self.parsed);
                     self.define(parsed, &keys);
                     self.announce(&keys);
-                    self.routes.stale |= !are_ledgers(&keys);
+                    self.routes.stale |= !are_history_rows(&keys);
                 }
                 Output::Acknowledge { keys, edits } => {
                     self.announce(&keys);
-                    if !are_ledgers(&keys) {
+                    if !are_history_rows(&keys) {
                         self.route();
                     }
                     for (reply, edited) in edits {
-                        answer(reply, Ok(edited));
+                        send_reply(reply, Ok(edited));
                     }
                 }
                 Output::Undone { keys, edits } => {
@@ -339,7 +339,7 @@ impl Thread {
                     self.define(read(self.writer.replica().registry(), &keys), &keys);
                     self.announce(&keys);
                     for (reply, _) in edits {
-                        answer(reply, Err(EditError::Disk(self.disk_error.clone())));
+                        send_reply(reply, Err(EditError::Disk(self.disk_error.clone())));
                     }
                 }
             }
@@ -347,7 +347,7 @@ impl Thread {
         self.report_disk();
     }
 
-    fn commit(&mut self, commit: Commit<Receipt>) {
+    fn commit(&mut self, commit: Commit<PendingReply>) {
         // Parsing many rows of peers takes as long as writing them, so both are done at the same time.
         let is_of_peers = commit.edits().len() == 0;
         let keys: Vec<Key> = commit.keys().filter(|_| is_of_peers).cloned().collect();
@@ -355,7 +355,7 @@ impl Thread {
         let saved = commit.saved.as_ref().map(SyncState::encode);
         let (changes, forgotten) = (&commit.changes, &commit.forgotten);
         self.parsed = run_both(
-            keys.len() > FEW,
+            keys.len() > PARALLEL_THRESHOLD,
             || read(registry, &keys),
             || stored = (self.store).commit_with(changes, forgotten, commit.hlc, saved.as_deref()),
         );
@@ -379,7 +379,7 @@ impl Thread {
         let started_at = self.clock.mono();
         self.catalog.route();
         let built = self.clock.mono();
-        self.routes = Routes {
+        self.routes = RouteBuildState {
             stale: false,
             built,
             took: built.since(started_at),
@@ -391,7 +391,9 @@ impl Thread {
         if self.writer.is_blocked() {
             return;
         }
-        let restored = self.removed_along.restore(self.writer.replica().registry());
+        let restored = self
+            .cascade_deletes
+            .restore(self.writer.replica().registry());
         let mut components = BTreeSet::<ComponentName>::new();
         for (component, edit) in restored {
             if components.insert(component.clone()) {
@@ -404,13 +406,13 @@ impl Thread {
             // Fire and forget. The edit is rejected if another node got there first.
             self.edit(edit, None);
         }
-        self.carry_out();
+        self.drain_outputs();
     }
 
     /// Swaps definitions into the catalog, blocking readers only for the swap.
     fn define(&self, read: Vec<Option<Definition>>, keys: &[Key]) {
         let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
-        if are_ledgers(keys) {
+        if are_history_rows(keys) {
             self.catalog.note(set)
         } else {
             self.catalog.change(set)
@@ -419,7 +421,7 @@ impl Thread {
 
     /// See [`RegistryWriter::grant`]. Denies the grant if it cannot be persisted.
     fn grant(&mut self, claim: &RunClaim) -> bool {
-        let Some(ledger) = self.catalog.read().ledger(&claim.source) else {
+        let Some(ledger) = self.catalog.read().run_history(&claim.source) else {
             return false;
         };
         runs::grant(&mut self.store, &ledger, claim, Clock::wall()).unwrap_or_else(|error| {
@@ -450,17 +452,17 @@ impl Thread {
 
 /// Whether all keys are run histories or notification logs, which change frequently and affect
 /// neither definitions nor routes.
-fn are_ledgers(keys: &[Key]) -> bool {
+fn are_history_rows(keys: &[Key]) -> bool {
     keys.iter()
-        .all(|key| [Kind::RUNS, Kind::ALERT_LEDGER].contains(&key.kind()))
+        .all(|key| [Kind::RUNS, Kind::NOTIFICATION_LOG].contains(&key.kind()))
 }
 
 /// Parses the rows under these keys.
 fn read(registry: &Registry, keys: &[Key]) -> Vec<Option<Definition>> {
-    on_all_cores(keys, |key| Definition::read(key, registry.register(key)))
+    parallel_map(keys, |key| Definition::read(key, registry.register(key)))
 }
 
-fn answer(reply: Option<Reply>, result: Result<Edited, EditError>) {
+fn send_reply(reply: Option<Reply>, result: Result<EditOutcome, EditError>) {
     if let Some(reply) = reply {
         let _ = reply.send(result);
     }
@@ -471,7 +473,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_does_not_return_counts_as_failed_and_a_row_of_fast_ones_does_not() {
+    fn stalled_write_marks_disk_unhealthy_but_fast_writes_do_not() {
         let (steps, (disk, works)) = (AtomicU64::new(0), watch::channel(true));
         let mut seen = 0;
         for step in [0, 0, 1, 3, 3 + 2, 6, 6] {

@@ -17,14 +17,14 @@ use crate::model::blob::{Artifact, CONTENT, Digest, MANIFEST_MAX, Manifest};
 use crate::model::units::round_bytes;
 
 /// How long a blob is kept after it was last needed.
-pub const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+pub const BLOB_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// Minimum retention under disk pressure. Protects new blobs, which are unreferenced until the
 /// upload completes and the release begins.
-pub const KEPT_AT_LEAST: Duration = Duration::from_secs(600);
+pub const BLOB_RETENTION_MIN: Duration = Duration::from_secs(600);
 
 /// Disk headroom in bytes reserved for the registry and logs.
-const SPARE: u64 = 16 << 20;
+const DISK_HEADROOM: u64 = 16 << 20;
 
 /// Extension of directories holding unpacked archives.
 const UNPACKED: &str = "unpacked";
@@ -45,18 +45,18 @@ pub enum BlobError {
 pub struct BlobStore(PathBuf);
 
 /// A partially written blob, deleted on drop.
-pub struct NewBlob {
+pub struct BlobWriter {
     file: NamedTempFile,
     hash: Context,
 }
 
-impl std::fmt::Debug for NewBlob {
+impl std::fmt::Debug for BlobWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.file.fmt(f)
     }
 }
 
-impl NewBlob {
+impl BlobWriter {
     /// # Errors
     /// The disk is full, or has failed.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BlobError> {
@@ -105,11 +105,11 @@ impl BlobStore {
 
     /// # Errors
     /// There is not enough free disk space for `bytes`.
-    pub fn check_room(&self, bytes: u64) -> Result<(), BlobError> {
+    pub fn check_free_space(&self, bytes: u64) -> Result<(), BlobError> {
         fs::create_dir_all(&self.0)?;
         let disk = rustix::fs::statvfs(&self.0).map_err(io::Error::from)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        let needed = bytes.saturating_add(SPARE);
+        let needed = bytes.saturating_add(DISK_HEADROOM);
         if free < needed {
             Err(BlobError::Full { free, needed })
         } else {
@@ -119,17 +119,21 @@ impl BlobStore {
 
     /// # Errors
     /// There is not enough free disk space for a blob of this size.
-    pub fn create(&self, size: u64) -> Result<NewBlob, BlobError> {
-        self.check_room(size)?;
+    pub fn create(&self, size: u64) -> Result<BlobWriter, BlobError> {
+        self.check_free_space(size)?;
         let (file, hash) = (NamedTempFile::new_in(&self.0)?, Context::new(&SHA256));
-        Ok(NewBlob { file, hash })
+        Ok(BlobWriter { file, hash })
     }
 
     /// Verifies a blob and persists it under its digest.
     ///
     /// # Errors
     /// Digest mismatch or disk failure.
-    pub fn keep(&self, NewBlob { file, hash }: NewBlob, digest: Digest) -> Result<(), BlobError> {
+    pub fn keep(
+        &self,
+        BlobWriter { file, hash }: BlobWriter,
+        digest: Digest,
+    ) -> Result<(), BlobError> {
         if hash.finish().as_ref() != digest.0 {
             return Err(BlobError::Damaged(digest));
         }
@@ -162,7 +166,7 @@ impl BlobStore {
         let folder = self.path(digest).with_extension(UNPACKED);
         if !folder.exists() {
             let archive = File::open(self.path(digest))?;
-            self.check_room(archive.metadata()?.len())?;
+            self.check_free_space(archive.metadata()?.len())?;
             let new = tempfile::tempdir_in(&self.0)?;
             let mut archive = tar::Archive::new(io::BufReader::new(archive));
             // Archive mtimes are constant, which would defeat a web server's cache validation.
@@ -195,14 +199,14 @@ impl BlobStore {
             if is_old && digest.is_none_or(|digest| !needed.contains(&digest)) {
                 removed += usize::from(digest.is_some() && blob == path);
                 // The next sweep tries again.
-                let _ = fs::remove_file(&path).or_else(|_| self.remove_folder(&path));
+                let _ = fs::remove_file(&path).or_else(|_| self.remove_dir(&path));
             }
         }
         removed
     }
 
     /// Renames a directory before deleting it, so that a partial one is never used.
-    fn remove_folder(&self, path: &Path) -> io::Result<()> {
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let doomed = path.with_extension("removed");
         fs::rename(path, &doomed)?;
         fs::remove_dir_all(doomed)
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_with_another_digest_leave_nothing_behind() {
+    fn digest_mismatch_leaves_no_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::new(dir.path());
         let mut new = store.create(3).expect("room");
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nothing_names_goes_after_a_day_with_its_unpacked_files() {
+    fn unreferenced_blobs_and_unpacked_files_are_collected_after_a_day() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::new(dir.path());
         let mut archive = tar::Builder::new(Vec::new());
@@ -253,9 +257,15 @@ mod tests {
         assert_eq!(fs::read(&content).expect("a file"), b"hi");
 
         let needed = [named].into();
-        assert_eq!(store.sweep(&needed, KEPT_FOR, begun.after(KEPT_FOR / 2)), 0);
+        assert_eq!(
+            store.sweep(&needed, BLOB_RETENTION, begun.after(BLOB_RETENTION / 2)),
+            0
+        );
         assert!(content.exists());
-        assert_eq!(store.sweep(&needed, KEPT_FOR, begun.after(KEPT_FOR)), 1);
+        assert_eq!(
+            store.sweep(&needed, BLOB_RETENTION, begun.after(BLOB_RETENTION)),
+            1
+        );
         assert!(!content.exists() && store.path(named).exists());
     }
 

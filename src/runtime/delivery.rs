@@ -24,7 +24,7 @@ const EXIT_CODE: &str = "maelstrom-exit-code";
 const RESULT_MAX: usize = 128 * 1024;
 
 /// Response timeout. Supervisors respond within a millisecond unless the host is overloaded.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Execution status of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub enum JobState {
 
 /// Signal used to stop a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EndSignal {
+pub enum TerminationSignal {
     /// SIGINT, as from Ctrl-C.
     Interrupt,
     Terminate,
@@ -45,7 +45,11 @@ pub enum EndSignal {
 
 /// Queries the job at `address` for delivery `id`, optionally signaling it. `None` if it handles
 /// another event or does not respond.
-pub async fn ask(address: SocketAddr, id: &str, end: Option<EndSignal>) -> Option<JobState> {
+pub async fn query_job(
+    address: SocketAddr,
+    id: &str,
+    end: Option<TerminationSignal>,
+) -> Option<JobState> {
     let exchanged = async {
         let mut request = http::Request::get("/").header(HOST, LOCALHOST);
         request = request.header(TAKEN, id);
@@ -53,8 +57,8 @@ pub async fn ask(address: SocketAddr, id: &str, end: Option<EndSignal>) -> Optio
             request = request.header(
                 END,
                 match signal {
-                    EndSignal::Interrupt => "INT",
-                    EndSignal::Terminate => "TERM",
+                    TerminationSignal::Interrupt => "INT",
+                    TerminationSignal::Terminate => "TERM",
                 },
             );
         }
@@ -79,7 +83,7 @@ pub async fn ask(address: SocketAddr, id: &str, end: Option<EndSignal>) -> Optio
             _ = &mut connection => answer.await,
         }
     };
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, exchanged).await;
+    let answer = tokio::time::timeout(RESPONSE_TIMEOUT, exchanged).await;
     answer.ok().flatten()
 }
 

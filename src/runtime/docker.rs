@@ -14,16 +14,17 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::exec::Pipes;
-use super::files::Files;
+use super::files::InstanceFiles;
 use super::freezer::Freezer;
 use super::{
-    Blobs, BoxFuture, Found, ImageDigest, InstanceSpec, LogBook, OnProgress, Owner, Runtime,
-    RuntimeError, RuntimeEvent, Started, VolumeState, VolumeWriter, listening,
+    AdoptedInstance, BlobFetcher, BoxFuture, ImageDigest, InstanceOwner, InstanceSpec, LogStore,
+    ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, VolumeState,
+    VolumeWriter, listening,
 };
 use crate::base::id::{InstanceId, NodeId};
 use crate::model::component::Image;
 use crate::model::failure::Phase;
-use crate::model::instance::Usage;
+use crate::model::instance::ResourceUsage;
 use crate::model::session::Exec;
 use crate::runtime::{CheckError, ExecError};
 
@@ -34,33 +35,33 @@ mod client;
 mod copier;
 mod create;
 mod digest;
-mod ending;
 mod events;
 mod exec;
 mod image;
+mod image_load;
 mod instance;
+mod local_image;
 mod login;
 mod marker;
 mod network;
-mod own_image;
 mod parent;
 mod pull;
 mod retry;
 mod signals;
 mod start;
-mod stored;
+mod termination;
 mod volumes;
 
-pub use copier::{Copier, CopyError, Imported};
+pub use copier::{CopyError, PendingImport, VolumeCopier};
 pub use create::{
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
 };
 
-use client::{CallError, Client, SLOW};
-use image::Images;
-use instance::{Frozen, Table};
+use client::{CallError, Client, LONG_TIMEOUT};
+use image::ImageCache;
+use instance::{ContainerTable, FreezeState};
 use network::PrivateNetwork;
-use pull::Pulls;
+use pull::ImagePuller;
 
 use super::process::tree;
 
@@ -72,15 +73,15 @@ pub struct DockerRuntime(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     client: Arc<Client>,
-    owner: Owner,
-    logs: Arc<LogBook>,
+    owner: InstanceOwner,
+    logs: Arc<LogStore>,
     events: mpsc::Sender<RuntimeEvent>,
-    table: Table,
-    pulls: Pulls,
-    images: Images,
-    files: Files,
+    table: ContainerTable,
+    pulls: ImagePuller,
+    images: ImageCache,
+    files: InstanceFiles,
     network: PrivateNetwork,
-    parent: parent::Parent,
+    parent: parent::ParentCgroup,
     /// Total memory limit for all containers, in bytes.
     memory: std::sync::OnceLock<u64>,
     /// The engine's default log driver.
@@ -106,8 +107,8 @@ impl DockerRuntime {
     pub async fn connect(
         host: Option<&str>,
         data_dir: &Path,
-        owner: Owner,
-        logs: Arc<LogBook>,
+        owner: InstanceOwner,
+        logs: Arc<LogStore>,
         events: mpsc::Sender<RuntimeEvent>,
     ) -> Result<Self, RuntimeError> {
         tracing::debug!(?host, ?data_dir, "connecting to Docker");
@@ -115,7 +116,7 @@ impl DockerRuntime {
             .await
             .map_err(|error| error.at(Phase::Start))?;
         let info = client
-            .call("info", SLOW, async |docker| docker.info().await)
+            .call("info", LONG_TIMEOUT, async |docker| docker.info().await)
             .await;
         let info = info.map_err(|error| error.at(Phase::Start))?;
         let shared = Arc::new(Shared {
@@ -123,12 +124,12 @@ impl DockerRuntime {
             owner,
             logs,
             events,
-            table: Table::default(),
-            pulls: Pulls::default(),
-            images: Images::default(),
-            files: Files::new(&owner),
+            table: ContainerTable::default(),
+            pulls: ImagePuller::default(),
+            images: ImageCache::default(),
+            files: InstanceFiles::new(&owner),
             network: PrivateNetwork::default(),
-            parent: parent::Parent::new(
+            parent: parent::ParentCgroup::new(
                 owner.node,
                 info.cgroup_driver == Some(SystemInfoCgroupDriverEnum::SYSTEMD),
             ),
@@ -169,30 +170,30 @@ impl Runtime for DockerRuntime {
         "docker"
     }
 
-    fn processor(&self) -> &'static str {
+    fn architecture(&self) -> &'static str {
         self.0.processor
     }
 
-    fn files(&self) -> Option<&Files> {
+    fn files(&self) -> Option<&InstanceFiles> {
         Some(&self.0.files)
     }
 
-    fn set_blobs(&self, blobs: std::sync::Weak<dyn Blobs>) {
+    fn set_blobs(&self, blobs: std::sync::Weak<dyn BlobFetcher>) {
         _ = self.0.pulls.blobs.set(blobs);
     }
 
     fn exposed_ports<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Vec<u16>> {
         Box::pin(async move {
-            let own = own_image::find(&self.0.client, image).await;
+            let own = local_image::find(&self.0.client, image).await;
             let facts = self
                 .0
                 .images
-                .facts(&self.0.client, own.as_ref().unwrap_or(image));
+                .metadata(&self.0.client, own.as_ref().unwrap_or(image));
             facts.await.map(|facts| facts.ports).unwrap_or_default()
         })
     }
 
-    fn confine(&self, confinement: super::Confinement) {
+    fn confine(&self, confinement: super::IsolationConfig) {
         if let Some(bytes) = confinement.memory.filter(|_| self.0.client.is_local()) {
             _ = self.0.memory.set(bytes);
         }
@@ -271,16 +272,19 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn copier(&self) -> Option<Copier> {
-        Some(Copier(Arc::clone(&self.0)))
+    fn copier(&self) -> Option<VolumeCopier> {
+        Some(VolumeCopier(Arc::clone(&self.0)))
     }
 
     fn remove_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
             let options: Option<RemoveImageOptions> = None;
-            let call = self.0.client.call("remove image", SLOW, async |docker| {
-                docker.remove_image(name, options, None).await
-            });
+            let call = self
+                .0
+                .client
+                .call("remove image", LONG_TIMEOUT, async |docker| {
+                    docker.remove_image(name, options, None).await
+                });
             call.await.map(drop).map_err(|error| error.at(Phase::Pull))
         })
     }
@@ -288,8 +292,8 @@ impl Runtime for DockerRuntime {
     fn start<'a>(
         &'a self,
         spec: &'a InstanceSpec,
-        progress: OnProgress,
-    ) -> BoxFuture<'a, Result<Started, RuntimeError>> {
+        progress: ProgressCallback,
+    ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
         let (shared, spec) = (Arc::clone(&self.0), spec.clone());
         // Spawned for cancellation safety: anything created is cleaned up even if the caller is
         // cancelled.
@@ -325,7 +329,7 @@ impl Runtime for DockerRuntime {
         let (shared, id, signal) = (Arc::clone(&self.0), id.clone(), signal.to_owned());
         // Spawned so that the stop completes even if the caller is cancelled.
         let task = crate::base::telemetry::spawn("docker-stop", async move {
-            ending::stop(&shared, &id, &signal, grace).await
+            termination::stop(&shared, &id, &signal, grace).await
         });
         Box::pin(async move { task.await.unwrap_or_else(|_| Err(panicked())) })
     }
@@ -387,7 +391,7 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn run_beside<'a>(
+    fn run_in_instance<'a>(
         &'a self,
         spec: &'a InstanceSpec,
         _: SocketAddr,
@@ -411,20 +415,20 @@ impl Runtime for DockerRuntime {
         Box::pin(exec::start(&self.0, &spec.id, exec))
     }
 
-    fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Usage>> {
+    fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<ResourceUsage>> {
         Box::pin(async move {
             let instance = self.0.table.get(id)?;
             self.0.client.usage(instance.container()?).await
         })
     }
 
-    fn adopt(&self) -> BoxFuture<'_, Result<Vec<Found>, RuntimeError>> {
+    fn adopt(&self) -> BoxFuture<'_, Result<Vec<AdoptedInstance>, RuntimeError>> {
         Box::pin(async move {
             let found = adopt::adopt(&self.0)
                 .await
                 .map_err(|error| error.at(Phase::Start))?;
             if !self.0.adopted.swap(true, Ordering::AcqRel) {
-                adopt::name_foreign(&self.0).await;
+                adopt::warn_about_foreign(&self.0).await;
             }
             Ok(found)
         })
@@ -445,7 +449,7 @@ impl Runtime for DockerRuntime {
             for &node in gone.iter().filter(|node| **node != self.0.owner.node) {
                 let left = events::list(
                     &self.0,
-                    &Owner {
+                    &InstanceOwner {
                         node,
                         ..self.0.owner
                     },
@@ -470,13 +474,13 @@ impl Shared {
         if instance.is_stopping() {
             return Err(unknown(id));
         }
-        if *frozen != Frozen::No {
+        if *frozen != FreezeState::No {
             return Ok(());
         }
         if let Some(freezer) = self.freezer(instance.pid(), container) {
             match freezer.freeze().await {
                 Ok(()) => {
-                    *frozen = Frozen::File(freezer);
+                    *frozen = FreezeState::File(freezer);
                     return Ok(());
                 }
                 Err(error) => {
@@ -489,12 +493,12 @@ impl Shared {
         }
         let paused = self
             .client
-            .call("pause", SLOW, async |docker| {
+            .call("pause", LONG_TIMEOUT, async |docker| {
                 docker.pause_container(container).await
             })
             .await;
         paused.map_err(|error| error.at(Phase::Ready))?;
-        *frozen = Frozen::Paused;
+        *frozen = FreezeState::Paused;
         Ok(())
     }
 
@@ -511,7 +515,7 @@ impl Shared {
         let found = self.client.inspect(container).await;
         let state = found.ok().and_then(|found| found.state).unwrap_or_default();
         if state.paused == Some(true) {
-            let call = self.client.call("unpause", SLOW, async |docker| {
+            let call = self.client.call("unpause", LONG_TIMEOUT, async |docker| {
                 docker.unpause_container(container).await
             });
             drop(call.await);
@@ -524,10 +528,10 @@ impl Shared {
 }
 
 /// Thaws a container using the mechanism that froze it. A running container is not an error.
-async fn thaw(shared: &Shared, container: &str, frozen: &mut Frozen) -> Result<(), CallError> {
+async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Result<(), CallError> {
     match frozen {
-        Frozen::No => return Ok(()),
-        Frozen::File(freezer) => match freezer.thaw() {
+        FreezeState::No => return Ok(()),
+        FreezeState::File(freezer) => match freezer.thaw() {
             Ok(()) => {}
             // The cgroup disappears with its last process.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -540,8 +544,8 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut Frozen) -> Result<(
                 });
             }
         },
-        Frozen::Paused => {
-            let call = shared.client.call("unpause", SLOW, async |docker| {
+        FreezeState::Paused => {
+            let call = shared.client.call("unpause", LONG_TIMEOUT, async |docker| {
                 docker.unpause_container(container).await
             });
             match call.await {
@@ -553,7 +557,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut Frozen) -> Result<(
             }
         }
     }
-    *frozen = Frozen::No;
+    *frozen = FreezeState::No;
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{Found, InstanceSpec, supervisor};
+use super::{AdoptedInstance, InstanceSpec, supervisor};
 use crate::model::Component;
 use crate::model::component::{Kind, Volume, VolumeKind, Workload};
 use crate::model::session::Exec;
@@ -53,7 +53,7 @@ impl InstanceSpec {
         let mut component = Component::clone(&self.component);
         match &mut component.workload {
             Workload::Command(command) => {
-                let program = supervisor::of_this_machine().display().to_string();
+                let program = supervisor::host_binary().display().to_string();
                 command.argv = vec![program, IDLE.to_owned()];
                 // The port may be in use by another instance.
                 (component.kind, component.port) = (Kind::Worker, None);
@@ -85,7 +85,7 @@ impl InstanceSpec {
     }
 }
 
-impl Found {
+impl AdoptedInstance {
     /// Whether this is a temporary instance from an exec session of a previous daemon.
     pub fn is_temporary(&self) -> bool {
         self.version == TEMPORARY

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::names::Names;
-use super::{InstanceSpec, Owner, RuntimeError};
+use super::mesh_names::MeshNames;
+use super::{InstanceOwner, InstanceSpec, RuntimeError};
 use crate::base::id::InstanceId;
-use crate::model::cfg::Delivery;
+use crate::model::cfg::InjectionMode;
 use crate::model::failure::Phase;
 
 /// Common tmpfs mount points.
@@ -34,9 +34,9 @@ const CALLS: &str = "calls";
 
 /// The user that needs read access to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reader {
+pub(super) enum FileAccess {
     /// The user of the daemon.
-    Us,
+    Daemon,
     /// Another local user, by UID and GID.
     User(u32, u32),
     /// Any user, because an image may run as any. The parent directory keeps the other users of
@@ -56,12 +56,12 @@ pub(super) struct SettingsFiles {
     /// the file.
     pub(super) variables: Vec<(String, String)>,
     /// The instance's mesh names and the directory that stores them.
-    pub(super) calls: Option<(Names, PathBuf)>,
+    pub(super) calls: Option<(MeshNames, PathBuf)>,
 }
 
 /// The settings files of all instances of one owner.
 #[derive(Debug)]
-pub struct Files {
+pub struct InstanceFiles {
     /// The parent of the instances' directories; `None` without a file system in memory.
     root: Option<PathBuf>,
     /// Held while directories are created or removed, so that the root is not removed while an
@@ -74,9 +74,9 @@ fn failed(reason: String) -> RuntimeError {
     RuntimeError::new(Phase::Start, reason)
 }
 
-impl Files {
+impl InstanceFiles {
     /// Directories are created lazily.
-    pub(super) fn new(owner: &Owner) -> Self {
+    pub(super) fn new(owner: &InstanceOwner) -> Self {
         let in_memory =
             |dir: &&str| rustix::fs::statfs(*dir).is_ok_and(|stat| is_memory(stat.f_type));
         let dir = IN_MEMORY
@@ -90,7 +90,7 @@ impl Files {
         }
     }
 
-    /// The instances that may have [`Names`], each with the directory for [`Names::read`].
+    /// The instances that may have [`MeshNames`], each with the directory for [`MeshNames::read`].
     pub fn callers(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
         self.instances().map(|(id, dir)| (id, dir.join(CALLS)))
     }
@@ -116,10 +116,11 @@ impl Files {
     pub(super) fn write_files(
         &self,
         spec: &InstanceSpec,
-        reader: Reader,
+        reader: FileAccess,
         own_ports: &[u16],
     ) -> Result<SettingsFiles, RuntimeError> {
-        let has_files = (spec.cfg.iter()).any(|given| matches!(given.to, Delivery::File { .. }));
+        let has_files =
+            (spec.cfg.iter()).any(|given| matches!(given.to, InjectionMode::File { .. }));
         let Some(root) = &self.root else {
             if !has_files && spec.component.uses.is_empty() {
                 return Ok(SettingsFiles::default());
@@ -131,7 +132,7 @@ impl Files {
                 IN_MEMORY.join(" or ")
             )));
         };
-        let names = Names::of(spec);
+        let names = MeshNames::of(spec);
         if !has_files && names.is_none() {
             return Ok(SettingsFiles::default());
         }
@@ -156,22 +157,27 @@ impl Files {
         })
     }
 
-    fn write(&self, root: &Path, spec: &InstanceSpec, reader: Reader) -> io::Result<SettingsFiles> {
+    fn write(
+        &self,
+        root: &Path,
+        spec: &InstanceSpec,
+        reader: FileAccess,
+    ) -> io::Result<SettingsFiles> {
         let (dir_mode, file_mode) = match reader {
-            Reader::Us => (0o700, 0o400),
-            Reader::User(..) => (0o710, 0o400),
-            Reader::Anyone => (0o755, 0o444),
+            FileAccess::Daemon => (0o700, 0o400),
+            FileAccess::User(..) => (0o710, 0o400),
+            FileAccess::Anyone => (0o755, 0o444),
         };
         let (uid, gid) = match reader {
-            Reader::User(uid, gid) => (Some(uid), Some(gid)),
-            Reader::Us | Reader::Anyone => (None, None),
+            FileAccess::User(uid, gid) => (Some(uid), Some(gid)),
+            FileAccess::Daemon | FileAccess::Anyone => (None, None),
         };
         let instance_dir = root.join(spec.id.as_str());
         let (named, placed) = (instance_dir.join(NAMED), instance_dir.join("placed"));
         {
             let _changing = self.changing.lock();
             create_root(root)?;
-            if reader != Reader::Us {
+            if reader != FileAccess::Daemon {
                 fs::set_permissions(
                     root,
                     fs::Permissions::from_mode(if uid.is_some() { 0o711 } else { 0o700 }),
@@ -197,7 +203,7 @@ impl Files {
         }
         let mut all = SettingsFiles::default();
         for given in &spec.cfg {
-            let Delivery::File { path, variable } = &given.to else {
+            let InjectionMode::File { path, variable } = &given.to else {
                 continue;
             };
             let file = if path.starts_with('/') {
@@ -228,8 +234,8 @@ impl Files {
     /// Returns the locations of files previously written by [`Self::write_files`].
     pub(super) fn placed(&self, spec: &InstanceSpec) -> SettingsFiles {
         let files = spec.cfg.iter().filter_map(|given| match &given.to {
-            Delivery::File { path, variable } => Some((path, variable)),
-            Delivery::Variable(_) => None,
+            InjectionMode::File { path, variable } => Some((path, variable)),
+            InjectionMode::Variable(_) => None,
         });
         let files: Vec<_> = files.collect();
         let variables = files
@@ -243,7 +249,7 @@ impl Files {
             variables: variables.collect(),
             calls: self.root.as_ref().and_then(|root| {
                 let dir = root.join(spec.id.as_str()).join(CALLS);
-                Some((Names::read(&dir)?, dir))
+                Some((MeshNames::read(&dir)?, dir))
             }),
         }
     }
@@ -328,15 +334,15 @@ mod tests {
     }
 
     fn file(path: &str, value: &str) -> SettingValue {
-        let to = Delivery::File {
+        let to = InjectionMode::File {
             path: path.into(),
             variable: Some("P".into()),
         };
         SettingValue::new(to, value.as_bytes()).expect("a value")
     }
 
-    fn files(dir: &Path) -> Files {
-        Files {
+    fn files(dir: &Path) -> InstanceFiles {
+        InstanceFiles {
             root: Some(dir.join("root")),
             changing: Mutex::default(),
             has_new_caller: Notify::new(),
@@ -349,7 +355,7 @@ mod tests {
 
     #[test]
     fn the_default_root_is_in_memory_and_belongs_to_this_node() {
-        let files = Files::new(&Owner {
+        let files = InstanceFiles::new(&InstanceOwner {
             node: NodeId(7),
             cluster: ClusterId(8),
         });
@@ -375,8 +381,10 @@ mod tests {
                 file("/etc/c", "three"),
             ]
         };
-        for (reader, inner, of_file) in [(Reader::Us, 0o700, 0o400), (Reader::Anyone, 0o755, 0o444)]
-        {
+        for (reader, inner, of_file) in [
+            (FileAccess::Daemon, 0o700, 0o400),
+            (FileAccess::Anyone, 0o755, 0o444),
+        ] {
             let spec = spec(given());
             let placed = files.write_files(&spec, reader, &[]).expect("placed");
             let named = placed.dir.expect("a named one");
@@ -404,18 +412,19 @@ mod tests {
     #[test]
     fn without_files_nothing_is_created_and_without_memory_files_are_refused() {
         let dir = tempfile::tempdir().expect("a directory");
-        let variable = SettingValue::new(Delivery::Variable("A".into()), b"x").expect("a text");
+        let variable =
+            SettingValue::new(InjectionMode::Variable("A".into()), b"x").expect("a text");
         files(dir.path())
-            .write_files(&spec(vec![variable]), Reader::Us, &[])
+            .write_files(&spec(vec![variable]), FileAccess::Daemon, &[])
             .expect("nothing to do");
         assert!(!dir.path().join("root").exists());
-        let none = Files {
+        let none = InstanceFiles {
             root: None,
             changing: Mutex::default(),
             has_new_caller: Notify::new(),
         };
         let error = none
-            .write_files(&spec(vec![file("a", "hush")]), Reader::Us, &[])
+            .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, &[])
             .expect_err("no place");
         assert!(
             error.reason.contains("component api") && error.reason.contains("tmpfs"),
@@ -431,7 +440,7 @@ mod tests {
         fs::create_dir(&elsewhere).expect("a directory");
         std::os::unix::fs::symlink(&elsewhere, &root).expect("a link");
         let error = files
-            .write_files(&spec(vec![file("a", "hush")]), Reader::Us, &[])
+            .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, &[])
             .expect_err("a link");
         assert!(
             error.reason.contains("other users can access") && !error.reason.contains("hush"),
@@ -443,7 +452,7 @@ mod tests {
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("ours");
         assert!(
             files
-                .write_files(&spec(vec![file("a", "hush")]), Reader::Us, &[])
+                .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, &[])
                 .is_err()
         );
     }
@@ -460,7 +469,9 @@ mod tests {
             }
         });
         for spec in [&one, &other] {
-            files.write_files(spec, Reader::Us, &[]).expect("placed");
+            files
+                .write_files(spec, FileAccess::Daemon, &[])
+                .expect("placed");
         }
         files.sweep(|id| *id == other.id);
         let left = fs::read_dir(dir.path().join("root"))

@@ -10,7 +10,7 @@ use procfs::{FromRead as _, ProcessCGroups};
 
 /// How long a freeze may take. The kernel freezes a few hundred processes in well under a
 /// millisecond; a process in uninterruptible IO takes as long as its disk.
-const SETTLE: Duration = Duration::from_secs(2);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Poll interval while waiting for all processes to freeze.
 const POLL: Duration = Duration::from_millis(1);
@@ -99,7 +99,7 @@ impl Freezer {
     /// fails or takes too long.
     pub(super) async fn freeze(&self) -> io::Result<()> {
         self.set(true)?;
-        let settled = tokio::time::timeout(SETTLE, async {
+        let settled = tokio::time::timeout(FREEZE_TIMEOUT, async {
             while !self.is_still()? {
                 tokio::time::sleep(POLL).await;
                 // A cgroup v1 freezer may stay in FREEZING until the state is written again.
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_group_is_found_in_both_versions_and_with_both_drivers() {
+    fn cgroup_is_found_for_v1_v2_and_both_drivers() {
         let v1 =
             format!("12:memory:/docker/{ID}\n3:cpu,freezer:/docker/{ID}\n0::/system.slice/x\n");
         assert_eq!(
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_of_something_else_is_never_frozen() {
+    fn foreign_process_is_never_frozen() {
         assert_eq!(
             control("0::/system.slice/sshd.service\n3:freezer:/\n"),
             None

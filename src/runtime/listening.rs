@@ -152,7 +152,7 @@ fn listeners(pid: Option<i64>) -> Vec<Listener> {
         Some(pid) => table(&pid.to_string()),
         None => sock_diag::listeners().unwrap_or_else(|_| table("self")),
     };
-    all.retain(|listener| !super::names::is_name(&listener.address));
+    all.retain(|listener| !super::mesh_names::is_mesh_address(&listener.address));
     all
 }
 
@@ -186,16 +186,16 @@ fn table(pid: &str) -> Vec<Listener> {
 
 /// Recommended action for an instance that is not responding yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Advice {
+pub enum PortDiagnosis {
     /// Keep waiting: the instance listens on the expected address, or is not listening yet.
     Wait,
     /// Send requests to this address instead, the only one the instance listens on.
     Use(SocketAddr),
     /// It listens elsewhere, possibly on purpose. Holds a hint for the user.
-    Tell(String),
+    Warn(String),
     /// It listens on the right port but an unreachable address, as some databases do during
     /// initialization. Holds a hint for the user.
-    Refuse(String),
+    Unreachable(String),
 }
 
 /// Compares where an instance listens with where requests are sent (`expected`). `is_chosen` says
@@ -206,7 +206,7 @@ pub fn advise(
     listening: &[SocketAddr],
     is_chosen: bool,
     is_container: bool,
-) -> Advice {
+) -> PortDiagnosis {
     let reaches = |ip: IpAddr| {
         let ip = ip.to_canonical();
         // An IPv6 wildcard socket also accepts IPv4, unless it is set to IPv6 only; then the
@@ -218,14 +218,14 @@ pub fn advise(
             .iter()
             .any(|found| found.port() == expected.port() && reaches(found.ip()))
     {
-        return Advice::Wait;
+        return PortDiagnosis::Wait;
     }
     let is_outside =
         |found: &&SocketAddr| !(is_container && found.ip().to_canonical().is_loopback());
     let outside: Vec<SocketAddr> = listening.iter().filter(is_outside).copied().collect();
     // In some languages, a program that listens on `localhost` gets ::1.
     if let Some(found) = outside.iter().find(|found| found.port() == expected.port()) {
-        return Advice::Use(with_port(*found, expected));
+        return PortDiagnosis::Use(with_port(*found, expected));
     }
     let ports: BTreeSet<u16> = outside.iter().map(SocketAddr::port).collect();
     let first = ports.first().copied();
@@ -238,16 +238,16 @@ pub fn advise(
     let mut inside = listening.iter().map(SocketAddr::port);
     match (first, ports.len()) {
         (None, _) if inside.any(|port| port == expected.port()) => {
-            Advice::Refuse(text(expected.port()))
+            PortDiagnosis::Unreachable(text(expected.port()))
         }
-        (None, _) => Advice::Tell(text(listening[0].port())),
+        (None, _) => PortDiagnosis::Warn(text(listening[0].port())),
         (Some(port), 1) if !is_chosen => {
             let found = outside
                 .iter()
                 .find(|found| reaches(found.ip()))
                 .or_else(|| outside.first());
-            found.map_or(Advice::Wait, |found| {
-                Advice::Use(with_port(SocketAddr::new(found.ip(), port), expected))
+            found.map_or(PortDiagnosis::Wait, |found| {
+                PortDiagnosis::Use(with_port(SocketAddr::new(found.ip(), port), expected))
             })
         }
         _ => {
@@ -262,7 +262,7 @@ pub fn advise(
             } else {
                 "start it with --port $PORT, or "
             };
-            Advice::Tell(format!(
+            PortDiagnosis::Warn(format!(
                 "the program listens on port {list}, not on {}: {how}set --port {first} on the \
                  component",
                 expected.port()
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_cannot_be_seen_does_not_pass_for_one_where_nobody_listens() {
+    fn inaccessible_namespace_is_not_reported_as_empty() {
         let _listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let ours = of_network(i64::from(std::process::id())).expect("our own network");
         assert!(!ours.is_empty());
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_and_proc_name_the_same_sockets() {
+    fn netlink_and_procfs_agree() {
         let listeners =
             ["127.0.0.1:0", "[::1]:0"].map(|one| TcpListener::bind(one).expect("a port"));
         let ports = listeners.map(|one| (one.local_addr().expect("an address").port(), one));
@@ -357,18 +357,18 @@ mod tests {
                 is_container,
             )
         };
-        let at = |text: &str| Advice::Use(text.parse().expect("an address"));
+        let at = |text: &str| PortDiagnosis::Use(text.parse().expect("an address"));
         let program =
             |listening: &[&str], is_chosen| check("127.0.0.1:4000", listening, is_chosen, false);
-        assert_eq!(program(&[], false), Advice::Wait);
+        assert_eq!(program(&[], false), PortDiagnosis::Wait);
         assert_eq!(
             program(&["127.0.0.1:4000", "127.0.0.1:9"], false),
-            Advice::Wait
+            PortDiagnosis::Wait
         );
-        assert_eq!(program(&["[::]:4000"], false), Advice::Wait);
+        assert_eq!(program(&["[::]:4000"], false), PortDiagnosis::Wait);
         assert_eq!(program(&["[::1]:4000"], true), at("[::1]:4000"));
         assert_eq!(program(&["0.0.0.0:8000"], false), at("127.0.0.1:8000"));
-        let Advice::Tell(text) = program(&["0.0.0.0:8000"], true) else {
+        let PortDiagnosis::Warn(text) = program(&["0.0.0.0:8000"], true) else {
             panic!("a port that was chosen is kept")
         };
         assert_eq!(
@@ -377,17 +377,17 @@ mod tests {
              --port 8000 on the component"
         );
         assert!(
-            matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"], false), Advice::Tell(text) if text.contains("8000, 9000"))
+            matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"], false), PortDiagnosis::Warn(text) if text.contains("8000, 9000"))
         );
         let container =
             |listening: &[&str], is_chosen| check("172.17.0.2:8080", listening, is_chosen, true);
         assert_eq!(container(&["0.0.0.0:3000"], false), at("172.17.0.2:3000"));
         assert!(
-            matches!(container(&["127.0.0.1:9", "127.0.0.1:8080"], false), Advice::Refuse(text) if text.contains("0.0.0.0"))
+            matches!(container(&["127.0.0.1:9", "127.0.0.1:8080"], false), PortDiagnosis::Unreachable(text) if text.contains("0.0.0.0"))
         );
         // This may be the port of a debugger.
         assert!(
-            matches!(container(&["127.0.0.1:9229"], false), Advice::Tell(text) if text.contains(":9229"))
+            matches!(container(&["127.0.0.1:9229"], false), PortDiagnosis::Warn(text) if text.contains(":9229"))
         );
     }
 }

@@ -25,9 +25,9 @@ mod retention;
 mod search;
 mod segments;
 
-pub use retention::{Pruned, Retention, Room};
+pub use retention::{DiskSpace, PruneSummary, Retention};
 use search::Follower;
-pub use search::{Follow, Followed, Found, Search, Selection, Span};
+pub use search::{FollowEvent, LogFilter, LogSubscription, LogTimeRange, Search, SearchResult};
 use segments::Segments;
 
 /// The longest line in bytes; a longer one is stored as several. Docker's own log splits at 16 KiB
@@ -146,14 +146,14 @@ struct Log {
     name: LogName,
     shared: Arc<Shared>,
     /// This lock is held only briefly, so any thread may take it.
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<WriteBuffer>,
     /// Held during disk IO; lock only on blocking threads.
-    stored: Mutex<Stored>,
+    stored: Mutex<LogWriter>,
 }
 
 /// Messages that are not on disk yet.
 #[derive(Debug, Default)]
-struct Waiting {
+struct WriteBuffer {
     lines: Vec<Line>,
     /// Total text size in bytes.
     bytes: usize,
@@ -164,7 +164,7 @@ struct Waiting {
 }
 
 #[derive(Debug)]
-struct Stored {
+struct LogWriter {
     segments: Segments,
     /// Lines that could not be written since the last successful write.
     lost: u64,
@@ -172,11 +172,11 @@ struct Stored {
 
 impl Log {
     /// Locks the files, flushing pending messages first.
-    fn stored(&self) -> MutexGuard<'_, Stored> {
+    fn stored(&self) -> MutexGuard<'_, LogWriter> {
         self.write([])
     }
 
-    fn write(&self, lines: impl IntoIterator<Item = Line>) -> MutexGuard<'_, Stored> {
+    fn write(&self, lines: impl IntoIterator<Item = Line>) -> MutexGuard<'_, LogWriter> {
         let mut stored = self.stored.lock();
         let mut waiting = self.waiting.lock();
         let earlier = std::mem::take(&mut waiting.lines);
@@ -190,7 +190,7 @@ impl Log {
     }
 }
 
-impl Stored {
+impl LogWriter {
     fn write(&mut self, log: &Log, lines: impl IntoIterator<Item = Line>) {
         let mut ready = Vec::new();
         for line in lines {
@@ -234,9 +234,9 @@ impl Stored {
 }
 
 /// The thread-safe store of this node's logs. Methods block on disk IO, so async tasks must wrap
-/// them in `on_disk`, except for [`LogBook::system`] and [`LogBook::record`].
+/// them in `on_disk`, except for [`LogStore::system`] and [`LogStore::record`].
 #[derive(Debug)]
-pub struct LogBook {
+pub struct LogStore {
     shared: Arc<Shared>,
     /// Wakes the output capture tasks.
     asked: Notify,
@@ -249,7 +249,7 @@ struct OpenLogs {
     uses: u64,
 }
 
-impl LogBook {
+impl LogStore {
     /// Opens the logs under `data_dir/logs`, readable by the owner alone.
     ///
     /// # Errors
@@ -258,7 +258,7 @@ impl LogBook {
         Self::open_with(data_dir, Retention::default())
     }
 
-    /// Like [`LogBook::open`], with custom retention.
+    /// Like [`LogStore::open`], with custom retention.
     ///
     /// # Errors
     /// The directory cannot be created.
@@ -295,7 +295,7 @@ impl LogBook {
     }
 
     /// Waits until a reader requests a catch-up.
-    pub async fn asked(&self) {
+    pub async fn catch_up_requested(&self) {
         self.asked.notified().await;
     }
 
@@ -332,7 +332,7 @@ impl LogBook {
         self.write_soon(&LogName::output(&instance.component()), line);
     }
 
-    /// Appends an access or event log line. Non-blocking, like [`LogBook::system`].
+    /// Appends an access or event log line. Non-blocking, like [`LogStore::system`].
     pub fn record(&self, kind: LogKind, name: &ComponentName, at: Wall, text: String) {
         let line = Line {
             at,
@@ -404,7 +404,7 @@ impl LogBook {
         component: &ComponentName,
         count: usize,
         instance: Option<&InstanceId>,
-    ) -> (Vec<Line>, Follow) {
+    ) -> (Vec<Line>, LogSubscription) {
         let search = Search::of(component, count, instance);
         let (found, follow) = self.search_and_follow(&search, || true);
         (found.lines, follow)
@@ -426,7 +426,7 @@ impl LogBook {
                 name: name.clone(),
                 shared: Arc::clone(&self.shared),
                 waiting: Mutex::default(),
-                stored: Mutex::new(Stored {
+                stored: Mutex::new(LogWriter {
                     segments: Segments::new(&self.shared.dir, name),
                     lost: 0,
                 }),

@@ -19,14 +19,14 @@ use crate::runtime::CheckError;
 
 /// Initial retry delay. Processes can be ready about 1 ms after spawning, and a refused local
 /// connection costs only 20 µs.
-const PAUSE_FIRST: Duration = Duration::from_micros(500);
+const BACKOFF_INITIAL: Duration = Duration::from_micros(500);
 
 /// Maximum retry delay; bounds how late readiness is detected.
-const PAUSE_MAX: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(20);
 
 /// The instance to check.
 #[derive(Debug, Clone)]
-pub struct Subject {
+pub struct ProbeTarget {
     pub address: SocketAddr,
     /// The health settings of its component.
     pub health: Health,
@@ -80,12 +80,12 @@ impl fmt::Display for ProbeError {
 /// # Errors
 /// The result of the last attempt not cut short by `limit`.
 pub async fn wait_ready(
-    subject: impl Fn() -> Subject,
+    subject: impl Fn() -> ProbeTarget,
     limit: Duration,
     patience: Duration,
     tell: impl Fn(&ProbeError),
 ) -> Result<(), ProbeError> {
-    let (mut pause, mut tries, begun) = (PAUSE_FIRST, 0, now());
+    let (mut pause, mut tries, begun) = (BACKOFF_INITIAL, 0, now());
     let (mut last, mut is_told, mut closed_until) = (None, false, Duration::ZERO);
     loop {
         tries += 1;
@@ -116,7 +116,7 @@ pub async fn wait_ready(
         last = Some(error.seen);
         sleep(pause).await;
         // Back off by 25 %: the delay is 5 ms after 50 ms, and reaches its cap after 100 ms.
-        pause = PAUSE_MAX.min(pause + pause / 4);
+        pause = BACKOFF_MAX.min(pause + pause / 4);
     }
 }
 
@@ -124,7 +124,7 @@ pub async fn wait_ready(
 ///
 /// # Errors
 /// The status or error of the attempt.
-pub async fn check(subject: Subject) -> Result<(), ProbeError> {
+pub async fn check(subject: ProbeTarget) -> Result<(), ProbeError> {
     let begun = now();
     subject
         .attempt(subject.health.timeout)
@@ -220,7 +220,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for ProbeTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.health.path {
             Some(path) => write!(
@@ -234,7 +234,7 @@ impl fmt::Display for Subject {
     }
 }
 
-impl Subject {
+impl ProbeTarget {
     async fn attempt(&self, limit: Duration) -> Result<(), AttemptError> {
         let answer = timeout(limit, async {
             let stream = TcpStream::connect(self.address)
@@ -310,10 +310,10 @@ mod tests {
     use super::*;
 
     /// The results that `wait_ready` reports with a `patience` of zero.
-    async fn told(address: SocketAddr) -> Vec<String> {
+    async fn reported_results(address: SocketAddr) -> Vec<String> {
         let doc = json!({"image": "a", "health": {"path": "/", "timeout": "10ms"}});
         let component = Component::parse(&"slow".parse().expect("a name"), &doc);
-        let subject = Subject {
+        let subject = ProbeTarget {
             address,
             health: component.expect("a definition").health,
             host: None,
@@ -327,17 +327,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_start_is_told_only_when_the_port_is_open() {
+    async fn slow_start_is_reported_only_once_port_is_open() {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
         let address = socket.local_addr().expect("an address");
         assert!(
-            !told(address)
+            !reported_results(address)
                 .await
                 .contains(&AttemptError::Refused.to_string())
         );
 
         let _silent = socket.listen(1024).expect("it listens");
-        assert_eq!(told(address).await.len(), 1);
+        assert_eq!(reported_results(address).await.len(), 1);
     }
 }

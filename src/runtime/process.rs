@@ -31,13 +31,14 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::ballast::BallastFile;
 use super::exec::Pipes;
-use super::files::{Files, Reader, SettingsFiles};
-use super::logs::LogBook;
-use super::reserve::Reserve;
+use super::files::{FileAccess, InstanceFiles, SettingsFiles};
+use super::logs::LogStore;
 use super::{
-    BoxFuture, Confinement, Exit, Found, InstanceSpec, OnProgress, Owner, Progress, Runtime,
-    RuntimeError, RuntimeEvent, Started, listening, supervisor,
+    AdoptedInstance, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, IsolationConfig,
+    Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening,
+    supervisor,
 };
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
@@ -45,17 +46,17 @@ use crate::base::telemetry;
 use crate::model::Component;
 use crate::model::component::{Kind, Workload};
 use crate::model::failure::Phase;
-use crate::model::instance::Usage;
+use crate::model::instance::ResourceUsage;
 use crate::model::session::Exec;
 use crate::runtime::{CheckError, ExecError};
 
-use account::Login;
+use account::ProcessUser;
 use capture::Capture;
-use cgroup::{Group, Hierarchies, Limits};
+use cgroup::{Cgroup, Hierarchies, Limits};
 use command::Role;
 pub use file_limit::set_file_limit;
-use record::{InstanceDir, Record};
-use tree::Tree;
+use record::{InstanceDir, ProcessRecord};
+use tree::ProcessTree;
 
 /// Output poll interval while an instance is writing, short enough for near-real-time following.
 const POLL_BUSY: Duration = Duration::from_millis(10);
@@ -88,26 +89,26 @@ impl Drop for ProcessRuntime {
 struct Inner {
     /// `data_dir/instances`.
     instances: PathBuf,
-    reserve: Reserve,
-    owner: Owner,
-    logs: Arc<LogBook>,
+    reserve: BallastFile,
+    owner: InstanceOwner,
+    logs: Arc<LogStore>,
     events: mpsc::Sender<RuntimeEvent>,
     cgroups: Hierarchies,
-    confinement: OnceLock<Confinement>,
+    confinement: OnceLock<IsolationConfig>,
     /// Host-wide OOM kill count at the last instance exit.
     out_of_memory_kills: AtomicU64,
-    files: Files,
-    running: Mutex<BTreeMap<InstanceId, Arc<Running>>>,
+    files: InstanceFiles,
+    running: Mutex<BTreeMap<InstanceId, Arc<RunningProcess>>>,
     detached: CancellationToken,
 }
 
 /// An instance whose exit has not been handled yet.
 #[derive(Debug)]
-struct Running {
-    record: Record,
-    leader: Leader,
+struct RunningProcess {
+    record: ProcessRecord,
+    leader: GroupLeader,
     home: InstanceDir,
-    group: Group,
+    group: Cgroup,
     frozen: AtomicBool,
     /// Cancelled once the process is in its cgroup, if it has one. It cannot be frozen there
     /// before.
@@ -118,9 +119,9 @@ struct Running {
 
 /// An instance's process group leader. `None` once reaped, since the PID may be reused.
 #[derive(Debug)]
-struct Leader(Mutex<Option<Pid>>);
+struct GroupLeader(Mutex<Option<Pid>>);
 
-impl Leader {
+impl GroupLeader {
     fn pid(&self) -> Option<Pid> {
         *self.0.lock()
     }
@@ -163,8 +164,8 @@ impl ProcessRuntime {
     /// The directory cannot be created.
     pub fn open(
         data_dir: &Path,
-        owner: Owner,
-        logs: Arc<LogBook>,
+        owner: InstanceOwner,
+        logs: Arc<LogStore>,
         events: mpsc::Sender<RuntimeEvent>,
     ) -> Result<Self, RuntimeError> {
         let instances = data_dir.join("instances");
@@ -176,14 +177,14 @@ impl ProcessRuntime {
         let cgroups = Hierarchies::detect(owner.node);
         Ok(Self(Arc::new(Inner {
             instances,
-            reserve: Reserve::new(data_dir),
+            reserve: BallastFile::new(data_dir),
             owner,
             logs,
             events,
             cgroups,
             confinement: OnceLock::new(),
             out_of_memory_kills: AtomicU64::new(tree::out_of_memory_kills()),
-            files: Files::new(&owner),
+            files: InstanceFiles::new(&owner),
             running: Mutex::default(),
             detached: CancellationToken::new(),
         })))
@@ -192,13 +193,13 @@ impl ProcessRuntime {
 
 /// Kills the processes of an instance that can be recognised by their environment, in containers too.
 /// Blocks.
-pub fn kill(id: &InstanceId, owner: &Owner) {
-    let tree = Tree {
+pub fn kill(id: &InstanceId, owner: &InstanceOwner) {
+    let tree = ProcessTree {
         id,
         owner,
         group: None,
         since: 0,
-        cgroup: &Group::default(),
+        cgroup: &Cgroup::default(),
     };
     for pid in tree.kill() {
         tracing::warn!(instance = %id, ?pid, "a process was killed, but does not end");
@@ -221,26 +222,26 @@ impl ProcessRuntime {
 }
 
 impl Inner {
-    fn get(&self, id: &InstanceId) -> Option<Arc<Running>> {
+    fn get(&self, id: &InstanceId) -> Option<Arc<RunningProcess>> {
         self.running.lock().get(id).cloned()
     }
 
     fn note(&self, id: &InstanceId, text: impl Into<String>) {
-        self.logs.system(LogBook::stamp(), id, text);
+        self.logs.system(LogStore::stamp(), id, text);
     }
 
-    fn confinement(&self) -> Confinement {
+    fn confinement(&self) -> IsolationConfig {
         self.confinement.get().copied().unwrap_or_default()
     }
 
     /// Resolves the user to run as; `None` means the daemon's user.
-    fn login(&self, component: &Component) -> Result<Option<Login>, RuntimeError> {
+    fn login(&self, component: &Component) -> Result<Option<ProcessUser>, RuntimeError> {
         let wanted = command::command_of(component)?;
         account::choose(&component.name, wanted, self.confinement().has_users, true)
             .map_err(|error| failed(error.to_string()))
     }
 
-    fn start(self: &Arc<Self>, spec: &InstanceSpec) -> Result<Started, RuntimeError> {
+    fn start(self: &Arc<Self>, spec: &InstanceSpec) -> Result<RunningInstance, RuntimeError> {
         let component = &spec.component;
         let (wanted, login) = (command::command_of(component)?, self.login(component)?);
         let user = login.as_ref().map(|login| &login.account);
@@ -256,7 +257,7 @@ impl Inner {
         let home = InstanceDir::of(&self.instances, &spec.id);
         let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
         home.remove().map_err(io)?;
-        self.reserve.give_up_if_full();
+        self.reserve.release_if_full();
         home.create(wanted.cwd.is_none(), user).map_err(io)?;
         let limits = Limits {
             memory: component.memory_limit,
@@ -266,7 +267,9 @@ impl Inner {
         let group = self.cgroups.create(&spec.id, limits);
         let placed = self.files.write_files(
             spec,
-            user.map_or(Reader::Us, |user| Reader::User(user.uid, user.gid)),
+            user.map_or(FileAccess::Daemon, |user| {
+                FileAccess::User(user.uid, user.gid)
+            }),
             &[],
         );
         let started = placed.and_then(|placed| {
@@ -322,10 +325,10 @@ impl Inner {
         self: &Arc<Self>,
         spec: &InstanceSpec,
         (address, listener): (SocketAddr, Option<TcpListener>),
-        (home, login): (&InstanceDir, Option<&Login>),
-        group: &Group,
+        (home, login): (&InstanceDir, Option<&ProcessUser>),
+        group: &Cgroup,
         placed: &SettingsFiles,
-    ) -> Result<Started, RuntimeError> {
+    ) -> Result<RunningInstance, RuntimeError> {
         let mut command = command::build(
             spec,
             &self.owner,
@@ -369,7 +372,7 @@ impl Inner {
         &self,
         spec: &InstanceSpec,
         started: SocketAddr,
-        argv: impl FnOnce(Option<&Login>) -> Vec<String>,
+        argv: impl FnOnce(Option<&ProcessUser>) -> Vec<String>,
     ) -> Result<std::process::Command, RuntimeError> {
         let login = self.login(&spec.component)?;
         let mut beside = Component::clone(&spec.component);
@@ -390,7 +393,7 @@ impl Inner {
             started,
             (&home, login.as_ref()),
             &placed,
-            Role::Beside,
+            Role::Auxiliary,
         )
     }
 
@@ -399,14 +402,14 @@ impl Inner {
         spec: &InstanceSpec,
         address: SocketAddr,
         home: &InstanceDir,
-        group: &Group,
+        group: &Cgroup,
         pid: Pid,
-    ) -> Result<Started, RuntimeError> {
+    ) -> Result<RunningInstance, RuntimeError> {
         let raw = pid.as_raw_nonzero().get();
         let start = tree::stat(raw)
             .map(|stat| stat.starttime)
             .unwrap_or_default();
-        let record = Record {
+        let record = ProcessRecord {
             id: spec.id.clone(),
             version: spec.version.clone(),
             owner: self.owner,
@@ -421,7 +424,7 @@ impl Inner {
         let handle =
             handle.map_err(|error| failed(format!("cannot watch process {raw}: {error}")))?;
         self.watch(record, pid, handle, home.clone(), group.clone(), None)?;
-        Ok(Started {
+        Ok(RunningInstance {
             address,
             handle: raw.to_string(),
         })
@@ -431,11 +434,11 @@ impl Inner {
     /// for a new instance, or else whether the adopted one is frozen.
     fn watch(
         self: &Arc<Self>,
-        record: Record,
+        record: ProcessRecord,
         pid: Pid,
         handle: OwnedFd,
         home: InstanceDir,
-        group: Group,
+        group: Cgroup,
         adopted: Option<bool>,
     ) -> Result<(), RuntimeError> {
         let id = record.id.clone();
@@ -446,9 +449,9 @@ impl Inner {
             reason = "its successor is an unsafe function; an owned descriptor keeps the promise it asks for"
         )]
         let handle = AsyncFd::new(handle).map_err(io)?;
-        let running = Arc::new(Running {
+        let running = Arc::new(RunningProcess {
             record,
-            leader: Leader(Mutex::new(Some(pid))),
+            leader: GroupLeader(Mutex::new(Some(pid))),
             home,
             group,
             frozen: AtomicBool::new(adopted.unwrap_or(false)),
@@ -465,7 +468,7 @@ impl Inner {
 
     async fn follow(
         self: Arc<Self>,
-        running: Arc<Running>,
+        running: Arc<RunningProcess>,
         handle: AsyncFd<OwnedFd>,
         capture: Capture,
         new: bool,
@@ -491,7 +494,7 @@ impl Inner {
         loop {
             let copied = async {
                 tokio::select! {
-                    () = self.logs.asked() => {}
+                    () = self.logs.catch_up_requested() => {}
                     () = tokio::time::sleep(pause) => {}
                 }
                 let is_behind = capture.lock().is_behind();
@@ -528,7 +531,7 @@ impl Inner {
     }
 
     /// Cleans up after the leader has exited. Blocks for a few milliseconds.
-    fn end(&self, running: &Running, handle: &AsyncFd<OwnedFd>) -> Exit {
+    fn end(&self, running: &RunningProcess, handle: &AsyncFd<OwnedFd>) -> InstanceExit {
         // Thaw, because frozen processes cannot be killed.
         _ = running.group.set_frozen(false);
         let id = &running.record.id;
@@ -551,7 +554,7 @@ impl Inner {
         self.files.remove(id);
         let kills = tree::out_of_memory_kills();
         let is_machine_full = kills > self.out_of_memory_kills.swap(kills, Ordering::AcqRel);
-        Exit {
+        InstanceExit {
             code,
             out_of_memory,
             is_machine_full,
@@ -559,8 +562,8 @@ impl Inner {
         }
     }
 
-    fn tree_of<'a>(&'a self, running: &'a Running) -> Tree<'a> {
-        Tree {
+    fn tree_of<'a>(&'a self, running: &'a RunningProcess) -> ProcessTree<'a> {
+        ProcessTree {
             id: &running.record.id,
             owner: &self.owner,
             group: running.leader.pid(),
@@ -637,7 +640,7 @@ impl Inner {
             })
     }
 
-    fn adopt(self: &Arc<Self>) -> Result<Vec<Found>, RuntimeError> {
+    fn adopt(self: &Arc<Self>) -> Result<Vec<AdoptedInstance>, RuntimeError> {
         let io =
             |error: io::Error| failed(format!("cannot read {}: {error}", self.instances.display()));
         for (id, home) in record::instance_dirs(&self.instances).map_err(io)? {
@@ -705,7 +708,7 @@ impl Inner {
 
     /// Cleans up an instance whose main process has exited. If `read` is set, its remaining output
     /// is logged first.
-    fn clear(&self, id: &InstanceId, home: &InstanceDir, group: &Group, read: bool) {
+    fn clear(&self, id: &InstanceId, home: &InstanceDir, group: &Cgroup, read: bool) {
         if read && let Ok(mut capture) = Capture::open(home, id, Arc::clone(&self.logs)) {
             while capture.drain(true) {}
             self.note(
@@ -717,7 +720,7 @@ impl Inner {
             );
         }
         _ = group.set_frozen(false);
-        let tree = Tree {
+        let tree = ProcessTree {
             id,
             owner: &self.owner,
             group: None,
@@ -731,12 +734,12 @@ impl Inner {
     }
 }
 
-impl Running {
-    fn found(&self) -> Found {
-        Found {
+impl RunningProcess {
+    fn found(&self) -> AdoptedInstance {
+        AdoptedInstance {
             id: self.record.id.clone(),
             version: self.record.version.clone(),
-            started: Started {
+            started: RunningInstance {
                 address: self.record.address,
                 handle: self.record.pid.to_string(),
             },
@@ -750,8 +753,8 @@ impl Runtime for ProcessRuntime {
         "process"
     }
 
-    fn confine(&self, confinement: Confinement) {
-        if rustix::process::geteuid().is_root() && !crate::supervisor::user::may_change() {
+    fn confine(&self, confinement: IsolationConfig) {
+        if rustix::process::geteuid().is_root() && !crate::supervisor::user::can_switch_user() {
             tracing::warn!(
                 "programs run as root, because this node lacks the capability SYS_PTRACE, SETUID or SETGID"
             );
@@ -776,7 +779,7 @@ impl Runtime for ProcessRuntime {
         }
     }
 
-    fn files(&self) -> Option<&Files> {
+    fn files(&self) -> Option<&InstanceFiles> {
         Some(&self.0.files)
     }
 
@@ -787,8 +790,8 @@ impl Runtime for ProcessRuntime {
     fn start<'a>(
         &'a self,
         spec: &'a InstanceSpec,
-        progress: OnProgress,
-    ) -> BoxFuture<'a, Result<Started, RuntimeError>> {
+        progress: ProgressCallback,
+    ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
         Box::pin(async move {
             progress(Progress::Creating);
             // Kill the process on cancellation: the caller assumes it is gone once `stop` finds
@@ -846,7 +849,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(self.0.stop(id, signal, grace, false))
     }
 
-    fn stop_first<'a>(
+    fn stop_main_process<'a>(
         &'a self,
         id: &'a InstanceId,
         signal: &'a str,
@@ -855,7 +858,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(self.0.stop(id, signal, grace, true))
     }
 
-    fn run_beside<'a>(
+    fn run_in_instance<'a>(
         &'a self,
         spec: &'a InstanceSpec,
         started: SocketAddr,
@@ -876,7 +879,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(exec::start(&self.0, spec, started, exec))
     }
 
-    fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Usage>> {
+    fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<ResourceUsage>> {
         Box::pin(async move {
             let running = self.0.get(id)?;
             let measure = move || {
@@ -936,7 +939,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(async move { listening::queued(None, port) })
     }
 
-    fn adopt(&self) -> BoxFuture<'_, Result<Vec<Found>, RuntimeError>> {
+    fn adopt(&self) -> BoxFuture<'_, Result<Vec<AdoptedInstance>, RuntimeError>> {
         Box::pin(async move { self.0.adopt() })
     }
 }
@@ -950,7 +953,7 @@ mod tests {
 
     #[test]
     fn the_processes_of_a_container_are_found_by_their_environment_and_killed_without_its_engine() {
-        let owner = Owner {
+        let owner = InstanceOwner {
             node: crate::base::id::NodeId(71),
             cluster: crate::base::id::ClusterId(72),
         };
@@ -971,7 +974,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_got_the_id_of_an_ended_instance_is_not_signalled() {
+    fn reused_pid_is_not_signaled() {
         let spawn = |seconds: &str| {
             let child = Command::new("sleep")
                 .arg(seconds)
@@ -985,7 +988,7 @@ mod tests {
         let flags = rustix::process::PidfdFlags::empty();
         let handle = rustix::process::pidfd_open(ended, flags).expect("a handle");
         // Simulate PID reuse right after the exit.
-        let leader = Leader(Mutex::new(Some(pid)));
+        let leader = GroupLeader(Mutex::new(Some(pid)));
         assert!(leader.wait(handle.as_fd()).is_some());
         leader.signal(Signal::KILL);
         std::thread::sleep(Duration::from_millis(50));

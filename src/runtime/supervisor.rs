@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 
 use serde_json::{Value, json};
 
-use super::names::{CALL_PORT, Names};
+use super::mesh_names::{CALL_PORT, MeshNames};
 use crate::model::Component;
 use crate::model::component::Kind;
 
@@ -21,7 +21,7 @@ pub(super) use crate::supervisor::VARIABLE;
 const PROGRAM: &str = "maelstrom-supervisor";
 
 /// Path of the current executable, usable regardless of directory permissions.
-pub(super) const ITSELF: &str = "/proc/self/exe";
+pub(super) const SELF_EXE: &str = "/proc/self/exe";
 
 /// Whether instances of this component have a supervisor.
 pub(super) fn is_needed(component: &Component) -> bool {
@@ -30,8 +30,8 @@ pub(super) fn is_needed(component: &Component) -> bool {
 
 /// Returns the supervisor for local processes: the standalone binary if installed, else maelstromd
 /// itself, which works even after an upgrade replaced its file.
-pub(super) fn of_this_machine() -> PathBuf {
-    installed().unwrap_or_else(|| ITSELF.into())
+pub(super) fn host_binary() -> PathBuf {
+    installed().unwrap_or_else(|| SELF_EXE.into())
 }
 
 /// Locates the standalone supervisor. Packages link it statically so that it runs in containers.
@@ -62,7 +62,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     let try_it = || {
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = json!({"kind": "check", "listen": nowhere, "own_tmp": TMP_MIN});
-        let mut command = Command::new(of_this_machine());
+        let mut command = Command::new(host_binary());
         command.arg0("maelstrom-supervisor").arg("check");
         command.env_clear().env(VARIABLE, config.to_string());
         let ended = command.current_dir("/").stdin(Stdio::null()).output()?;
@@ -85,7 +85,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
 
 /// Per-instance addresses and paths for the supervisor.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct LaunchOptions<'a> {
     pub(super) listen: SocketAddr,
     /// Whether stdin is a socket already listening on `listen`.
     pub(super) is_listening: bool,
@@ -98,7 +98,7 @@ pub(super) struct Place<'a> {
 
 /// Builds the supervisor's service mesh configuration. `folder` contains the daemon socket for the
 /// socket holder (`None` for auxiliary commands); `hosts` is the process's hosts file.
-pub(super) fn calls(names: &Names, folder: Option<&Path>, hosts: Option<&Path>) -> Value {
+pub(super) fn calls(names: &MeshNames, folder: Option<&Path>, hosts: Option<&Path>) -> Value {
     let has_names = !names.callees.is_empty();
     let invoke_api = names.invoke_api.map(|at| SocketAddr::from((at, CALL_PORT)));
     json!({
@@ -113,7 +113,11 @@ pub(super) fn exec_config(calls: &Value, arg0: Option<&str>) -> String {
 }
 
 /// The value of [`VARIABLE`] for an instance of this component.
-pub(super) fn config(component: &Component, place: Place<'_>, calls: Option<&Value>) -> String {
+pub(super) fn config(
+    component: &Component,
+    place: LaunchOptions<'_>,
+    calls: Option<&Value>,
+) -> String {
     let Component {
         name,
         kind,

@@ -6,13 +6,13 @@
 pub mod claim;
 #[cfg(feature = "daemon")]
 pub mod driver;
-mod early_start;
 pub mod history;
+mod prewarm;
 pub mod runs;
 pub mod times;
 pub mod worker;
 
-pub use history::Ledger;
-pub use runs::Runs;
-pub use times::Times;
+pub use history::RunHistory;
+pub use runs::SchedulePolicy;
+pub use times::FireTimes;
 pub use worker::Worker;

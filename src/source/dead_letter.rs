@@ -8,25 +8,25 @@ use crate::base::time::Wall;
 use crate::model::component::function_arn;
 use crate::model::failure::Failure;
 use crate::model::source::Request;
-use crate::source::event_sender::Answer;
+use crate::source::event_sender::EventResponse;
 
 /// Maximum bytes of the last response to include: enough for a stack trace, and below a function's
 /// payload limit.
-pub(super) const ANSWER_MAX: usize = 64 * 1024;
+pub(super) const RESPONSE_MAX: usize = 64 * 1024;
 
 /// An event that exhausted its retries.
 #[derive(Debug)]
-pub(super) struct GivenUp<'a> {
+pub(super) struct DeadLetter<'a> {
     pub(super) id: &'a str,
     pub(super) component: &'a ComponentName,
     /// The body of the event.
     pub(super) body: Option<&'a str>,
-    /// The function's last response; see [`last_answer`].
+    /// The function's last response; see [`last_response`].
     pub(super) answer: Value,
     pub(super) attempts: u32,
 }
 
-impl GivenUp<'_> {
+impl DeadLetter<'_> {
     /// Builds the request to the dead-letter component.
     pub(super) fn request(self, now: Wall) -> Request {
         let payload = |body| serde_json::from_str(body).unwrap_or_else(|_| Value::from(body));
@@ -58,7 +58,7 @@ impl GivenUp<'_> {
 }
 
 /// Returns the function's JSON error object, or one built from `problem`.
-pub(super) fn last_answer(result: &Result<Answer, Failure>, problem: &str) -> Value {
+pub(super) fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
     let answer = result.as_ref().ok();
     let answer = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok());
     let answer = answer.filter(Value::is_object);

@@ -1,7 +1,7 @@
 //! Recovers in-flight events whose sender is gone. Jobs outlive the daemon, so before redelivering,
 //! the sender checks for a running job and awaits its result.
 //!
-//! Cluster lookups go through [`Deliveries`].
+//! Cluster lookups go through [`DeliveryLookup`].
 
 use std::fmt;
 use std::time::Duration;
@@ -11,31 +11,35 @@ use futures_util::future::BoxFuture;
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
 use crate::model::failure::Failure;
-use crate::source::event_sender::Answer;
+use crate::source::event_sender::EventResponse;
 
 /// Search timeout while a node that may run the job is unreachable. Must be at least `NODE_AWAY`
 /// (`src/supervisor/job.rs`), after which an orphaned job is terminated.
 pub const SEARCH: Duration = Duration::from_secs(16);
 
 /// Poll interval. The jobs concerned run longer than a daemon restart anyway.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Status of a delivery across the cluster.
 #[derive(Debug, Clone)]
-pub enum Found {
+pub enum DeliveryStatus {
     Running,
     /// An operator stopped the job, which may still be terminating.
     Stopped,
-    Ended(Box<Answer>),
+    Ended(Box<EventResponse>),
     /// No instance holds the event.
-    Nowhere,
+    NotFound,
     /// Not found, but a temporarily unreachable node may have it.
-    Unclear,
+    Unknown,
 }
 
 /// Cluster-wide delivery lookup; implemented by the daemon.
-pub trait Deliveries: fmt::Debug + Send + Sync + 'static {
-    fn find<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, Found>;
+pub trait DeliveryLookup: fmt::Debug + Send + Sync + 'static {
+    fn find<'a>(
+        &'a self,
+        component: &'a ComponentName,
+        id: &'a str,
+    ) -> BoxFuture<'a, DeliveryStatus>;
 
     /// Terminates the job handling a delivery.
     fn end<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, ()>;
@@ -46,31 +50,31 @@ pub trait Deliveries: fmt::Debug + Send + Sync + 'static {
 /// # Errors
 /// [`Failure::Ended`] if an operator terminated the job.
 pub(super) async fn result(
-    deliveries: &dyn Deliveries,
+    deliveries: &dyn DeliveryLookup,
     component: &ComponentName,
     id: &str,
     now: impl Fn() -> Mono,
-) -> Result<Option<Answer>, Failure> {
+) -> Result<Option<EventResponse>, Failure> {
     let (mut seen, mut is_told, mut is_stopped) = (now(), false, false);
     loop {
         match deliveries.find(component, id).await {
-            Found::Ended(answer) => return Ok(Some(*answer)),
-            Found::Stopped => is_stopped = true,
-            Found::Nowhere | Found::Unclear if is_stopped => {
+            DeliveryStatus::Ended(answer) => return Ok(Some(*answer)),
+            DeliveryStatus::Stopped => is_stopped = true,
+            DeliveryStatus::NotFound | DeliveryStatus::Unknown if is_stopped => {
                 return Err(Failure::Ended(component.clone()));
             }
-            Found::Nowhere => return Ok(None),
+            DeliveryStatus::NotFound => return Ok(None),
             // Use elapsed time, since a query to an unresponsive node takes seconds.
-            Found::Unclear if now().since(seen) >= SEARCH => return Ok(None),
-            Found::Unclear => {}
-            Found::Running => {
+            DeliveryStatus::Unknown if now().since(seen) >= SEARCH => return Ok(None),
+            DeliveryStatus::Unknown => {}
+            DeliveryStatus::Running => {
                 seen = now();
                 if !std::mem::replace(&mut is_told, true) {
                     tracing::info!(%component, id, "a job goes on, and its result is awaited here");
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -83,12 +87,12 @@ mod tests {
 
     /// Stub that returns scripted lookup results.
     #[derive(Debug)]
-    struct Story(Mutex<Vec<Found>>);
+    struct ScriptedLookup(Mutex<Vec<DeliveryStatus>>);
 
-    impl Deliveries for Story {
-        fn find<'a>(&'a self, _: &'a ComponentName, _: &'a str) -> BoxFuture<'a, Found> {
+    impl DeliveryLookup for ScriptedLookup {
+        fn find<'a>(&'a self, _: &'a ComponentName, _: &'a str) -> BoxFuture<'a, DeliveryStatus> {
             let next = self.0.lock().pop();
-            Box::pin(async move { next.unwrap_or(Found::Nowhere) })
+            Box::pin(async move { next.unwrap_or(DeliveryStatus::NotFound) })
         }
 
         fn end<'a>(&'a self, _: &'a ComponentName, _: &'a str) -> BoxFuture<'a, ()> {
@@ -97,12 +101,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_job_that_an_operator_ended_is_not_taken_for_lost_when_it_is_gone() {
+    async fn operator_stopped_job_is_not_reported_lost() {
         let name: ComponentName = "nightly".parse().expect("a name");
-        let stopped = Story(Mutex::new(vec![Found::Stopped]));
+        let stopped = ScriptedLookup(Mutex::new(vec![DeliveryStatus::Stopped]));
         let ended = result(&stopped, &name, "x", || Mono(0)).await;
         assert!(matches!(ended, Err(Failure::Ended(_))), "{ended:?}");
-        let lost = result(&Story(Mutex::default()), &name, "x", || Mono(0)).await;
+        let lost = result(&ScriptedLookup(Mutex::default()), &name, "x", || Mono(0)).await;
         assert!(matches!(lost, Ok(None)), "{lost:?}");
     }
 }

@@ -19,13 +19,13 @@ use crate::model::failure::{Failure, Phase};
 use crate::model::source::Trigger;
 use crate::model::{self, Component, Source};
 use crate::proxy::admission::{Destination, Permit, PermitRequest};
-use crate::proxy::components::{Components, Live};
+use crate::proxy::components::{ComponentLookup, LiveComponent};
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::router::Target;
 use crate::proxy::{
     Body, BodyError, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing,
 };
-use crate::source::delivery::{self, Deliveries};
+use crate::source::delivery::{self, DeliveryLookup};
 
 /// Timeout for a component definition to replicate to this node, which usually takes milliseconds.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,7 +107,7 @@ pub const AT_MOST_ONCE: (HeaderName, HeaderValue) = (
 
 /// A component's response, read to its end.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct EventResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     /// The beginning of the body, up to the requested length.
@@ -120,7 +120,7 @@ pub struct Answer {
     pub exit_code: Option<i32>,
 }
 
-impl Answer {
+impl EventResponse {
     /// Returns a failure description; `None` on success.
     pub fn problem(&self) -> Option<String> {
         if self.status.is_success() {
@@ -141,8 +141,8 @@ const BODY_GRACE: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct EventSender {
     forwarder: Arc<Forwarder>,
-    components: Arc<dyn Components>,
-    deliveries: Arc<dyn Deliveries>,
+    components: Arc<dyn ComponentLookup>,
+    deliveries: Arc<dyn DeliveryLookup>,
     logs: Arc<dyn LogSink>,
     /// Cancelled when this process can record no more results. Another process then waits for the
     /// results of jobs that still run.
@@ -152,8 +152,8 @@ pub struct EventSender {
 impl EventSender {
     pub fn new(
         forwarder: Arc<Forwarder>,
-        components: Arc<dyn Components>,
-        deliveries: Arc<dyn Deliveries>,
+        components: Arc<dyn ComponentLookup>,
+        deliveries: Arc<dyn DeliveryLookup>,
         logs: Arc<dyn LogSink>,
         let_go: CancellationToken,
     ) -> Self {
@@ -195,7 +195,7 @@ impl EventSender {
     }
 
     /// Waits for a component's definition, which may reach the calling node first.
-    async fn defined(&self, name: &ComponentName) -> Result<Live, Failure> {
+    async fn defined(&self, name: &ComponentName) -> Result<LiveComponent, Failure> {
         let defined = async {
             loop {
                 if let Some(live) = self.components.live(name) {
@@ -245,7 +245,7 @@ impl EventSender {
         &self,
         component: &ComponentName,
         delivery: &str,
-    ) -> Result<Option<Answer>, Failure> {
+    ) -> Result<Option<EventResponse>, Failure> {
         let is_job = (self.component(component)).is_some_and(|found| found.kind == Kind::Job);
         let now = || self.forwarder.admission().now();
         let result = delivery::result(&*self.deliveries, component, delivery, now);
@@ -308,7 +308,7 @@ impl EventSender {
     ///
     /// # Errors
     /// As [`EventSender::send`].
-    pub async fn send_again(&self, event: Event, keep: usize) -> Result<Answer, Failure> {
+    pub async fn send_again(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         if let Some(delivery) = &event.delivery
             && let Some(answer) = self.result(&event.component, delivery).await?
         {
@@ -323,7 +323,7 @@ impl EventSender {
     ///
     /// # Errors
     /// Any reason why there was no response or only a part of one, see [`Failure`].
-    pub async fn send(&self, event: Event, keep: usize) -> Result<Answer, Failure> {
+    pub async fn send(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         let (component, delivery) = (event.component.clone(), event.delivery.clone());
         let sent = self.held(self.exchange(event, keep)).await;
         let (Err(failure), Some(delivery)) = (&sent, delivery) else {
@@ -341,7 +341,7 @@ impl EventSender {
         }
     }
 
-    async fn exchange(&self, event: Event, keep: usize) -> Result<Answer, Failure> {
+    async fn exchange(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         let component = event.component.clone();
         let definition = self.component(&component);
         let default_limit = definition.as_ref().map(|found| found.request_timeout);
@@ -365,7 +365,7 @@ impl EventSender {
                 sent: true,
                 reason: format!("its response is incomplete: {reason}"),
             })?;
-            Ok(Answer {
+            Ok(EventResponse {
                 status: head.status,
                 headers: head.headers,
                 body,

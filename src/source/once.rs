@@ -17,7 +17,7 @@ use crate::model::Source;
 use crate::model::failure::Failure;
 use crate::model::source::{Once, Trigger};
 use crate::proxy::RUN_ID;
-use crate::source::dead_letter::{ANSWER_MAX, GivenUp, last_answer};
+use crate::source::dead_letter::{DeadLetter, RESPONSE_MAX, last_response};
 use crate::source::event_sender::{Event, EventSender};
 use crate::source::worker::{Partition, SourceWorker};
 
@@ -25,7 +25,7 @@ use crate::source::worker::{Partition, SourceWorker};
 const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Poll interval while the cluster view is stale.
-const CURRENT_CHECK: Duration = Duration::from_millis(100);
+const STALE_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How late the first attempt may be to count as new. If it is later, this node has been restarted or has
 /// taken the event over from another node, and a job may have the event already.
@@ -62,7 +62,7 @@ impl OneShot {
             let mut left = once.at.since((self.wall)());
             if left == Duration::ZERO && self.event_sender.current_since().is_none() {
                 // After a stall, another node may already have sent the event.
-                left = CURRENT_CHECK;
+                left = STALE_VIEW_POLL_INTERVAL;
             }
             if left > Duration::ZERO {
                 tokio::select! {
@@ -77,7 +77,7 @@ impl OneShot {
             }
             let is_new = failures > 0 || (self.wall)() <= once.at.after(ON_TIME);
             let sent = self.send(&source, once, is_new).await;
-            let Err(Problem {
+            let Err(AttemptFailure {
                 problem,
                 answer,
                 is_last,
@@ -130,7 +130,7 @@ impl OneShot {
         let Some(component) = once.dead_letter.clone().or(usual) else {
             return;
         };
-        let given_up = GivenUp {
+        let given_up = DeadLetter {
             id: source.name.as_str(),
             component: &source.component,
             body: once.request.body.as_deref(),
@@ -159,7 +159,7 @@ impl OneShot {
     }
 
     /// Makes one attempt. Unless `is_new`, the event may already be in flight.
-    async fn send(&self, source: &Source, once: &Once, is_new: bool) -> Result<(), Problem> {
+    async fn send(&self, source: &Source, once: &Once, is_new: bool) -> Result<(), AttemptFailure> {
         let mut event_headers = HeaderMap::new();
         if let Ok(at) = HeaderValue::try_from(once.at.to_string()) {
             event_headers.insert("maelstrom-planned-at", at);
@@ -176,9 +176,9 @@ impl OneShot {
             event_headers,
         );
         let result = if is_new {
-            self.event_sender.send(event, ANSWER_MAX).await
+            self.event_sender.send(event, RESPONSE_MAX).await
         } else {
-            self.event_sender.send_again(event, ANSWER_MAX).await
+            self.event_sender.send_again(event, RESPONSE_MAX).await
         };
         let problem = match &result {
             Ok(answer) => answer.problem(),
@@ -187,8 +187,8 @@ impl OneShot {
         let Some(problem) = problem else {
             return Ok(());
         };
-        let answer = last_answer(&result, &problem);
-        Err(Problem {
+        let answer = last_response(&result, &problem);
+        Err(AttemptFailure {
             problem,
             answer,
             is_last: matches!(result, Err(Failure::Ended(_))),
@@ -197,7 +197,7 @@ impl OneShot {
 }
 
 /// The cause of a failed attempt.
-struct Problem {
+struct AttemptFailure {
     /// Human-readable reason.
     problem: String,
     /// The component's response, for the dead letter.

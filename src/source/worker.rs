@@ -28,11 +28,11 @@ pub trait SourceWorker: fmt::Debug + Send + Sync + 'static {
     fn run(self: Arc<Self>, partition: Partition) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }
 
-type Write = dyn Fn(EventKind, &str) + Send + Sync;
+type ReportFn = dyn Fn(EventKind, &str) + Send + Sync;
 
 /// Writes entries about one event source to the cluster's event log, which `maelctl events` shows.
 #[derive(Clone)]
-pub struct Reporter(Arc<Write>);
+pub struct Reporter(Arc<ReportFn>);
 
 impl Reporter {
     /// Passes each entry to `write`.

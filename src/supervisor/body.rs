@@ -17,16 +17,19 @@ const PARTS_MAX: usize = 16;
 /// The body was truncated.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer is incomplete")]
-pub(super) struct Incomplete;
+pub(super) struct IncompleteBody;
 
 /// Collects a body; `None` if it exceeds `max`. The excess is still drained, since a client blocked
 /// on sending may miss the response.
-pub(super) async fn collect(mut body: Incoming, max: usize) -> Result<Option<Bytes>, Incomplete> {
+pub(super) async fn collect(
+    mut body: Incoming,
+    max: usize,
+) -> Result<Option<Bytes>, IncompleteBody> {
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
     let mut length = 0;
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|_| Incomplete)?.into_data() else {
+        let Ok(data) = frame.map_err(|_| IncompleteBody)?.into_data() else {
             continue;
         };
         length += data.len();
@@ -45,35 +48,35 @@ pub(super) async fn collect(mut body: Incoming, max: usize) -> Result<Option<Byt
 }
 
 #[derive(Debug)]
-pub(super) enum Part {
+pub(super) enum BodyChunk {
     Data(Bytes),
     /// End of the body, with possibly empty trailers.
     End(HeaderMap),
 }
 
 #[derive(Debug)]
-pub(super) enum AnswerBody {
+pub(super) enum ResponseBody {
     Whole(Bytes),
-    Parts(mpsc::Receiver<Part>),
+    Parts(mpsc::Receiver<BodyChunk>),
     Ended,
 }
 
-impl AnswerBody {
+impl ResponseBody {
     /// Creates a channel-backed streaming body.
-    pub(super) fn parts() -> (mpsc::Sender<Part>, Self) {
+    pub(super) fn parts() -> (mpsc::Sender<BodyChunk>, Self) {
         let (sender, receiver) = mpsc::channel(PARTS_MAX);
         (sender, Self::Parts(receiver))
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Incomplete;
+    type Error = IncompleteBody;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Incomplete>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, IncompleteBody>>> {
         let frame = match &mut *self {
             Self::Ended => return Poll::Ready(None),
             Self::Whole(bytes) => {
@@ -82,14 +85,14 @@ impl Body for AnswerBody {
                 (!bytes.is_empty()).then(|| Ok(Frame::data(bytes)))
             }
             Self::Parts(parts) => match std::task::ready!(parts.poll_recv(context)) {
-                Some(Part::Data(bytes)) => Some(Ok(Frame::data(bytes))),
-                Some(Part::End(trailers)) => {
+                Some(BodyChunk::Data(bytes)) => Some(Ok(Frame::data(bytes))),
+                Some(BodyChunk::End(trailers)) => {
                     *self = Self::Ended;
                     (!trailers.is_empty()).then(|| Ok(Frame::trailers(trailers)))
                 }
                 None => {
                     *self = Self::Ended;
-                    Some(Err(Incomplete))
+                    Some(Err(IncompleteBody))
                 }
             },
         };

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_aws_writes_them() {
+    fn timestamps_match_aws_formats() {
         let time = Timestamp(1_783_711_146_042);
         assert_eq!(time.iso(), "2026-07-10T19:19:06.042Z");
         assert_eq!(time.access_log(), "10/Jul/2026:19:19:06 +0000");

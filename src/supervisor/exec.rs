@@ -72,7 +72,7 @@ enum Event {
 }
 
 /// Parent-side ends of the command's pipes or PTY.
-struct Ends {
+struct ChildStdio {
     input: File,
     stdout: File,
     stderr: Option<File>,
@@ -97,7 +97,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
     thread::spawn(|| {
         loop {
             thread::sleep(HEARTBEAT);
-            send(&Frame::Alive);
+            send(&Frame::Heartbeat);
         }
     });
     tell(Box::new(move || {
@@ -142,7 +142,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
     Ok(())
 }
 
-fn start(exec: &Exec) -> io::Result<(Pid, Ends)> {
+fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
     let mut command = Command::new("/proc/self/exe");
     command.arg(BECOME).args(&exec.command);
     // Job containers have this variable set.
@@ -154,7 +154,7 @@ fn start(exec: &Exec) -> io::Result<(Pid, Ends)> {
             .map_err(|error| io::Error::other(format!("cannot open a terminal: {error}")))?;
         command.stdin(theirs.try_clone()?);
         command.stdout(theirs.try_clone()?).stderr(theirs);
-        Ends {
+        ChildStdio {
             input: file(ours.try_clone()?),
             stdout: file(ours.try_clone()?),
             stderr: None,
@@ -163,7 +163,7 @@ fn start(exec: &Exec) -> io::Result<(Pid, Ends)> {
     } else {
         let (input, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
         command.stdin(input.0).stdout(stdout.1).stderr(stderr.1);
-        Ends {
+        ChildStdio {
             input: file(input.1.into()),
             stdout: file(stdout.0.into()),
             stderr: Some(file(stderr.0.into())),
@@ -248,7 +248,7 @@ fn write_input(waiting: &Receiver<Bytes>, input: File, is_terminal: bool) {
         let is_over = bytes.is_empty() && !is_terminal;
         input.take_if(|input| is_over || input.write_all(&bytes).is_err());
         if input.is_some() {
-            send(&Frame::Taken);
+            send(&Frame::InputAck);
         }
     }
 }

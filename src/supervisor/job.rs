@@ -1,8 +1,8 @@
 //! Jobs: a command run once per event, with the request body as stdin and stdout as the response.
 
-mod answer;
-mod counted;
+mod counting_stream;
 mod input;
+mod response;
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -21,13 +21,13 @@ use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
-use super::body::{AnswerBody, Incomplete};
+use super::body::{IncompleteBody, ResponseBody};
 use super::log::{self, Stream};
-use super::process::{CHUNK, Group, Process, REST_MAX, Reaper, Signals};
+use super::process::{CHUNK, DRAIN_CHUNKS_MAX, Process, ProcessGroup, Reaper, Signals};
 use super::settings::{self, Settings};
 use super::{FAULT, SupervisorError, server, start_failure};
-use answer::{Answer, Outcome};
-use counted::Counted;
+use counting_stream::CountingStream;
+use response::{Outcome, ResponseWriter};
 
 /// Marks a status query, used by restarted nodes. The response sets it to `yes` or `no` depending
 /// on whether the job has its event. If the value matches the event's [`DELIVERY_ID`], the response
@@ -45,7 +45,7 @@ const END: HeaderName = HeaderName::from_static("maelstrom-end");
 const ARGUMENTS: &str = "maelstrom-arguments";
 
 /// Write inactivity timeout for the response after the job has exited.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait for the event. The node stops an unused job much sooner.
 const EVENT_WAIT: Duration = Duration::from_secs(600);
@@ -62,11 +62,11 @@ struct Event {
     headers: HeaderMap,
     arguments: Vec<String>,
     body: Incoming,
-    answer: oneshot::Sender<Response<AnswerBody>>,
+    answer: oneshot::Sender<Response<ResponseBody>>,
 }
 
 /// One-shot gate that admits the first event and rejects the rest.
-struct Door {
+struct EventGate {
     event: RefCell<Option<oneshot::Sender<Event>>>,
     /// The [`DELIVERY_ID`] of the event.
     delivery: RefCell<Option<HeaderValue>>,
@@ -88,8 +88,8 @@ struct Door {
 
 /// The kind of request that a connection served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Question,
+enum RequestKind {
+    StatusQuery,
     Event,
     Result,
 }
@@ -101,7 +101,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let listener = listen(settings).await;
     let listener = listener.map_err(|error| SupervisorError::Listen(settings.listen, error))?;
     let (sender, event) = oneshot::channel();
-    let door = Rc::new(Door {
+    let door = Rc::new(EventGate {
         event: RefCell::new(Some(sender)),
         delivery: RefCell::default(),
         closed: Notify::new(),
@@ -125,7 +125,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         () = tokio::time::sleep(EVENT_WAIT) => return Ok(0),
     };
     let limits = Limits::of(&event.headers);
-    let mut answer = Answer::new(&event.headers, event.answer);
+    let mut answer = ResponseWriter::new(&event.headers, event.answer);
     let mut job = Command::new(&command[0]);
     job.args(&command[1..])
         .args(&event.arguments)
@@ -136,7 +136,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         Ok(process) => {
             let group = process.group;
             let ending = tokio::task::spawn_local(end_early(group, limits, Rc::clone(&door)));
-            let code = play(process, event.body, signals, &mut answer).await;
+            let code = run_to_completion(process, event.body, signals, &mut answer).await;
             ending.abort();
             code
         }
@@ -153,7 +153,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let is_alone = door.is_closed.get();
     let result = answer.finish(code).await;
     door.result.replace(Some(result));
-    door.answered().await;
+    door.response_sent().await;
     if limits.has_id && (is_alone || door.is_asked.get()) {
         _ = tokio::time::timeout(NODE_AWAY, door.fetched.notified()).await;
     }
@@ -204,7 +204,7 @@ impl Limits {
 }
 
 /// Terminates the job on timeout, on request, or when abandoned.
-async fn end_early(group: Group, limits: Limits, door: Rc<Door>) {
+async fn end_early(group: ProcessGroup, limits: Limits, door: Rc<EventGate>) {
     let time_is_over = async {
         match limits.time {
             Some(time) => tokio::time::sleep(time).await,
@@ -235,7 +235,12 @@ async fn end_early(group: Group, limits: Limits, door: Rc<Door>) {
 }
 
 /// Runs the job to completion.
-async fn play(process: Process, body: Incoming, mut signals: Signals, answer: &mut Answer) -> u8 {
+async fn run_to_completion(
+    process: Process,
+    body: Incoming,
+    mut signals: Signals,
+    answer: &mut ResponseWriter,
+) -> u8 {
     let Process {
         group,
         input,
@@ -262,7 +267,7 @@ async fn play(process: Process, body: Incoming, mut signals: Signals, answer: &m
         }
     };
     // Drain without waiting for EOF, since orphaned children may hold the pipes open.
-    for _ in 0..REST_MAX {
+    for _ in 0..DRAIN_CHUNKS_MAX {
         let Some((stream, count)) = outputs.rest(&mut buffer) else {
             break;
         };
@@ -287,13 +292,13 @@ fn variables(headers: &HeaderMap) -> impl Iterator<Item = (String, &OsStr)> {
     })
 }
 
-impl Door {
+impl EventGate {
     /// Waits until the response is sent, fails or stalls.
-    async fn answered(&self) {
+    async fn response_sent(&self) {
         let mut before = None;
         while before != Some(self.sent.get()) {
             before = Some(self.sent.get());
-            let closed = tokio::time::timeout(ANSWER_MAX, self.closed.notified()).await;
+            let closed = tokio::time::timeout(RESPONSE_STALL_TIMEOUT, self.closed.notified()).await;
             if closed.is_ok() {
                 return;
             }
@@ -302,21 +307,28 @@ impl Door {
 
     async fn connection(self: Rc<Self>, stream: TcpStream) {
         let sent = Rc::clone(&self.sent);
-        let stream = Counted { stream, sent };
-        let purpose = Cell::new(Purpose::Question);
-        server::serve(stream, false, |request| self.answer(request, &purpose)).await;
+        let stream = CountingStream { stream, sent };
+        let purpose = Cell::new(RequestKind::StatusQuery);
+        server::serve(stream, false, |request| {
+            self.handle_request(request, &purpose)
+        })
+        .await;
         match purpose.get() {
-            Purpose::Question => {}
-            Purpose::Event => {
+            RequestKind::StatusQuery => {}
+            RequestKind::Event => {
                 self.is_closed.set(true);
                 self.closed.notify_one();
             }
-            Purpose::Result => self.fetched.notify_one(),
+            RequestKind::Result => self.fetched.notify_one(),
         }
     }
 
     /// Handles a status query and records that the result is still awaited.
-    fn inform(&self, question: &HeaderMap, purpose: &Cell<Purpose>) -> Response<AnswerBody> {
+    fn handle_status_query(
+        &self,
+        question: &HeaderMap,
+        purpose: &Cell<RequestKind>,
+    ) -> Response<ResponseBody> {
         let is_taken = self.event.borrow().is_none();
         let id = question.get(TAKEN).cloned();
         if id.is_none() || id != *self.delivery.borrow() {
@@ -335,7 +347,7 @@ impl Door {
         }
         let mut response = match &*self.result.borrow() {
             Some(result) => {
-                purpose.set(Purpose::Result);
+                purpose.set(RequestKind::Result);
                 result.response()
             }
             None => taken(StatusCode::ACCEPTED, "yes"),
@@ -346,14 +358,14 @@ impl Door {
         response
     }
 
-    async fn answer(
+    async fn handle_request(
         &self,
         request: Request<Incoming>,
-        purpose: &Cell<Purpose>,
-    ) -> Result<Response<AnswerBody>, Incomplete> {
+        purpose: &Cell<RequestKind>,
+    ) -> Result<Response<ResponseBody>, IncompleteBody> {
         let (head, body) = request.into_parts();
         if head.headers.contains_key(TAKEN) {
-            return Ok(self.inform(&head.headers, purpose));
+            return Ok(self.handle_status_query(&head.headers, purpose));
         }
         let arguments = match head.headers.get(ARGUMENTS) {
             Some(list) => serde_json::from_slice(list.as_bytes()),
@@ -361,12 +373,12 @@ impl Door {
         };
         let Ok(arguments) = arguments else {
             let text = format!("{ARGUMENTS} is not a JSON array of strings\n");
-            return Ok(refusal(StatusCode::BAD_REQUEST, text));
+            return Ok(rejection(StatusCode::BAD_REQUEST, text));
         };
         let Some(sender) = self.event.take() else {
             return Ok(taken(StatusCode::SERVICE_UNAVAILABLE, "yes"));
         };
-        purpose.set(Purpose::Event);
+        purpose.set(RequestKind::Event);
         self.delivery
             .replace(head.headers.get(DELIVERY_ID).cloned());
         let (answer, answered) = oneshot::channel();
@@ -376,19 +388,19 @@ impl Door {
             body,
             answer,
         });
-        answered.await.map_err(|_| Incomplete)
+        answered.await.map_err(|_| IncompleteBody)
     }
 }
 
-fn taken(status: StatusCode, is_taken: &'static str) -> Response<AnswerBody> {
-    let mut response = refusal(status, format!("this job has its event: {is_taken}\n"));
+fn taken(status: StatusCode, is_taken: &'static str) -> Response<ResponseBody> {
+    let mut response = rejection(status, format!("this job has its event: {is_taken}\n"));
     let value = HeaderValue::from_static(is_taken);
     response.headers_mut().insert(TAKEN, value);
     response
 }
 
-fn refusal(status: StatusCode, text: String) -> Response<AnswerBody> {
-    let mut response = Response::new(AnswerBody::Whole(Bytes::from(text)));
+fn rejection(status: StatusCode, text: String) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Whole(Bytes::from(text)));
     *response.status_mut() = status;
     response
 }

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_instance_is_made_of_stays_visible_also_behind_a_link() {
+    fn instance_files_stay_visible_including_symlink_targets() {
         let folder = tempfile::tempdir_in(TMP).expect("a directory");
         let link = folder.path().join("python");
         std::os::unix::fs::symlink("/bin/sh", &link).expect("a link");

@@ -23,7 +23,7 @@ use super::log::Stream;
 pub(super) const CHUNK: usize = 16 * 1024;
 
 /// Maximum chunks per drain: the capacity of two pipes. Bounded because a writer may never stop.
-pub(super) const REST_MAX: usize = 2 * 1024 * 1024 / CHUNK;
+pub(super) const DRAIN_CHUNKS_MAX: usize = 2 * 1024 * 1024 / CHUNK;
 
 /// Maximum rounds of killing orphans.
 const ORPHAN_ROUNDS: u32 = 20;
@@ -31,9 +31,9 @@ const ORPHAN_PAUSE: Duration = Duration::from_millis(10);
 
 /// A process group, identified by its leader's PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Group(Pid);
+pub(super) struct ProcessGroup(Pid);
 
-impl Group {
+impl ProcessGroup {
     /// Signals the group, if it still exists.
     pub(super) fn signal(self, signal: Signal) {
         _ = rustix::process::kill_process_group(self.0, signal);
@@ -80,9 +80,9 @@ fn is_ending(stat: &str) -> bool {
 
 #[derive(Debug)]
 pub(super) struct Process {
-    pub(super) group: Group,
+    pub(super) group: ProcessGroup,
     pub(super) input: Option<pipe::Sender>,
-    pub(super) outputs: Outputs,
+    pub(super) outputs: OutputPipes,
     /// Receives the exit code when the process exits.
     pub(super) ended: oneshot::Receiver<u8>,
 }
@@ -162,9 +162,9 @@ impl Reaper {
         };
         let input = child.stdin.take().map(OwnedFd::from);
         Ok(Process {
-            group: Group(pid),
+            group: ProcessGroup(pid),
             input: input.map(pipe::Sender::from_owned_fd).transpose()?,
-            outputs: Outputs::new(stdout, stderr)?,
+            outputs: OutputPipes::new(stdout, stderr)?,
             ended,
         })
     }
@@ -181,7 +181,7 @@ pub(super) fn exit_code(status: WaitStatus) -> u8 {
 
 /// Standard output and error of a process.
 #[derive(Debug)]
-pub(super) struct Outputs([Output; 2]);
+pub(super) struct OutputPipes([Output; 2]);
 
 #[derive(Debug)]
 struct Output {
@@ -190,7 +190,7 @@ struct Output {
     is_open: Cell<bool>,
 }
 
-impl Outputs {
+impl OutputPipes {
     fn new(stdout: impl Into<OwnedFd>, stderr: impl Into<OwnedFd>) -> io::Result<Self> {
         let output = |stream, pipe| {
             Ok::<_, io::Error>(Output {

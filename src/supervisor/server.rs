@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-use super::body::{AnswerBody, Incomplete};
+use super::body::{IncompleteBody, ResponseBody};
 use super::peer;
 
 /// Maximum open connections: one per event, plus probes and a few from the function.
@@ -27,7 +27,7 @@ const HEAD_MAX: usize = 2 * 1024 * 1024;
 const FIELDS_MAX: usize = 512;
 
 /// Backoff after an accept error such as `EMFILE`.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accept loop that runs `connection` for each client. If `user` is set, only that UID and root are
 /// admitted.
@@ -63,7 +63,7 @@ where
                     drop(permit);
                 });
             }
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
         }
     }
 }
@@ -75,7 +75,7 @@ pub(super) async fn serve<F>(
     keep_alive: bool,
     answer: impl Fn(Request<Incoming>) -> F,
 ) where
-    F: Future<Output = Result<Response<AnswerBody>, Incomplete>>,
+    F: Future<Output = Result<Response<ResponseBody>, IncompleteBody>>,
 {
     // Ignore connection errors; both sides of an exchange observe them directly.
     _ = http1::Builder::new()

@@ -23,7 +23,7 @@ pub(super) enum Kind {
     /// supervisors fail instead of running it as root.
     #[serde(alias = "exec_as")]
     Exec,
-    /// Socket holder for a service or worker. Its argument is the directory from [`Calls`].
+    /// Socket holder for a service or worker. Its argument is the directory from [`MeshSettings`].
     Keeper,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Settings {
     #[serde(default)]
     pub(super) function: FunctionSettings,
     #[serde(default)]
-    pub(super) calls: Option<Calls>,
+    pub(super) calls: Option<MeshSettings>,
     /// `argv[0]` override for [`Kind::Exec`].
     #[serde(default)]
     pub(super) arg0: Option<String>,
@@ -66,7 +66,7 @@ fn nowhere() -> SocketAddr {
 /// Service mesh configuration.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Calls {
+pub(super) struct MeshSettings {
     /// Directory of the daemon's socket. `None` if no socket holder needs to be started.
     pub(super) folder: Option<PathBuf>,
     /// Replacement for `/etc/hosts`.

@@ -20,7 +20,7 @@ use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::settings::{Calls, VARIABLE};
+use super::settings::{MeshSettings, VARIABLE};
 
 /// File name of the Unix socket in the instance's directory.
 pub const SOCKET: &str = "socket";
@@ -30,7 +30,8 @@ pub const SOCKETS_MAX: usize = 512;
 
 /// Initial and maximum reconnect backoff. The daemon picks up a new instance within a millisecond,
 /// but takes seconds to restart.
-const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(50));
+const RECONNECT_BACKOFF: (Duration, Duration) =
+    (Duration::from_micros(500), Duration::from_millis(50));
 
 /// Stack size of the socket holder thread.
 const STACK: usize = 64 * 1024;
@@ -61,7 +62,7 @@ pub fn socket_path(folder: &Path) -> io::Result<(PathBuf, OwnedFd)> {
 }
 
 /// Starts the socket holder as a thread. Returns once the command may start.
-pub(super) fn start_thread(folder: &Path, calls: &Calls) -> io::Result<()> {
+pub(super) fn start_thread(folder: &Path, calls: &MeshSettings) -> io::Result<()> {
     let invoke_api = calls.invoke_api.map(TcpListener::bind).transpose()?;
     let held = invoke_api.into_iter().map(OwnedFd::from).collect();
     let (folder, (go, may_go)) = (folder.to_owned(), std::sync::mpsc::sync_channel(1));
@@ -123,13 +124,13 @@ pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
 
 /// Serves the daemon, reconnecting across restarts.
 fn keep(folder: &Path, mut held: Vec<OwnedFd>, mut go: impl FnMut()) -> ! {
-    let mut pause = PAUSES.0;
+    let mut pause = RECONNECT_BACKOFF.0;
     loop {
         let daemon = socket_path(folder).and_then(|(path, _folder)| UnixStream::connect(path));
         // On any error, reconnect and resend all sockets.
         let _ = daemon.and_then(|daemon| serve(&daemon, &mut held, &mut go));
         std::thread::sleep(pause);
-        pause = PAUSES.1.min(pause * 2);
+        pause = RECONNECT_BACKOFF.1.min(pause * 2);
     }
 }
 

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kept_end_of_an_output_begins_with_a_whole_character_or_line() {
+    fn tail_starts_at_character_or_line_boundary() {
         let mut tail = Tail::new(8);
         tail.push("one\ntwo\n".as_bytes());
         assert_eq!(tail.take_lines(), "one\ntwo\n");

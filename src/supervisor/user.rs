@@ -47,12 +47,14 @@ impl Account {
             .unwrap_or_else(|_| program.to_owned());
         let closed = [&folder, &program]
             .into_iter()
-            .find_map(|path| first_closed(path, is_closed));
-        closed.map_or(Ok(()), |path| Err(io::Error::other(self.refusal(path))))
+            .find_map(|path| first_inaccessible(path, is_closed));
+        closed.map_or(Ok(()), |path| {
+            Err(io::Error::other(self.permission_error(path)))
+        })
     }
 
     /// Formats a permission error for `path`, with a hint.
-    pub fn refusal(&self, path: &Path) -> String {
+    pub fn permission_error(&self, path: &Path) -> String {
         let (owner, mode) = path
             .metadata()
             .map_or((0, 0), |found| (found.uid(), found.mode() & 0o7777));
@@ -72,14 +74,14 @@ impl Account {
 
 /// Whether this process can start programs as other users, and still see their sockets and variables. Root in a
 /// container usually cannot, because it lacks `CAP_SYS_PTRACE`.
-pub fn may_change() -> bool {
+pub fn can_switch_user() -> bool {
     let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::SYS_PTRACE;
     rustix::process::geteuid().is_root()
         && thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
 }
 
 /// Returns the outermost inaccessible ancestor.
-pub fn first_closed(path: &Path, is_closed: impl Fn(&Path) -> bool) -> Option<&Path> {
+pub fn first_inaccessible(path: &Path, is_closed: impl Fn(&Path) -> bool) -> Option<&Path> {
     Vec::from_iter(path.ancestors())
         .into_iter()
         .rev()

@@ -9,7 +9,7 @@ use crate::base::id::NodeId;
 
 /// QUIC application close code. Values are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
-pub(super) enum Code {
+pub(super) enum CloseCode {
     /// The process shuts down.
     Goodbye = 1,
     /// Another connection between the two nodes is in use.
@@ -28,7 +28,7 @@ pub(super) enum Code {
     Unused = 8,
 }
 
-impl Code {
+impl CloseCode {
     pub(super) fn number(self) -> VarInt {
         VarInt::from_u32(self as u32)
     }
@@ -41,12 +41,12 @@ impl Code {
 /// Whether the peer closed the connection as a duplicate. Unfinished messages may then be sent
 /// again on the other one.
 pub(super) fn is_duplicate(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::ApplicationClosed(close) if Code::of(close.error_code) == Some(Code::Duplicate))
+    matches!(error, ConnectionError::ApplicationClosed(close) if CloseCode::of(close.error_code) == Some(CloseCode::Duplicate))
 }
 
 /// Reason that the last connection to a node closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
+pub enum CloseReason {
     /// The node shut down gracefully.
     Goodbye,
     /// Nothing was received for the idle timeout.
@@ -58,7 +58,7 @@ pub enum Ending {
     Failed(String),
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Goodbye => "it left the cluster",
@@ -69,11 +69,11 @@ impl fmt::Display for Ending {
     }
 }
 
-impl Ending {
+impl CloseReason {
     pub(super) fn of(error: &ConnectionError) -> Self {
         match error {
             ConnectionError::ApplicationClosed(close)
-                if Code::of(close.error_code) == Some(Code::Goodbye) =>
+                if CloseCode::of(close.error_code) == Some(CloseCode::Goodbye) =>
             {
                 Self::Goodbye
             }
@@ -94,7 +94,7 @@ impl Ending {
 pub enum DialError {
     /// The host reports that the port is closed.
     #[error("no process listens there")]
-    NobodyThere,
+    PortClosed,
     #[error("no answer: the host is down, or UDP does not reach it")]
     TimedOut,
     /// The peer's certificate was issued by a different CA.
@@ -108,24 +108,24 @@ pub enum DialError {
     /// The peer proved that it once shared a secret with this node, but has since rotated past all
     /// of them.
     #[error("the secret of the cluster was rotated while this node was away")]
-    SecretEnded,
+    SecretExpired,
     /// A certificate is expired or not valid yet.
     #[error("the clocks of the two hosts differ by days: set the time (NTP) on the wrong one")]
-    Clocks,
+    ClockSkew,
     /// The peer has this node on its list of removed nodes.
     #[error(
         "this node was removed from the cluster (`maelctl node rm`), and cannot join again with \
          its old ID"
     )]
-    BannedHere,
+    BannedLocally,
     /// This node has the peer on its list of removed nodes.
     #[error("node {0} was removed from the cluster")]
-    BannedThere(NodeId),
+    BannedByPeer(NodeId),
     #[error("the address is that of this node itself")]
-    Myself,
+    SelfConnection,
     /// Duplicate node ID. A responsive incumbent keeps its ID.
     #[error("another process with the same node ID is alive: the data directory was copied")]
-    Copied,
+    DuplicateNodeId,
     #[error("node {found} answers there instead of node {expected}")]
     OtherNode { expected: NodeId, found: NodeId },
     /// The peer's hello is malformed or contradicts its certificate.
@@ -154,21 +154,21 @@ pub enum DialError {
 
 impl DialError {
     /// Whether the peer is reachable but the failure will persist until an operator intervenes.
-    pub(super) fn is_refusal(&self) -> bool {
+    pub(super) fn is_rejection(&self) -> bool {
         match self {
             Self::OtherCluster
             | Self::OtherSecret
-            | Self::SecretEnded
-            | Self::Clocks
-            | Self::BannedHere
-            | Self::BannedThere(_)
-            | Self::Copied
+            | Self::SecretExpired
+            | Self::ClockSkew
+            | Self::BannedLocally
+            | Self::BannedByPeer(_)
+            | Self::DuplicateNodeId
             | Self::OtherNode { .. }
             | Self::Introduction(_)
             | Self::Protocol => true,
-            Self::NobodyThere
+            Self::PortClosed
             | Self::TimedOut
-            | Self::Myself
+            | Self::SelfConnection
             | Self::Address { .. }
             | Self::Backoff
             | Self::Silent
@@ -178,9 +178,9 @@ impl DialError {
     }
 
     /// Whether the failure is specific to the network path, so a relay may succeed.
-    pub(super) fn concerns_the_path(&self) -> bool {
+    pub(super) fn is_path_failure(&self) -> bool {
         match self {
-            Self::NobodyThere
+            Self::PortClosed
             | Self::TimedOut
             | Self::OtherNode { .. }
             | Self::Address { .. }
@@ -188,14 +188,14 @@ impl DialError {
             | Self::Silent => true,
             Self::OtherCluster
             | Self::OtherSecret
-            | Self::SecretEnded
-            | Self::Clocks
-            | Self::BannedHere
-            | Self::BannedThere(_)
-            | Self::Copied
+            | Self::SecretExpired
+            | Self::ClockSkew
+            | Self::BannedLocally
+            | Self::BannedByPeer(_)
+            | Self::DuplicateNodeId
             | Self::Introduction(_)
             | Self::Protocol
-            | Self::Myself
+            | Self::SelfConnection
             | Self::Stopping
             | Self::Failed(_) => false,
         }
@@ -209,17 +209,21 @@ impl DialError {
             }
             ConnectionError::ConnectionClosed(close) => Self::of_alert(close.error_code.into())
                 .unwrap_or_else(|| Self::Failed(printable(error.to_string().as_bytes()))),
-            ConnectionError::ApplicationClosed(close) => match Code::of(close.error_code) {
-                Some(Code::Banned) => Self::BannedHere,
-                Some(Code::Myself) => Self::Myself,
-                Some(Code::Copied) => Self::Copied,
-                Some(Code::Goodbye) => Self::Failed("it is stopping".to_owned()),
-                Some(Code::Duplicate | Code::Misbehaved | Code::Stalled | Code::Unused) | None => {
-                    Self::Failed(format!(
-                        "it closed the connection: {}",
-                        printable(&close.reason)
-                    ))
-                }
+            ConnectionError::ApplicationClosed(close) => match CloseCode::of(close.error_code) {
+                Some(CloseCode::Banned) => Self::BannedLocally,
+                Some(CloseCode::Myself) => Self::SelfConnection,
+                Some(CloseCode::Copied) => Self::DuplicateNodeId,
+                Some(CloseCode::Goodbye) => Self::Failed("it is stopping".to_owned()),
+                Some(
+                    CloseCode::Duplicate
+                    | CloseCode::Misbehaved
+                    | CloseCode::Stalled
+                    | CloseCode::Unused,
+                )
+                | None => Self::Failed(format!(
+                    "it closed the connection: {}",
+                    printable(&close.reason)
+                )),
             },
             ConnectionError::TimedOut => Self::TimedOut,
             ConnectionError::Reset => Self::Failed("its process was restarted".to_owned()),
@@ -236,7 +240,7 @@ impl DialError {
         match code {
             0x130 => Some(Self::OtherCluster), // unknown_ca
             0x133 => Some(Self::OtherSecret), // decrypt_error: a signature by another key of the same name
-            0x12d => Some(Self::Clocks),      // certificate_expired, also sent for "not valid yet"
+            0x12d => Some(Self::ClockSkew),   // certificate_expired, also sent for "not valid yet"
             0x178 => Some(Self::Protocol),    // no_application_protocol
             0x12a | 0x12b | 0x12e | 0x174 => Some(Self::Failed(
                 "its certificate is not that of a node".to_owned(),
@@ -260,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_of_a_peer_write_no_lines_of_their_own() {
+    fn peer_text_cannot_inject_log_lines() {
         let reason = bytes::Bytes::from(format!(
             "bye\n2026 ERROR forged \u{1b}[31m{}",
             "x".repeat(5000)

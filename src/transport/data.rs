@@ -13,25 +13,25 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::io::{InspectReader, InspectWriter};
 
 use super::close::DialError;
-use super::usage::{self, Usage};
-use super::{Inner, Kind, relay, settings};
+use super::usage::{self, LinkActivity};
+use super::{ConnectionKind, Inner, relay, settings};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
-use crate::gossip::relay_policy::Detour;
+use crate::gossip::relay_policy::RelayPolicy;
 
 /// A bidirectional stream.
 #[derive(Debug)]
 pub struct DataStream {
     pub(super) send: SendStream,
     pub(super) receive: RecvStream,
-    pub(super) usage: Arc<Usage>,
+    pub(super) usage: Arc<LinkActivity>,
 }
 
 /// Read half of a data stream.
-pub type DataIncoming = Box<dyn AsyncRead + Send + Unpin>;
+pub type DataReader = Box<dyn AsyncRead + Send + Unpin>;
 
 impl DataStream {
-    fn new((send, receive): (SendStream, RecvStream), usage: &Arc<Usage>) -> Self {
+    fn new((send, receive): (SendStream, RecvStream), usage: &Arc<LinkActivity>) -> Self {
         Self {
             send,
             receive,
@@ -42,7 +42,7 @@ impl DataStream {
     /// Splits the stream. Dropping one half, or `shutdown` of the writing one, ends only that
     /// direction.
     #[must_use]
-    pub fn into_halves(self) -> (DataIncoming, Box<dyn AsyncWrite + Send + Unpin>) {
+    pub fn into_halves(self) -> (DataReader, Box<dyn AsyncWrite + Send + Unpin>) {
         // The closures only keep the usage guard alive while either half exists.
         let (one, other) = (Arc::clone(&self.usage), self.usage);
         (
@@ -71,9 +71,9 @@ impl DataStream {
 pub(super) struct DataLink {
     pub(super) node: NodeId,
     /// `Data` or `Relay`.
-    pub(super) kind: Kind,
+    pub(super) kind: ConnectionKind,
     pub(super) connection: Connection,
-    usage: Arc<Usage>,
+    usage: Arc<LinkActivity>,
 }
 
 /// Opens a request stream, directly or via a relay.
@@ -84,8 +84,8 @@ pub(super) async fn open(
     deadline: Duration,
 ) -> Result<DataStream, DialError> {
     let opened = async {
-        match open_direct(inner, node, Kind::Data, address).await {
-            Err(error) if error.concerns_the_path() => {
+        match open_direct(inner, node, ConnectionKind::Data, address).await {
+            Err(error) if error.is_path_failure() => {
                 let relayed = relay::open(inner, node, address).await;
                 relayed.ok_or(error)
             }
@@ -97,8 +97,8 @@ pub(super) async fn open(
         .unwrap_or_else(|_| {
             // Make later callers fail fast so that they can try another node. If a connection
             // exists, it merely hit its stream limit.
-            if find(inner, node, Kind::Data).is_none() {
-                dials(inner, node, Kind::Data)
+            if find(inner, node, ConnectionKind::Data).is_none() {
+                dials(inner, node, ConnectionKind::Data)
                     .is_unreachable
                     .store(true, Ordering::Relaxed);
             }
@@ -110,7 +110,7 @@ pub(super) async fn open(
 pub(super) async fn open_direct(
     inner: &Arc<Inner>,
     node: NodeId,
-    kind: Kind,
+    kind: ConnectionKind,
     address: SocketAddr,
 ) -> Result<DataStream, DialError> {
     if let Some((connection, usage)) = find(inner, node, kind) {
@@ -143,9 +143,9 @@ pub(super) async fn open_direct(
 /// Redials in the background. Triggered by each stream request to an unreachable node.
 fn dial_in_background(
     inner: &Arc<Inner>,
-    dials: &Arc<Dials>,
+    dials: &Arc<DialState>,
     node: NodeId,
-    kind: Kind,
+    kind: ConnectionKind,
     address: SocketAddr,
 ) {
     if dials.is_dialling.swap(true, Ordering::AcqRel) {
@@ -166,7 +166,7 @@ fn dial_in_background(
 
 /// Dial state for one node and connection kind.
 #[derive(Debug, Default)]
-pub(super) struct Dials {
+pub(super) struct DialState {
     lock: Mutex<()>,
     /// The last attempt timed out.
     is_unreachable: AtomicBool,
@@ -175,17 +175,17 @@ pub(super) struct Dials {
     /// Notified when the node is known to be gone.
     gone: Notify,
     /// Relay policy, used when the node is not directly reachable.
-    pub(super) detour: Arc<Mutex<Detour>>,
+    pub(super) detour: Arc<Mutex<RelayPolicy>>,
 }
 
-pub(super) fn dials(inner: &Inner, node: NodeId, kind: Kind) -> Arc<Dials> {
+pub(super) fn dials(inner: &Inner, node: NodeId, kind: ConnectionKind) -> Arc<DialState> {
     let mut all = inner.data_dials.lock();
     Arc::clone(all.entry((node, kind)).or_default())
 }
 
 /// Cancels all dials to a node that is known to be gone.
-pub(super) fn give_up(inner: &Inner, node: NodeId) {
-    for kind in [Kind::Data, Kind::Relay] {
+pub(super) fn cancel_dials(inner: &Inner, node: NodeId) {
+    for kind in [ConnectionKind::Data, ConnectionKind::Relay] {
         let dials = dials(inner, node, kind);
         // Reset the flag, because a returning node is a new process or on a different network.
         dials.is_unreachable.store(false, Ordering::Relaxed);
@@ -195,11 +195,11 @@ pub(super) fn give_up(inner: &Inner, node: NodeId) {
 
 async fn dial_unless_gone(
     inner: &Arc<Inner>,
-    dials: &Dials,
+    dials: &DialState,
     node: NodeId,
-    kind: Kind,
+    kind: ConnectionKind,
     address: SocketAddr,
-) -> Result<(Connection, Arc<Usage>), DialError> {
+) -> Result<(Connection, Arc<LinkActivity>), DialError> {
     tokio::select! {
         biased;
         () = dials.gone.notified() => Err(DialError::Failed("the node is known to be gone".to_owned())),
@@ -212,9 +212,9 @@ async fn dial(
     inner: &Arc<Inner>,
     lock: &Mutex<()>,
     node: NodeId,
-    kind: Kind,
+    kind: ConnectionKind,
     address: SocketAddr,
-) -> Result<(Connection, Arc<Usage>), DialError> {
+) -> Result<(Connection, Arc<LinkActivity>), DialError> {
     let _lock = lock.lock().await;
     if let Some(found) =
         find(inner, node, kind).filter(|(connection, _)| connection.close_reason().is_none())
@@ -227,7 +227,7 @@ async fn dial(
             return Err(DialError::Stopping);
         }
         if table.banned.contains(&node) {
-            return Err(DialError::BannedThere(node));
+            return Err(DialError::BannedByPeer(node));
         }
     }
     if inner.is_cut_off(node, address) {
@@ -252,7 +252,11 @@ async fn dial(
 
 /// Returns the latest connection of `kind` to a node. Skips the liveness check to avoid contending
 /// on the connection's lock.
-fn find(inner: &Inner, node: NodeId, kind: Kind) -> Option<(Connection, Arc<Usage>)> {
+fn find(
+    inner: &Inner,
+    node: NodeId,
+    kind: ConnectionKind,
+) -> Option<(Connection, Arc<LinkActivity>)> {
     let links = inner.data_links.lock();
     links
         .iter()
@@ -265,13 +269,13 @@ fn find(inner: &Inner, node: NodeId, kind: Kind) -> Option<(Connection, Arc<Usag
 pub(super) fn register(
     inner: &Arc<Inner>,
     node: NodeId,
-    kind: Kind,
+    kind: ConnectionKind,
     connection: Connection,
-) -> Arc<Usage> {
+) -> Arc<LinkActivity> {
     // The accepting side knows the connection kind only after the handshake.
     let mut streams = match kind {
-        Kind::Control | Kind::Data => settings::DATA_STREAMS_OPEN,
-        Kind::Relay => settings::RELAYED_OPEN,
+        ConnectionKind::Control | ConnectionKind::Data => settings::DATA_STREAMS_OPEN,
+        ConnectionKind::Relay => settings::RELAYED_OPEN,
     };
     let most = streams * settings::STREAMS_GROWTH;
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
@@ -279,7 +283,7 @@ pub(super) fn register(
     dials(inner, node, kind)
         .is_unreachable
         .store(false, Ordering::Relaxed);
-    let usage = Arc::<Usage>::default();
+    let usage = Arc::<LinkActivity>::default();
     inner.data_links.lock().push(DataLink {
         node,
         kind,
@@ -299,7 +303,7 @@ pub(super) fn register(
                 streams *= 2;
                 connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
             }
-            if kind == Kind::Relay {
+            if kind == ConnectionKind::Relay {
                 relay::serve(&inner, node, stream);
             } else if inner.data_streams.send((node, stream)).await.is_err() {
                 break;

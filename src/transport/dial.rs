@@ -11,12 +11,12 @@ use quinn::crypto::rustls::HandshakeData;
 use tokio::sync::mpsc::Permit;
 use tokio::sync::{Semaphore, watch};
 
-use super::close::{Code, DialError, Ending};
+use super::close::{CloseCode, CloseReason, DialError};
 use super::hello::{self, PeerInfo};
 use super::link::{self, Link};
-use super::table::Dial;
+use super::table::DialWatch;
 use super::trust::{DATA, JOIN, RELAY, SERVER_NAME};
-use super::{Incoming, Inner, Kind, Transport, data, join};
+use super::{ConnectionKind, Inner, Transport, TransportEvent, data, join};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 
@@ -77,18 +77,18 @@ impl Inner {
     /// Dials in the background, unless a dial is in progress or backing off.
     pub(super) fn start_dial(
         self: &Arc<Self>,
-        table: &mut super::Table,
+        table: &mut super::PeerTable,
         node: NodeId,
         address: SocketAddr,
-    ) -> Result<Dial, DialError> {
+    ) -> Result<DialWatch, DialError> {
         if table.stopping {
             return Err(DialError::Stopping);
         }
         if node == self.node {
-            return Err(DialError::Myself);
+            return Err(DialError::SelfConnection);
         }
         if table.banned.contains(&node) {
-            return Err(DialError::BannedThere(node));
+            return Err(DialError::BannedByPeer(node));
         }
         let peer = table.peer(node);
         if let Some(dial) = &peer.dial {
@@ -131,10 +131,10 @@ impl Inner {
         address: SocketAddr,
         expected: Option<NodeId>,
     ) -> Result<PeerInfo, DialError> {
-        let config = self.configs.lock().client(Kind::Control);
+        let config = self.configs.lock().client(ConnectionKind::Control);
         let (connection, peer) = self.connect(config, address, expected).await?;
         if self.is_taken(&peer).await {
-            return Err(hello::refuse_copy(&connection));
+            return Err(hello::reject_duplicate(&connection));
         }
         self.register(connection, peer.clone(), true).await?;
         Ok(peer)
@@ -167,33 +167,33 @@ impl Inner {
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
             match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
                 // An on-path attacker can forge the rejection, but not the certificates.
-                Err(DialError::OtherSecret) if self.is_ended_for(&connection) => {
-                    Err(DialError::SecretEnded)
+                Err(DialError::OtherSecret) if self.is_expired_for(&connection) => {
+                    Err(DialError::SecretExpired)
                 }
                 peer => Ok((connection, peer?)),
             }
         };
         let made = tokio::select! {
             made = made => made,
-            () = self.rejecting.until_closed(address, PROBE_FIRST, PROBE_EVERY) => Err(DialError::NobodyThere),
+            () = self.rejecting.until_closed(address, PROBE_FIRST, PROBE_EVERY) => Err(DialError::PortClosed),
         };
         made.inspect_err(|error| {
             self.log_failure(address, "cannot connect to", error);
-            self.report_refusal(error, address);
+            self.report_rejection(error, address);
         })
     }
 
-    fn is_ended_for(&self, connection: &Connection) -> bool {
+    fn is_expired_for(&self, connection: &Connection) -> bool {
         let trust = self.trust.lock();
-        trust.is_ended_for(&hello::chain(connection), (self.clock)())
+        trust.is_expired_for(&hello::chain(connection), (self.clock)())
     }
 
     /// Notifies the daemon of a rejection that may require this node to stop.
-    fn report_refusal(&self, error: &DialError, by: SocketAddr) {
-        let report = if *error == DialError::Copied {
-            Incoming::Copied { by }
-        } else if *error == DialError::SecretEnded {
-            Incoming::SecretEnded { by }
+    fn report_rejection(&self, error: &DialError, by: SocketAddr) {
+        let report = if *error == DialError::DuplicateNodeId {
+            TransportEvent::DuplicateNodeId { by }
+        } else if *error == DialError::SecretExpired {
+            TransportEvent::SecretExpired { by }
         } else {
             return;
         };
@@ -221,29 +221,29 @@ impl Inner {
             let mut table = self.table.lock();
             if table.banned.contains(&node) {
                 link.end(
-                    Code::Banned,
-                    Ending::Failed(DialError::BannedThere(node).to_string()),
+                    CloseCode::Banned,
+                    CloseReason::Failed(DialError::BannedByPeer(node).to_string()),
                 );
-                return Err(DialError::BannedThere(node));
+                return Err(DialError::BannedByPeer(node));
             }
             let added = table.add(&link);
             if let Some(old) = added.stale.last() {
-                report(Incoming::Closed {
+                report(TransportEvent::Closed {
                     node,
                     address: old.peer.address,
-                    how: Ending::Reset,
+                    how: CloseReason::Reset,
                 });
             }
             for old in added.stale {
-                old.end(Code::Unused, Ending::Reset);
+                old.end(CloseCode::Unused, CloseReason::Reset);
             }
             if added.first {
-                report(Incoming::Connected {
+                report(TransportEvent::Connected {
                     peer: link.peer.clone(),
                 });
             }
             for bytes in added.waiting {
-                link.expect_answer();
+                link.expect_ack();
                 // A datagram that no longer fits is lost, like any other.
                 let _ = link.connection.send_datagram(bytes);
             }
@@ -287,7 +287,7 @@ impl Inner {
         );
         link::serve(&link, &self.events, &self.rejecting).await;
         if let Some(reason) = link.connection.close_reason() {
-            self.report_refusal(&DialError::of(&reason), link.peer.seen);
+            self.report_rejection(&DialError::of(&reason), link.peer.seen);
         }
         let room = self.events.reserve().await.ok();
         let mut table = self.table.lock();
@@ -295,7 +295,7 @@ impl Inner {
             let how = link.ending();
             tracing::debug!(node = %link.peer.node, "no connection any more: {how}");
             if let Some(room) = room {
-                room.send(Incoming::Closed {
+                room.send(TransportEvent::Closed {
                     node: link.peer.node,
                     address: link.peer.address,
                     how,
@@ -329,7 +329,7 @@ impl Inner {
                 drop(permit);
                 let result = match accepted.unwrap_or(Err(DialError::TimedOut)) {
                     Ok(None) => Ok(()),
-                    Ok(Some((connection, peer, Kind::Control))) => {
+                    Ok(Some((connection, peer, ConnectionKind::Control))) => {
                         inner.register(connection, peer, false).await
                     }
                     Ok(Some((connection, peer, kind))) => {
@@ -371,7 +371,7 @@ impl Inner {
     async fn introduce(
         self: &Arc<Self>,
         incoming: quinn::Incoming,
-    ) -> Result<Option<(Connection, PeerInfo, Kind)>, DialError> {
+    ) -> Result<Option<(Connection, PeerInfo, ConnectionKind)>, DialError> {
         let began = (self.clock)();
         let connecting = incoming.accept().map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
@@ -380,23 +380,24 @@ impl Inner {
             .and_then(|any| any.downcast::<HandshakeData>().ok());
         let protocol = handshake.and_then(|handshake| handshake.protocol);
         let kind = match protocol.as_deref() {
-            Some(DATA) => Kind::Data,
-            Some(RELAY) => Kind::Relay,
+            Some(DATA) => ConnectionKind::Data,
+            Some(RELAY) => ConnectionKind::Relay,
             Some(JOIN) => {
                 if let Ok(_place) = self.joining.try_acquire() {
-                    join::answer(&connection, &self.joins).await;
+                    join::handle_join(&connection, &self.joins).await;
                 }
                 return Ok(None);
             }
-            Some(_) | None => Kind::Control,
+            Some(_) | None => ConnectionKind::Control,
         };
         let is_banned = |node| self.table.lock().banned.contains(&node);
         let own = self.hello();
         let is_asking = self.asking.load(Ordering::Relaxed) > 0;
-        let heard = hello::hear(&connection, &own, is_banned, is_asking, began, &*self.clock);
+        let heard =
+            hello::receive_hello(&connection, &own, is_banned, is_asking, began, &*self.clock);
         let (peer, reply) = heard.await?;
         if self.is_taken(&peer).await {
-            return Err(hello::refuse_copy(&connection));
+            return Err(hello::reject_duplicate(&connection));
         }
         hello::welcome(&connection, reply, &own, &*self.clock).await?;
         Ok(Some((connection, peer, kind)))

@@ -20,7 +20,7 @@ pub(super) const MESSAGE_TIME: Duration = Duration::from_secs(10);
 
 /// The unit of budgets in bytes. It keeps them within the 32 bits of a semaphore permit, and each
 /// small message counts as one unit.
-pub(super) const PIECE: usize = 1 << 10;
+pub(super) const BUDGET_UNIT: usize = 1 << 10;
 
 /// Error reading or writing a framed message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,8 +39,8 @@ pub(super) enum FrameError {
 }
 
 /// How many semaphore permits a message of this length needs.
-pub(super) fn pieces(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(PIECE).max(1)).unwrap_or(u32::MAX)
+pub(super) fn budget_units(bytes: usize) -> u32 {
+    u32::try_from(bytes.div_ceil(BUDGET_UNIT).max(1)).unwrap_or(u32::MAX)
 }
 
 /// Reads a message. Acquires `budget` permits before allocating and holds them until the bytes are
@@ -62,7 +62,7 @@ pub(super) async fn read(
         return Err(FrameError::TooLong(length));
     }
     let room = Arc::clone(budget)
-        .acquire_many_owned(pieces(length))
+        .acquire_many_owned(budget_units(length))
         .await
         .map_err(|_| FrameError::Ended)?;
     let body = tokio::time::timeout(MESSAGE_TIME, async {
@@ -79,7 +79,7 @@ pub(super) async fn read(
     })
     .await
     .map_err(|_| FrameError::TooSlow)??;
-    Ok(Bytes::from_owner(Budgeted {
+    Ok(Bytes::from_owner(BudgetedBytes {
         bytes: body,
         _room: room,
     }))
@@ -110,12 +110,12 @@ fn ended(error: &quinn::ReadExactError) -> FrameError {
 }
 
 /// Message bytes that hold their memory budget permit.
-struct Budgeted {
+struct BudgetedBytes {
     bytes: BytesMut,
     _room: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Budgeted {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::close::{Code, DialError};
+use super::close::{CloseCode, DialError};
 use super::frame::{self, FrameError, MESSAGE_TIME};
 use super::trust;
 use crate::base::id::{NodeId, NodeName};
@@ -84,7 +84,7 @@ pub(super) async fn greet(
     let found = certified(connection)?;
     if let Some(expected) = expected.filter(|expected| *expected != found) {
         connection.close(
-            Code::Unused.number(),
+            CloseCode::Unused.number(),
             format!("node {expected} was dialled").as_bytes(),
         );
         return Err(DialError::OtherNode { expected, found });
@@ -103,7 +103,7 @@ pub(super) async fn greet(
 /// Reads the hello on an inbound connection, and returns the reply stream for [`welcome`]. Banned
 /// nodes get only a close reason. `is_asking` is set while this node's own identity check is
 /// pending; `began` is the time before the TLS handshake.
-pub(super) async fn hear(
+pub(super) async fn receive_hello(
     connection: &Connection,
     own: &Hello,
     is_banned: impl FnOnce(NodeId) -> bool,
@@ -114,10 +114,10 @@ pub(super) async fn hear(
     let found = certified(connection)?;
     if is_banned(found) {
         connection.close(
-            Code::Banned.number(),
+            CloseCode::Banned.number(),
             b"this node was removed from the cluster",
         );
-        return Err(DialError::BannedThere(found));
+        return Err(DialError::BannedByPeer(found));
     }
     let (send, mut receive) = connection
         .accept_bi()
@@ -127,7 +127,7 @@ pub(super) async fn hear(
     let received = clock();
     if is_asking && hello.node == own.node && hello.start != own.start {
         let why = "it has just started with the ID of this node, and asks the others who has it";
-        connection.close(Code::Unused.number(), why.as_bytes());
+        connection.close(CloseCode::Unused.number(), why.as_bytes());
         return Err(DialError::Failed(why.to_owned()));
     }
     check(connection, found, own, &hello)?;
@@ -145,9 +145,9 @@ pub(super) async fn welcome(
 }
 
 /// Rejects a process whose node ID is held by another live process.
-pub(super) fn refuse_copy(connection: &Connection) -> DialError {
-    let error = DialError::Copied;
-    connection.close(Code::Copied.number(), error.to_string().as_bytes());
+pub(super) fn reject_duplicate(connection: &Connection) -> DialError {
+    let error = DialError::DuplicateNodeId;
+    connection.close(CloseCode::Copied.number(), error.to_string().as_bytes());
     error
 }
 
@@ -163,9 +163,9 @@ pub(super) fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
 fn certified(connection: &Connection) -> Result<NodeId, DialError> {
     let node = chain(connection).first().and_then(trust::node_of);
     node.ok_or_else(|| {
-        refuse(
+        reject(
             connection,
-            Code::Misbehaved,
+            CloseCode::Misbehaved,
             "its certificate has no node ID",
         )
     })
@@ -182,7 +182,7 @@ fn check(
             "it calls itself node {}, but its certificate is that of node {found}",
             hello.node
         );
-        return Err(refuse(connection, Code::Misbehaved, &why));
+        return Err(reject(connection, CloseCode::Misbehaved, &why));
     }
     let is_version = (1..=VERSION_MAX).contains(&hello.version.len())
         && hello.version.bytes().all(|b| b.is_ascii_graphic());
@@ -190,15 +190,15 @@ fn check(
         let why = format!(
             "its version is invalid: it must have 1 to {VERSION_MAX} printable ASCII characters"
         );
-        return Err(refuse(connection, Code::Misbehaved, &why));
+        return Err(reject(connection, CloseCode::Misbehaved, &why));
     }
     if hello.node != own.node {
         return Ok(());
     }
     let (code, error) = if hello.start == own.start {
-        (Code::Myself, DialError::Myself)
+        (CloseCode::Myself, DialError::SelfConnection)
     } else {
-        (Code::Copied, DialError::Copied)
+        (CloseCode::Copied, DialError::DuplicateNodeId)
     };
     connection.close(code.number(), error.to_string().as_bytes());
     Err(error)
@@ -243,7 +243,7 @@ async fn read(
     let bytes = frame::read(receive, HELLO_MAX, &budget, MESSAGE_TIME).await;
     let bytes = bytes.map_err(|error| failed(connection, &error))?;
     wire::decode::<_, HELLO_MAX>(&bytes)
-        .map_err(|error| refuse(connection, Code::Misbehaved, &error.to_string()))
+        .map_err(|error| reject(connection, CloseCode::Misbehaved, &error.to_string()))
 }
 
 /// Converts a failure while exchanging hellos: the reason is either the message or the end of the
@@ -252,16 +252,16 @@ fn failed(connection: &Connection, error: &FrameError) -> DialError {
     match (connection.close_reason(), error) {
         (Some(reason), _) => DialError::of(&reason),
         (None, FrameError::Ended) => {
-            refuse(connection, Code::Misbehaved, "the connection was lost")
+            reject(connection, CloseCode::Misbehaved, "the connection was lost")
         }
         (None, FrameError::TooSlow | FrameError::Stalled) => DialError::TimedOut,
         (None, FrameError::TooLong(_) | FrameError::Malformed) => {
-            refuse(connection, Code::Misbehaved, &error.to_string())
+            reject(connection, CloseCode::Misbehaved, &error.to_string())
         }
     }
 }
 
-fn refuse(connection: &Connection, code: Code, why: &str) -> DialError {
+fn reject(connection: &Connection, code: CloseCode, why: &str) -> DialError {
     connection.close(code.number(), why.as_bytes());
     DialError::Introduction(why.to_owned())
 }

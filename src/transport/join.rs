@@ -14,14 +14,14 @@ use bytes::Bytes;
 use ring::hmac;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::close::{Code, DialError};
+use super::close::{CloseCode, DialError};
 use super::frame;
 use super::token::{self, Secret, Token, TokenError};
 use super::trust::{self, SERVER_NAME, TrustError};
 use crate::base::id::ClusterId;
 use crate::base::time::Wall;
 use crate::base::wire;
-use crate::model::authority::Authority;
+use crate::model::authority::CaPublicKey;
 
 const PREFIX: &str = "mael2-";
 
@@ -29,27 +29,27 @@ const PREFIX: &str = "mael2-";
 const TICKET: usize = 3 * 8 + 1 + 32;
 
 /// Maximum response size in bytes: a secret or an error message.
-const ANSWER_MAX: usize = 1024;
+const RESPONSE_MAX: usize = 1024;
 
 /// Maximum concurrent join requests. They are unauthenticated, and each can fill a receive window.
 pub(super) const JOINS_MAX: usize = 8;
 
 /// Per-node response timeout; allows for handshake retransmissions and a disk write.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A time-limited credential for joining a cluster. `Display` yields its text form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
     pub cluster: ClusterId,
-    authority: Authority,
-    ticket: Ticket,
+    authority: CaPublicKey,
+    ticket: JoinTicket,
     /// Addresses of nodes of the cluster, as `host:port`.
     pub seeds: Vec<String>,
 }
 
 /// The part of a [`JoinToken`] that is presented to a node.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Ticket {
+pub struct JoinTicket {
     /// Random ticket ID.
     pub id: u64,
     pub issued: Wall,
@@ -59,13 +59,13 @@ pub struct Ticket {
     signature: [u8; 32],
 }
 
-impl fmt::Debug for Ticket {
+impl fmt::Debug for JoinTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ticket({:x})", self.id)
     }
 }
 
-impl Ticket {
+impl JoinTicket {
     /// A ticket that [`JoinToken::new`] has yet to sign.
     pub fn new(id: u64, issued: Wall, life: Duration, is_single_use: bool) -> Self {
         Self {
@@ -113,7 +113,7 @@ fn key(secret: &Secret) -> Result<hmac::Key, TrustError> {
 pub enum JoinError {
     /// The token was rejected; other nodes would reject it too.
     #[error("{0}; print a new one with `maelstromd token` on a node of the cluster")]
-    Refused(String),
+    Rejected(String),
     /// A transient failure; retrying may succeed.
     #[error("{0}")]
     Unreachable(String),
@@ -127,7 +127,7 @@ impl JoinToken {
     ///
     /// # Errors
     /// No key can be derived.
-    pub fn new(of: Token, mut ticket: Ticket) -> Result<Self, TrustError> {
+    pub fn new(of: Token, mut ticket: JoinTicket) -> Result<Self, TrustError> {
         let signature = hmac::sign(&key(&of.secret)?, &ticket.content());
         ticket.signature.copy_from_slice(signature.as_ref());
         Ok(Self {
@@ -157,7 +157,7 @@ impl JoinToken {
             let connection = connection.map_err(|error| {
                 let error = DialError::of(&error);
                 if error == DialError::OtherSecret {
-                    JoinError::Refused(OUTDATED.to_owned())
+                    JoinError::Rejected(OUTDATED.to_owned())
                 } else {
                     failed(&error)
                 }
@@ -166,15 +166,15 @@ impl JoinToken {
                 connection.open_bi().await.map_err(|error| failed(&error))?;
             let sent = frame::write(&mut send, &self.ticket.to_bytes().into()).await;
             sent.map_err(|error| failed(&error))?;
-            let answer = read(&mut receive, ANSWER_MAX).await;
-            connection.close(Code::Unused.number(), b"");
+            let answer = read(&mut receive, RESPONSE_MAX).await;
+            connection.close(CloseCode::Unused.number(), b"");
             let answer = answer.map_err(|error| failed(&error))?;
-            wire::decode::<Result<[u8; 32], String>, ANSWER_MAX>(&answer)
+            wire::decode::<Result<[u8; 32], String>, RESPONSE_MAX>(&answer)
                 .map_err(|error| failed(&error))
         };
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, ask).await;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, ask).await;
         let answer = answer.map_err(|_| failed(&DialError::TimedOut))??;
-        answer.map(Secret::from_bytes).map_err(JoinError::Refused)
+        answer.map(Secret::from_bytes).map_err(JoinError::Rejected)
     }
 }
 
@@ -211,8 +211,8 @@ impl FromStr for AnyToken {
             let (authority, ticket) = rest.split_first_chunk()?;
             Some(JoinToken {
                 cluster: ClusterId(u64::from_be_bytes(*cluster)),
-                authority: Authority(*authority),
-                ticket: Ticket::from_bytes(ticket)?,
+                authority: CaPublicKey(*authority),
+                ticket: JoinTicket::from_bytes(ticket)?,
                 seeds,
             })
         };
@@ -223,19 +223,19 @@ impl FromStr for AnyToken {
 /// A joining node's request for the cluster secret.
 #[derive(Debug)]
 pub struct JoinRequest {
-    pub ticket: Ticket,
+    pub ticket: JoinTicket,
     pub from: SocketAddr,
     /// Reply channel for the secret or a rejection reason. If dropped, the client retries.
     pub reply: oneshot::Sender<Result<Secret, String>>,
 }
 
 /// Forwards a join request to the daemon and sends its response. The caller enforces a timeout.
-pub(super) async fn answer(
+pub(super) async fn handle_join(
     connection: &quinn::Connection,
     requests: &mpsc::Sender<JoinRequest>,
 ) -> Option<()> {
     let (mut send, mut receive) = connection.accept_bi().await.ok()?;
-    let ticket = Ticket::from_bytes(&read(&mut receive, TICKET).await.ok()?)?;
+    let ticket = JoinTicket::from_bytes(&read(&mut receive, TICKET).await.ok()?)?;
     let (from, (reply, answer)) = (super::hello::seen(connection), oneshot::channel());
     requests
         .try_send(JoinRequest {
@@ -257,7 +257,7 @@ async fn read(stream: &mut quinn::RecvStream, limit: usize) -> Result<Bytes, fra
         stream,
         limit,
         &Arc::new(Semaphore::new(limit)),
-        ANSWER_TIMEOUT,
+        RESPONSE_TIMEOUT,
     )
     .await
 }

@@ -11,13 +11,13 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, Semaphore};
 
-use super::Incoming;
-use super::close::{Code, Ending, is_duplicate};
-use super::frame::{self, FrameError, MESSAGE_MAX, MESSAGE_TIME, PIECE};
+use super::TransportEvent;
+use super::close::{CloseCode, CloseReason, is_duplicate};
+use super::frame::{self, BUDGET_UNIT, FrameError, MESSAGE_MAX, MESSAGE_TIME};
 use super::hello::PeerInfo;
-use super::probe::Rejecting;
+use super::probe::PortProber;
 use super::settings::DATAGRAMS;
-use super::usage::Usage;
+use super::usage::LinkActivity;
 use crate::base::telemetry;
 
 /// Per-peer limit on received bytes still held by the daemon: four maximum-size messages.
@@ -29,7 +29,7 @@ pub(super) const BUDGET: usize = 4 * MESSAGE_MAX;
 const FLOOD_LIMIT: u32 = 10_000;
 
 /// ACK timeout: the ACK delay (25 ms), doubled for busy hosts. Two RTTs are added.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
+const ACK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A control connection and the peer at its other end.
 #[derive(Debug)]
@@ -39,12 +39,12 @@ pub(super) struct Link {
     /// Whether this side dialled.
     pub(super) dialled: bool,
     /// The reason, if this side closed the connection.
-    ended: Mutex<Option<Ending>>,
+    ended: Mutex<Option<CloseReason>>,
     /// Whether this side closed the connection because another one to the same peer is in use.
     retired: AtomicBool,
     budget: Arc<Semaphore>,
     /// Whether a sent packet awaits acknowledgement.
-    awaits_answer: AtomicBool,
+    awaits_ack: AtomicBool,
     /// The number of packets received when that packet was sent.
     received: AtomicU64,
     wake: Notify,
@@ -58,15 +58,15 @@ impl Link {
             dialled,
             ended: Mutex::new(None),
             retired: AtomicBool::new(false),
-            budget: Arc::new(Semaphore::new(BUDGET / PIECE)),
-            awaits_answer: AtomicBool::new(false),
+            budget: Arc::new(Semaphore::new(BUDGET / BUDGET_UNIT)),
+            awaits_ack: AtomicBool::new(false),
             received: AtomicU64::new(0),
             wake: Notify::new(),
         }
     }
 
     /// Closes the connection. If called again, the first reason stays.
-    pub(super) fn end(&self, code: Code, ending: Ending) {
+    pub(super) fn end(&self, code: CloseCode, ending: CloseReason) {
         let mut ended = self.ended.lock();
         let ending = ended.get_or_insert(ending);
         self.connection
@@ -74,16 +74,16 @@ impl Link {
     }
 
     /// The reason why the connection ended.
-    pub(super) fn ending(&self) -> Ending {
+    pub(super) fn ending(&self) -> CloseReason {
         let ended = self.ended.lock().clone();
         let reason = || {
             self.connection
                 .close_reason()
-                .map(|reason| Ending::of(&reason))
+                .map(|reason| CloseReason::of(&reason))
         };
         ended
             .or_else(reason)
-            .unwrap_or_else(|| Ending::Failed("it was closed".to_owned()))
+            .unwrap_or_else(|| CloseReason::Failed("it was closed".to_owned()))
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -94,8 +94,8 @@ impl Link {
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
         self.end(
-            Code::Duplicate,
-            Ending::Failed("another connection is in use".to_owned()),
+            CloseCode::Duplicate,
+            CloseReason::Failed("another connection is in use".to_owned()),
         );
     }
 
@@ -110,8 +110,8 @@ impl Link {
     }
 
     /// Arms the ACK timeout. Must be called before sending.
-    pub(super) fn expect_answer(&self) {
-        if !self.awaits_answer.swap(true, Ordering::AcqRel) {
+    pub(super) fn expect_ack(&self) {
+        if !self.awaits_ack.swap(true, Ordering::AcqRel) {
             self.received.store(self.packets(), Ordering::Release);
             self.wake.notify_one();
         }
@@ -119,7 +119,7 @@ impl Link {
 
     /// Sends a message on its own stream and waits until the peer has received all of it.
     pub(super) async fn push(&self, bytes: &Bytes) -> Result<(), FrameError> {
-        self.expect_answer();
+        self.expect_ack();
         let opened = tokio::time::timeout(MESSAGE_TIME, self.connection.open_uni()).await;
         let mut stream = opened
             .map_err(|_| FrameError::Stalled)?
@@ -138,7 +138,7 @@ impl Link {
         bytes: &Bytes,
         patience: Duration,
     ) -> Result<Bytes, FrameError> {
-        self.expect_answer();
+        self.expect_ack();
         let (mut send, mut receive) = self
             .connection
             .open_bi()
@@ -146,7 +146,7 @@ impl Link {
             .map_err(|_| FrameError::Ended)?;
         frame::write(&mut send, bytes).await?;
         // Solicited responses do not count against the peer's budget.
-        let room = Arc::new(Semaphore::new(MESSAGE_MAX / PIECE));
+        let room = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
         frame::read(&mut receive, MESSAGE_MAX, &room, patience).await
     }
 
@@ -154,13 +154,13 @@ impl Link {
     pub(super) fn close_if_at_fault(&self, error: &FrameError) {
         let code = match error {
             FrameError::TooLong(_) | FrameError::Malformed | FrameError::TooSlow => {
-                Code::Misbehaved
+                CloseCode::Misbehaved
             }
-            FrameError::Stalled => Code::Stalled,
+            FrameError::Stalled => CloseCode::Stalled,
             FrameError::Ended => return,
         };
         tracing::warn!(node = %self.peer.node, seen = %self.peer.seen, "connection to a peer ended: {error}");
-        self.end(code, Ending::Failed(error.to_string()));
+        self.end(code, CloseReason::Failed(error.to_string()));
     }
 
     /// Whether all datagrams have been put into packets.
@@ -174,17 +174,15 @@ impl Link {
 
     /// Checks whether the peer's port is closed whenever a packet goes unacknowledged. So the next
     /// packet to a dead process reveals the crash, and an idle connection costs nothing.
-    async fn watch(&self, rejecting: &Rejecting) {
+    async fn watch(&self, rejecting: &PortProber) {
         loop {
             self.wake.notified().await;
-            tokio::time::sleep(
-                ANSWER_TIMEOUT + 2 * self.connection.rtt().min(Duration::from_secs(1)),
-            )
-            .await;
+            tokio::time::sleep(ACK_TIMEOUT + 2 * self.connection.rtt().min(Duration::from_secs(1)))
+                .await;
             let silent = self.packets() == self.received.load(Ordering::Acquire);
-            self.awaits_answer.store(false, Ordering::Release);
+            self.awaits_ack.store(false, Ordering::Release);
             if silent && rejecting.is_closed(self.peer.seen).await {
-                self.end(Code::Unused, Ending::Reset);
+                self.end(CloseCode::Unused, CloseReason::Reset);
                 return;
             }
         }
@@ -192,7 +190,11 @@ impl Link {
 }
 
 /// Receives everything that the peer sends until the connection ends.
-pub(super) async fn serve(link: &Arc<Link>, events: &Sender<Incoming>, rejecting: &Rejecting) {
+pub(super) async fn serve(
+    link: &Arc<Link>,
+    events: &Sender<TransportEvent>,
+    rejecting: &PortProber,
+) {
     let work = async {
         tokio::join!(
             datagrams(link, events),
@@ -207,10 +209,10 @@ pub(super) async fn serve(link: &Arc<Link>, events: &Sender<Incoming>, rejecting
     }
 }
 
-async fn datagrams(link: &Link, events: &Sender<Incoming>) {
+async fn datagrams(link: &Link, events: &Sender<TransportEvent>) {
     let mut dropped = 0;
     while let Ok(bytes) = link.connection.read_datagram().await {
-        match events.try_send(Incoming::Datagram {
+        match events.try_send(TransportEvent::Datagram {
             from: link.peer.node,
             bytes,
         }) {
@@ -221,14 +223,14 @@ async fn datagrams(link: &Link, events: &Sender<Incoming>) {
         if dropped > FLOOD_LIMIT {
             tracing::warn!(node = %link.peer.node, seen = %link.peer.seen, "connection to a peer ended: it floods");
             link.end(
-                Code::Misbehaved,
-                Ending::Failed("it sends datagrams faster than they are read".to_owned()),
+                CloseCode::Misbehaved,
+                CloseReason::Failed("it sends datagrams faster than they are read".to_owned()),
             );
         }
     }
 }
 
-async fn pushes(link: &Arc<Link>, events: &Sender<Incoming>) {
+async fn pushes(link: &Arc<Link>, events: &Sender<TransportEvent>) {
     while let Ok(stream) = link.connection.accept_uni().await {
         telemetry::spawn(
             "peer push",
@@ -237,12 +239,12 @@ async fn pushes(link: &Arc<Link>, events: &Sender<Incoming>) {
     }
 }
 
-async fn take_push(link: Arc<Link>, mut stream: RecvStream, events: Sender<Incoming>) {
+async fn take_push(link: Arc<Link>, mut stream: RecvStream, events: Sender<TransportEvent>) {
     match frame::read(&mut stream, MESSAGE_MAX, &link.budget, MESSAGE_TIME).await {
         // Fails only if the daemon has dropped the receiver.
         Ok(bytes) => drop(
             events
-                .send(Incoming::Push {
+                .send(TransportEvent::Push {
                     from: link.peer.node,
                     bytes,
                 })
@@ -252,7 +254,7 @@ async fn take_push(link: Arc<Link>, mut stream: RecvStream, events: Sender<Incom
     }
 }
 
-async fn calls(link: &Arc<Link>, events: &Sender<Incoming>) {
+async fn calls(link: &Arc<Link>, events: &Sender<TransportEvent>) {
     while let Ok((send, receive)) = link.connection.accept_bi().await {
         telemetry::spawn(
             "peer call",
@@ -265,16 +267,16 @@ async fn take_call(
     link: Arc<Link>,
     send: SendStream,
     mut receive: RecvStream,
-    events: Sender<Incoming>,
+    events: Sender<TransportEvent>,
 ) {
     let reply = Reply {
         stream: Some(send),
-        carrier: Carrier::Link(Arc::clone(&link)),
+        carrier: ReplyPath::Link(Arc::clone(&link)),
     };
     match frame::read(&mut receive, MESSAGE_MAX, &link.budget, MESSAGE_TIME).await {
         Ok(bytes) => drop(
             events
-                .send(Incoming::Call {
+                .send(TransportEvent::Call {
                     from: link.peer.node,
                     bytes,
                     reply,
@@ -289,23 +291,25 @@ async fn take_call(
 #[derive(Debug)]
 pub struct Reply {
     stream: Option<SendStream>,
-    carrier: Carrier,
+    carrier: ReplyPath,
 }
 
 /// The connection that a call came on.
 #[derive(Debug)]
-enum Carrier {
+enum ReplyPath {
     Link(Arc<Link>),
     /// A relay connection.
-    Relay(#[expect(dead_code, reason = "held, so that the connection is in use")] Arc<Usage>),
+    Relay(
+        #[expect(dead_code, reason = "held, so that the connection is in use")] Arc<LinkActivity>,
+    ),
 }
 
 impl Reply {
     /// Creates the reply handle for a relayed call.
-    pub(super) fn relayed(stream: SendStream, usage: Arc<Usage>) -> Self {
+    pub(super) fn relayed(stream: SendStream, usage: Arc<LinkActivity>) -> Self {
         Self {
             stream: Some(stream),
-            carrier: Carrier::Relay(usage),
+            carrier: ReplyPath::Relay(usage),
         }
     }
 
@@ -318,11 +322,11 @@ impl Reply {
             return;
         };
         telemetry::spawn("peer reply", async move {
-            if let Carrier::Link(link) = &self.carrier {
-                link.expect_answer();
+            if let ReplyPath::Link(link) = &self.carrier {
+                link.expect_ack();
             }
             let written = frame::write(&mut stream, &bytes).await;
-            if let (Err(error), Carrier::Link(link)) = (written, &self.carrier) {
+            if let (Err(error), ReplyPath::Link(link)) = (written, &self.carrier) {
                 link.close_if_at_fault(&error);
             }
         });
@@ -333,7 +337,7 @@ impl Drop for Reply {
     fn drop(&mut self) {
         if let Some(mut stream) = self.stream.take() {
             // Fails only if the stream has already ended.
-            let _ = stream.reset(Code::Unused.number());
+            let _ = stream.reset(CloseCode::Unused.number());
         }
     }
 }

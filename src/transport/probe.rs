@@ -15,7 +15,7 @@ use tokio::net::UdpSocket;
 
 /// Timeout for the ICMP error, which is immediate on loopback and takes under a millisecond on a
 /// LAN.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum tracked addresses; exceeds any cluster size.
 const REJECTING_MAX: usize = 10_000;
@@ -27,9 +27,9 @@ const SEND_EVERY: Duration = Duration::from_millis(10);
 /// Closed-port detector that tracks false positives: open ports that a router reports as closed.
 /// Results for those IP addresses are ignored.
 #[derive(Debug, Default)]
-pub(super) struct Rejecting(Mutex<BTreeSet<(IpAddr, u16)>>);
+pub(super) struct PortProber(Mutex<BTreeSet<(IpAddr, u16)>>);
 
-impl Rejecting {
+impl PortProber {
     /// Probes a known-open port to detect false positives.
     pub(super) async fn learn(&self, open: SocketAddr) {
         let is_rejecting = is_closed(open).await;
@@ -79,7 +79,7 @@ async fn is_closed(address: SocketAddr) -> bool {
             }
         }
     };
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asked).await;
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, asked).await;
     matches!(answer, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
@@ -100,13 +100,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_router_that_rejects_is_not_believed_even_if_it_forwards_one_port() {
+    async fn rejecting_router_is_ignored_even_with_one_forwarded_port() {
         let [rejected, forwarded] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0"));
         let forwarded = forwarded.expect("loopback");
         // A live node's port that the router reports as closed.
         let rejected = rejected.and_then(|socket| socket.local_addr());
         let rejected = rejected.expect("bound");
-        let rejecting = Rejecting::default();
+        let rejecting = PortProber::default();
         rejecting.learn(rejected).await;
         rejecting
             .learn(forwarded.local_addr().expect("bound"))
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_port_is_told_from_an_open_one_on_both_families() {
+    async fn detects_closed_port_on_ipv4_and_ipv6() {
         for host in ["127.0.0.1:0", "[::1]:0"] {
             let socket = UdpSocket::bind(host).await.expect("loopback");
             let address = socket.local_addr().expect("bound");

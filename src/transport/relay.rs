@@ -18,17 +18,17 @@ use futures_util::stream::FuturesUnordered;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
-use super::close::Code;
+use super::close::CloseCode;
 use super::data::{self, DataStream};
-use super::frame::{self, MESSAGE_MAX, PIECE};
+use super::frame::{self, BUDGET_UNIT, MESSAGE_MAX};
 use super::link::Reply;
-use super::{Incoming, Inner, Kind};
+use super::{ConnectionKind, Inner, TransportEvent};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
-use crate::gossip::relay_policy::{Detour, Traffic, Way};
+use crate::gossip::relay_policy::{RelayPolicy, RelayRoute, TrafficClass};
 
 /// Number of peers probed per relay search, chosen at a random offset.
-const ASKED: usize = 8;
+const SEARCH_FANOUT: usize = 8;
 
 /// Relay search timeout; allows two WAN handshakes. Requests do not wait this long, but later ones
 /// reuse the result.
@@ -38,14 +38,14 @@ const SEARCH_TIME: Duration = Duration::from_secs(3);
 const HEAD_TIME: Duration = Duration::from_secs(5);
 
 /// Response timeout for a relayed call. The caller has its own deadline.
-const ANSWER_TIME: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stream header size: type, node ID, IPv6 address and port.
 const HEAD: usize = 1 + 8 + 16 + 2;
 
 /// Type of a stream on a relay connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum RelayStreamKind {
     /// Forward the remaining bytes to the named node.
     Stream = 0,
     /// Forward the following call to the named node.
@@ -54,7 +54,7 @@ enum Purpose {
     CallOf = 2,
 }
 
-fn head(purpose: Purpose, node: NodeId, address: SocketAddr) -> Vec<u8> {
+fn head(purpose: RelayStreamKind, node: NodeId, address: SocketAddr) -> Vec<u8> {
     let ip = match address.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
@@ -68,11 +68,11 @@ fn head(purpose: Purpose, node: NodeId, address: SocketAddr) -> Vec<u8> {
 }
 
 /// Parses a stream header. `None` for an unknown type from a newer release.
-fn read_head(mut head: &[u8]) -> Option<(Purpose, NodeId, SocketAddr)> {
+fn read_head(mut head: &[u8]) -> Option<(RelayStreamKind, NodeId, SocketAddr)> {
     let purpose = match head.get_u8() {
-        0 => Purpose::Stream,
-        1 => Purpose::CallTo,
-        2 => Purpose::CallOf,
+        0 => RelayStreamKind::Stream,
+        1 => RelayStreamKind::CallTo,
+        2 => RelayStreamKind::CallOf,
         _ => return None,
     };
     let node = NodeId(head.get_u64());
@@ -83,7 +83,7 @@ fn read_head(mut head: &[u8]) -> Option<(Purpose, NodeId, SocketAddr)> {
 /// Whether requests to a node are currently relayed. Its control connection may take a minute to
 /// time out.
 pub(super) fn is_in_use(inner: &Inner, node: NodeId) -> bool {
-    let dials = data::dials(inner, node, Kind::Data);
+    let dials = data::dials(inner, node, ConnectionKind::Data);
     let detour = dials.detour.try_lock();
     detour.is_ok_and(|detour| detour.is_in_use(inner.began.elapsed()))
 }
@@ -94,39 +94,39 @@ pub(super) async fn open(
     node: NodeId,
     address: SocketAddr,
 ) -> Option<DataStream> {
-    through(inner, Traffic::Request, node, address).await
+    through(inner, TrafficClass::Request, node, address).await
 }
 
 /// Calls a node via a relay.
-pub(super) async fn ask(
+pub(super) async fn call_via_relay(
     inner: &Arc<Inner>,
     node: NodeId,
     address: SocketAddr,
     bytes: &Bytes,
 ) -> Option<Bytes> {
-    let stream = through(inner, Traffic::Call, node, address).await?;
+    let stream = through(inner, TrafficClass::Call, node, address).await?;
     exchange(stream, bytes).await
 }
 
 async fn through(
     inner: &Arc<Inner>,
-    traffic: Traffic,
+    traffic: TrafficClass,
     node: NodeId,
     address: SocketAddr,
 ) -> Option<DataStream> {
     let purpose = match traffic {
-        Traffic::Request => Purpose::Stream,
-        Traffic::Call => Purpose::CallTo,
+        TrafficClass::Request => RelayStreamKind::Stream,
+        TrafficClass::Call => RelayStreamKind::CallTo,
     };
-    let detour = &data::dials(inner, node, Kind::Data).detour;
+    let detour = &data::dials(inner, node, ConnectionKind::Data).detour;
     // Retry once with a new relay if the current one fails.
     for _ in 0..2 {
         let relay = {
             let known = Arc::clone(detour).lock_owned().await;
-            match known.way(traffic, inner.began.elapsed()) {
-                Way::Through(relay) => relay,
-                Way::None => return None,
-                Way::Search => {
+            match known.select_route(traffic, inner.began.elapsed()) {
+                RelayRoute::Through(relay) => relay,
+                RelayRoute::None => return None,
+                RelayRoute::Search => {
                     // Spawn the search so that it survives cancellation of the caller.
                     let search = search(Arc::clone(inner), node, address, known);
                     telemetry::spawn("peer detour", search).await.ok()??
@@ -146,18 +146,18 @@ async fn search(
     inner: Arc<Inner>,
     node: NodeId,
     address: SocketAddr,
-    mut detour: OwnedMutexGuard<Detour>,
+    mut detour: OwnedMutexGuard<RelayPolicy>,
 ) -> Option<NodeId> {
     let mut peers = inner.table.lock().connected();
     peers.retain(|peer| *peer != node);
-    if peers.len() > ASKED {
+    if peers.len() > SEARCH_FANOUT {
         let first = inner.random() as usize % peers.len();
         peers.rotate_left(first);
-        peers.truncate(ASKED);
+        peers.truncate(SEARCH_FANOUT);
     }
     let answers: FuturesUnordered<_> = peers
         .into_iter()
-        .map(|peer| asks(&inner, peer, node, address))
+        .map(|peer| probe_relay(&inner, peer, node, address))
         .collect();
     let mut reached = answers.filter_map(std::future::ready);
     // Serialize searches: during a mass startup, many nodes are briefly unreachable.
@@ -178,13 +178,13 @@ async fn search(
 }
 
 /// Probes a relay with an empty stream. A clean EOF proves that the destination was reached.
-async fn asks(
+async fn probe_relay(
     inner: &Arc<Inner>,
     relay: NodeId,
     node: NodeId,
     address: SocketAddr,
 ) -> Option<NodeId> {
-    let mut stream = to_relay(inner, relay, Purpose::Stream, node, address).await?;
+    let mut stream = to_relay(inner, relay, RelayStreamKind::Stream, node, address).await?;
     stream.send.finish().ok()?;
     let end = stream.receive.read_chunk(1, true).await;
     matches!(end, Ok(None)).then_some(relay)
@@ -193,7 +193,7 @@ async fn asks(
 async fn to_relay(
     inner: &Arc<Inner>,
     relay: NodeId,
-    purpose: Purpose,
+    purpose: RelayStreamKind,
     node: NodeId,
     address: SocketAddr,
 ) -> Option<DataStream> {
@@ -207,7 +207,7 @@ async fn begin(
     (to, at): (NodeId, SocketAddr),
     head: &[u8],
 ) -> Option<DataStream> {
-    let opened = data::open_direct(inner, to, Kind::Relay, at).await;
+    let opened = data::open_direct(inner, to, ConnectionKind::Relay, at).await;
     let mut stream = opened.ok()?;
     stream.send.write_all(head).await.ok()?;
     Some(stream)
@@ -216,8 +216,8 @@ async fn begin(
 /// Sends a request and awaits the response.
 async fn exchange(mut stream: DataStream, bytes: &Bytes) -> Option<Bytes> {
     frame::write(&mut stream.send, bytes).await.ok()?;
-    let room = Arc::new(Semaphore::new(MESSAGE_MAX / PIECE));
-    let answer = frame::read(&mut stream.receive, MESSAGE_MAX, &room, ANSWER_TIME).await;
+    let room = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
+    let answer = frame::read(&mut stream.receive, MESSAGE_MAX, &room, RESPONSE_TIMEOUT).await;
     answer.ok()
 }
 
@@ -232,10 +232,10 @@ async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
     let read = tokio::time::timeout(HEAD_TIME, from.receive.read_exact(&mut head)).await;
     let head = read_head(&head).filter(|_| matches!(read, Ok(Ok(()))));
     match head {
-        Some((Purpose::Stream, node, address)) => {
-            let opened = data::open_direct(&inner, node, Kind::Data, address);
+        Some((RelayStreamKind::Stream, node, address)) => {
+            let opened = data::open_direct(&inner, node, ConnectionKind::Data, address);
             let Ok(Ok(to)) = tokio::time::timeout(HEAD_TIME, opened).await else {
-                return refuse(from);
+                return reject(from);
             };
             let _usages = (from.usage, to.usage);
             tokio::join!(
@@ -243,27 +243,27 @@ async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
                 pass_on(to.receive, from.send)
             );
         }
-        Some((Purpose::CallTo, node, address)) => {
+        Some((RelayStreamKind::CallTo, node, address)) => {
             let stopped = from.send.stopped();
             let answered = tokio::select! {
                 answered = relay_call(&inner, peer, &mut from, (node, address)) => answered,
                 _ = stopped => None,
             };
             if answered.is_none() {
-                refuse(from);
+                reject(from);
             }
         }
-        Some((Purpose::CallOf, node, _)) if !inner.table.lock().banned.contains(&node) => {
+        Some((RelayStreamKind::CallOf, node, _)) if !inner.table.lock().banned.contains(&node) => {
             take_call(&inner, node, from).await
         }
-        Some((Purpose::CallOf, ..)) | None => refuse(from),
+        Some((RelayStreamKind::CallOf, ..)) | None => reject(from),
     }
 }
 
 /// Resets the stream to signal that there is no route. A clean EOF would look like success.
-fn refuse(mut from: DataStream) {
+fn reject(mut from: DataStream) {
     // Fails only if the peer has given up.
-    let _ = from.send.reset(Code::Unused.number());
+    let _ = from.send.reset(CloseCode::Unused.number());
 }
 
 async fn relay_call(
@@ -274,7 +274,7 @@ async fn relay_call(
 ) -> Option<()> {
     let call = frame::read(&mut from.receive, MESSAGE_MAX, &inner.relayed, HEAD_TIME).await;
     let call = call.ok()?;
-    let stream = begin(inner, to, &head(Purpose::CallOf, caller, to.1)).await?;
+    let stream = begin(inner, to, &head(RelayStreamKind::CallOf, caller, to.1)).await?;
     let answer = exchange(stream, &call).await?;
     frame::write(&mut from.send, &answer).await.ok()
 }
@@ -284,7 +284,7 @@ async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
     let call = frame::read(&mut from.receive, MESSAGE_MAX, &inner.relayed, HEAD_TIME).await;
     let reply = Reply::relayed(from.send, from.usage);
     if let Ok(bytes) = call {
-        let call = Incoming::Call {
+        let call = TransportEvent::Call {
             from: caller,
             bytes,
             reply,
@@ -314,12 +314,12 @@ async fn pass_on(mut from: RecvStream, mut to: SendStream) {
             // Dropping the stream ends it.
             Ok(None) => return,
             Err(_) => {
-                let _ = to.reset(Code::Unused.number());
+                let _ = to.reset(CloseCode::Unused.number());
                 return;
             }
         }
     }
-    let _ = from.stop(Code::Unused.number());
+    let _ = from.stop(CloseCode::Unused.number());
 }
 
 #[cfg(test)]
@@ -327,10 +327,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_head_of_a_relayed_stream_is_read_as_it_was_written() {
+    fn relay_header_round_trips() {
         for address in ["192.0.2.7:8374", "[2001:db8::1]:65535"] {
             let address = address.parse().expect("an address");
-            for purpose in [Purpose::Stream, Purpose::CallTo, Purpose::CallOf] {
+            for purpose in [
+                RelayStreamKind::Stream,
+                RelayStreamKind::CallTo,
+                RelayStreamKind::CallOf,
+            ] {
                 let node = NodeId(u64::MAX - 5);
                 let read = read_head(&head(purpose, node, address));
                 assert_eq!(read, Some((purpose, node, address)));

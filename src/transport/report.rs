@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::close::{DialError, Ending};
+use super::close::{CloseReason, DialError};
 use super::frame::MESSAGE_MAX;
 use super::hello::{self, PeerInfo};
 use super::link::Reply;
@@ -16,7 +16,7 @@ use crate::base::id::NodeId;
 /// An inbound transport event. Push and call payloads count against the sender's budget until
 /// dropped, so copy any bytes to be retained.
 #[derive(Debug)]
-pub enum Incoming {
+pub enum TransportEvent {
     /// The first connection to this incarnation of a peer was established.
     Connected {
         peer: PeerInfo,
@@ -26,7 +26,7 @@ pub enum Incoming {
         node: NodeId,
         /// The address that the peer advertised.
         address: SocketAddr,
-        how: Ending,
+        how: CloseReason,
     },
     Datagram {
         from: NodeId,
@@ -43,13 +43,13 @@ pub enum Incoming {
         bytes: Bytes,
         reply: Reply,
     },
-    /// A peer rejected this node with [`DialError::SecretEnded`].
-    SecretEnded {
+    /// A peer rejected this node with [`DialError::SecretExpired`].
+    SecretExpired {
         /// Address of the rejecting peer.
         by: SocketAddr,
     },
     /// A peer rejected this node because another live process has its ID.
-    Copied {
+    DuplicateNodeId {
         /// Address of the rejecting peer.
         by: SocketAddr,
     },
@@ -93,11 +93,11 @@ pub enum CallError {
     Deadline,
     /// The peer dropped the call, or the connection closed.
     #[error("there is no answer: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ConnectionKind {
     /// Probes, node status, registry rows and requests between daemons.
     Control,
     /// Streams of forwarded requests.
@@ -118,11 +118,11 @@ pub struct ConnectionView {
     pub bytes_out: u64,
     /// UDP payload received, in bytes.
     pub bytes_in: u64,
-    pub kind: Kind,
+    pub kind: ConnectionKind,
 }
 
 impl ConnectionView {
-    pub(super) fn new(node: NodeId, connection: &quinn::Connection, kind: Kind) -> Self {
+    pub(super) fn new(node: NodeId, connection: &quinn::Connection, kind: ConnectionKind) -> Self {
         let stats = connection.stats();
         let (bytes_out, bytes_in) = (stats.udp_tx.bytes, stats.udp_rx.bytes);
         Self {

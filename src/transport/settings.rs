@@ -13,8 +13,8 @@ use quinn::{
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use super::report::Kind;
-use super::trust::{CONTROL, DATA, RELAY, TlsClock, Trust, TrustError};
+use super::report::ConnectionKind;
+use super::trust::{CONTROL, DATA, RELAY, TlsClock, TlsIdentity, TrustError};
 use crate::base::time::Wall;
 
 /// Maximum concurrent streams of each kind per peer. Each costs a task and at most one message.
@@ -90,16 +90,16 @@ const IDLE: Duration = Duration::from_secs(60);
 const KEEP_ALIVE: Duration = Duration::from_secs(25);
 
 /// The QUIC configurations that use one certificate.
-pub(super) struct Configs {
+pub(super) struct QuicConfigs {
     pub(super) server: quinn::ServerConfig,
     control: quinn::ClientConfig,
     data: quinn::ClientConfig,
     relay: quinn::ClientConfig,
 }
 
-impl Configs {
+impl QuicConfigs {
     pub(super) fn new(
-        trust: &Trust,
+        trust: &TlsIdentity,
         clock: &Arc<dyn Fn() -> Wall + Send + Sync>,
     ) -> Result<Self, TrustError> {
         let clock = Arc::new(TlsClock(Arc::clone(clock)));
@@ -123,11 +123,11 @@ impl Configs {
     }
 
     /// The configuration for dialling.
-    pub(super) fn client(&self, kind: Kind) -> quinn::ClientConfig {
+    pub(super) fn client(&self, kind: ConnectionKind) -> quinn::ClientConfig {
         match kind {
-            Kind::Control => self.control.clone(),
-            Kind::Data => self.data.clone(),
-            Kind::Relay => self.relay.clone(),
+            ConnectionKind::Control => self.control.clone(),
+            ConnectionKind::Data => self.data.clone(),
+            ConnectionKind::Relay => self.relay.clone(),
         }
     }
 }
@@ -192,9 +192,9 @@ pub(super) fn enlarge_buffers(socket: &UdpSocket) {
 
 /// Rate limiter for duplicate log lines.
 #[derive(Debug, Default)]
-pub(super) struct Limiter(Mutex<BTreeMap<String, u64>>);
+pub(super) struct LogRateLimiter(Mutex<BTreeMap<String, u64>>);
 
-impl Limiter {
+impl LogRateLimiter {
     pub(super) fn allows(&self, now: Wall, line: &str) -> bool {
         let mut lines = self.0.lock();
         if lines
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_line_is_written_once_a_minute_and_memory_is_bounded() {
-        let limiter = Limiter::default();
+        let limiter = LogRateLimiter::default();
         assert!(limiter.allows(Wall(1_000), "a"));
         assert!(!limiter.allows(Wall(2_000), "a"));
         assert!(limiter.allows(Wall(70_000), "a"));

@@ -13,34 +13,35 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, watch};
 
 use super::close::DialError;
-use super::frame::{MESSAGE_MAX, PIECE};
+use super::frame::{BUDGET_UNIT, MESSAGE_MAX};
 use super::hello::PeerInfo;
 use super::link::Link;
 use crate::base::id::NodeId;
 use crate::base::time::Backoff;
-use crate::gossip::is_another;
+use crate::gossip::is_different_process;
 
-/// Per-peer in-flight budget of `push`, in units of `PIECE`: two maximum-length messages.
-const IN_FLIGHT: usize = 2 * MESSAGE_MAX / PIECE;
+/// Per-peer in-flight budget of `push`, in units of `BUDGET_UNIT`: two maximum-length messages.
+const IN_FLIGHT: usize = 2 * MESSAGE_MAX / BUDGET_UNIT;
 
 /// Maximum datagrams buffered for a peer during a dial. They are probes, so older ones are useless.
-const DATAGRAMS_KEPT: usize = 4;
+const BUFFERED_DATAGRAMS_MAX: usize = 4;
 
 /// Backoff for unreachable peers. A recovered peer is redialled within 5 s, unless it dials first.
-const UNREACHABLE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const UNREACHABLE_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Backoff after a rejection, which needs operator action to resolve.
-const REFUSED: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
+const REJECTED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 
 /// The result of a dial; `None` while it is running.
-pub(super) type Dial = watch::Receiver<Option<Result<(), DialError>>>;
+pub(super) type DialWatch = watch::Receiver<Option<Result<(), DialError>>>;
 
 /// Connection state of one peer.
 #[derive(Debug)]
 pub(super) struct Peer {
     /// Open connections, the oldest first.
     pub(super) links: Vec<Arc<Link>>,
-    pub(super) dial: Option<Dial>,
+    pub(super) dial: Option<DialWatch>,
     /// Whether the backoff after a failed dial is still running.
     pub(super) backing_off: bool,
     failures: u32,
@@ -50,7 +51,7 @@ pub(super) struct Peer {
 }
 
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct PeerTable {
     me: NodeId,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) banned: BTreeSet<NodeId>,
@@ -61,7 +62,7 @@ pub(super) struct Table {
 
 /// The effects of a new connection.
 #[derive(Debug)]
-pub(super) struct Added {
+pub(super) struct AddOutcome {
     /// Whether this is the only connection to the peer's process.
     pub(super) first: bool,
     /// Connections to an earlier process of the node, which were removed from the table.
@@ -70,7 +71,7 @@ pub(super) struct Added {
     pub(super) waiting: VecDeque<Bytes>,
 }
 
-impl Table {
+impl PeerTable {
     pub(super) fn new(me: NodeId) -> Self {
         Self {
             me,
@@ -119,7 +120,7 @@ impl Table {
     }
 
     /// Whether the node is not connected and the last attempts to dial it failed.
-    pub(super) fn is_out_of_reach(&self, node: NodeId) -> bool {
+    pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
         self.current(node).is_none() && self.peers.get(&node).is_some_and(|peer| peer.failures > 0)
     }
 
@@ -131,10 +132,10 @@ impl Table {
         let member = self.members.get(&claimant.node);
         let member = member.map(|(start, address)| (*start, *address, *address));
         let (start, seen, address) = link.or(member)?;
-        is_another((start, seen), (claimant.start, claimant.seen)).then_some(address)
+        is_different_process((start, seen), (claimant.start, claimant.seen)).then_some(address)
     }
 
-    pub(super) fn add(&mut self, link: &Arc<Link>) -> Added {
+    pub(super) fn add(&mut self, link: &Arc<Link>) -> AddOutcome {
         let start = link.peer.start;
         let peer = self.peer(link.peer.node);
         let (same, stale) = std::mem::take(&mut peer.links)
@@ -145,7 +146,7 @@ impl Table {
         peer.links.push(Arc::clone(link));
         peer.failures = 0;
         peer.backing_off = false;
-        Added {
+        AddOutcome {
             first,
             stale,
             waiting: std::mem::take(&mut peer.waiting),
@@ -180,7 +181,7 @@ impl Table {
     /// Buffers a datagram until the connection is established. Drops the oldest when full.
     pub(super) fn wait(&mut self, node: NodeId, bytes: Bytes) {
         let waiting = &mut self.peer(node).waiting;
-        if waiting.len() == DATAGRAMS_KEPT {
+        if waiting.len() == BUFFERED_DATAGRAMS_MAX {
             waiting.pop_front();
         }
         waiting.push_back(bytes);
@@ -200,10 +201,10 @@ impl Table {
             peer.waiting.clear();
             peer.backing_off = true;
             peer.failures = peer.failures.saturating_add(1);
-            let backoff = if error.is_refusal() {
-                REFUSED
+            let backoff = if error.is_rejection() {
+                REJECTED_BACKOFF
             } else {
-                UNREACHABLE
+                UNREACHABLE_BACKOFF
             };
             backoff.pause(peer.failures, random)
         });
@@ -236,11 +237,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_refuses_is_dialled_less_often_than_one_that_does_not_answer() {
-        let mut table = Table::new(NodeId(1));
+    fn rejecting_peer_gets_longer_backoff_than_unreachable_peer() {
+        let mut table = PeerTable::new(NodeId(1));
         for (node, error, backoff) in [
-            (NodeId(2), DialError::TimedOut, UNREACHABLE),
-            (NodeId(3), DialError::OtherCluster, REFUSED),
+            (NodeId(2), DialError::TimedOut, UNREACHABLE_BACKOFF),
+            (NodeId(3), DialError::OtherCluster, REJECTED_BACKOFF),
         ] {
             for failures in 1..100 {
                 let pause = table.dialled(node, Some(&error), 7);
@@ -250,13 +251,13 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_dial_makes_the_peer_rest_and_drops_what_waited() {
+    fn failed_dial_starts_backoff_and_drops_buffered_datagrams() {
         let node = NodeId(2);
-        let mut table = Table::new(NodeId(1));
+        let mut table = PeerTable::new(NodeId(1));
         for byte in 0..9 {
             table.wait(node, Bytes::from(vec![byte]));
         }
-        assert_eq!(table.peer(node).waiting.len(), DATAGRAMS_KEPT);
+        assert_eq!(table.peer(node).waiting.len(), BUFFERED_DATAGRAMS_MAX);
         assert_eq!(table.peer(node).waiting[0][0], 5);
         assert!(table.dialled(node, Some(&DialError::TimedOut), 3).is_some());
         assert!(table.peer(node).backing_off && table.peer(node).waiting.is_empty());

@@ -8,12 +8,12 @@ use super::token::Secret;
 use super::*;
 use crate::base::id::ClusterId;
 
-const SOON: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn node(id: u64) -> (Transport, Receiver<Incoming>) {
+fn node(id: u64) -> (Transport, Receiver<TransportEvent>) {
     let secret = Secret::from_bytes([5; 32]);
     let clock = || Wall(1_800_000_000_000);
-    let trust = Trust::new(ClusterId(1), &secret, NodeId(id), clock()).expect("trust");
+    let trust = TlsIdentity::new(ClusterId(1), &secret, NodeId(id), clock()).expect("trust");
     let listen: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let hello = Hello {
         node: NodeId(id),
@@ -30,7 +30,7 @@ fn node(id: u64) -> (Transport, Receiver<Incoming>) {
 
 /// A connection after the TLS handshake, without a hello.
 async fn raw(from: &Transport, to: &Transport) -> Connection {
-    let config = from.0.configs.lock().client(Kind::Control);
+    let config = from.0.configs.lock().client(ConnectionKind::Control);
     let connecting = from
         .0
         .endpoint
@@ -41,7 +41,7 @@ async fn raw(from: &Transport, to: &Transport) -> Connection {
 
 /// A connection after the exchange of hellos.
 async fn introduced(from: &Transport, to: &Transport) -> Connection {
-    let config = from.0.configs.lock().client(Kind::Control);
+    let config = from.0.configs.lock().client(ConnectionKind::Control);
     from.0
         .connect(config, to.local_addr(), None)
         .await
@@ -50,7 +50,7 @@ async fn introduced(from: &Transport, to: &Transport) -> Connection {
 }
 
 async fn reason(connection: &Connection) -> String {
-    tokio::time::timeout(SOON, connection.closed())
+    tokio::time::timeout(TEST_TIMEOUT, connection.closed())
         .await
         .expect("closed in time")
         .to_string()
@@ -66,18 +66,18 @@ fn noise(round: usize, length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_version_that_people_could_not_read_is_refused_on_both_sides() {
+async fn unreadable_version_string_is_rejected_on_both_sides() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
     for version in ["", "1.0\n\u{1b}[2J", &"9".repeat(65)] {
         one.0.hello.lock().version = version.to_owned();
         let error = one
-            .dial(two.local_addr(), SOON)
+            .dial(two.local_addr(), TEST_TIMEOUT)
             .await
             .expect_err("refused")
             .to_string();
         assert!(error.contains("its version is invalid"), "{error}");
         let error = two
-            .dial(one.local_addr(), SOON)
+            .dial(one.local_addr(), TEST_TIMEOUT)
             .await
             .expect_err("refused")
             .to_string();
@@ -87,7 +87,7 @@ async fn a_version_that_people_could_not_read_is_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn an_introduction_of_random_or_cut_bytes_ends_the_connection() {
+async fn random_or_truncated_hello_closes_the_connection() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
     let hello = crate::base::wire::encode(&one.0.hello()).expect("a hello");
     for round in 0..30 {
@@ -111,11 +111,11 @@ async fn an_introduction_of_random_or_cut_bytes_ends_the_connection() {
         assert!(why.starts_with("closed by peer: "), "{why}");
     }
     assert!(reports.try_recv().is_err(), "nobody was introduced");
-    assert!(two.dial(one.local_addr(), SOON).await.is_ok());
+    assert!(two.dial(one.local_addr(), TEST_TIMEOUT).await.is_ok());
 }
 
 #[tokio::test]
-async fn messages_that_lie_about_their_length_end_the_connection_with_a_sentence() {
+async fn wrong_length_prefix_closes_the_connection_with_a_reason() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
     let head = |length: usize| u32::try_from(length).expect("fits").to_be_bytes();
     let cases = [
@@ -145,14 +145,17 @@ async fn messages_that_lie_about_their_length_end_the_connection_with_a_sentence
     }
     while let Ok(report) = reports.try_recv() {
         assert!(
-            matches!(report, Incoming::Connected { .. } | Incoming::Closed { .. }),
+            matches!(
+                report,
+                TransportEvent::Connected { .. } | TransportEvent::Closed { .. }
+            ),
             "{report:?}"
         );
     }
 }
 
 #[tokio::test]
-async fn random_bytes_on_every_kind_of_stream_disturb_nobody_else() {
+async fn random_bytes_on_any_stream_do_not_affect_other_peers() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
     telemetry::spawn(
         "reports",
@@ -167,19 +170,19 @@ async fn random_bytes_on_every_kind_of_stream_disturb_nobody_else() {
         }
         if let Ok((mut send, mut receive)) = connection.open_bi().await {
             let _ = send.write_all(&bytes).await;
-            let _ = receive.stop(Code::Unused.number());
+            let _ = receive.stop(CloseCode::Unused.number());
         }
         if round % 2 == 0 {
-            connection.close(Code::Unused.number(), &bytes[..bytes.len().min(500)]);
+            connection.close(CloseCode::Unused.number(), &bytes[..bytes.len().min(500)]);
         }
     }
     let (three, _three) = node(3);
-    assert!(three.dial(two.local_addr(), SOON).await.is_ok());
+    assert!(three.dial(two.local_addr(), TEST_TIMEOUT).await.is_ok());
     assert_eq!(three.connections().len(), 1);
 }
 
 #[tokio::test]
-async fn a_message_that_never_ends_gives_its_place_back() {
+async fn unfinished_message_releases_its_slot() {
     let ((one, _one), (two, _two)) = (node(1), node(2));
     let connection = introduced(&one, &two).await;
     let mut send = connection.open_uni().await.expect("a stream");
@@ -189,10 +192,10 @@ async fn a_message_that_never_ends_gives_its_place_back() {
 }
 
 #[tokio::test]
-async fn a_connection_that_has_no_room_for_a_stream_does_not_make_its_node_unreachable() {
+async fn stream_limit_does_not_mark_peer_unreachable() {
     let ((one, _one), (two, _two)) = (node(1), node(2));
     let open = |deadline| one.open_data(NodeId(2), two.local_addr(), deadline);
-    let mut streams = vec![open(SOON).await.expect("a stream")];
+    let mut streams = vec![open(TEST_TIMEOUT).await.expect("a stream")];
     let refused = loop {
         match open(Duration::from_millis(300)).await {
             Ok(stream) => streams.push(stream),
@@ -201,19 +204,19 @@ async fn a_connection_that_has_no_room_for_a_stream_does_not_make_its_node_unrea
     };
     assert_eq!(refused, DialError::TimedOut);
     one.close(NodeId(2));
-    assert_eq!(open(SOON).await.err(), None);
+    assert_eq!(open(TEST_TIMEOUT).await.err(), None);
 }
 
 /// Returns an address with no listener.
-fn nowhere() -> SocketAddr {
+fn unused_address() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("loopback");
     socket.local_addr().expect("bound")
 }
 
 /// Accepts the next non-empty stream. Empty streams are reachability probes.
-async fn accept(node: &Transport) -> (NodeId, DataIncoming, impl AsyncWrite + Unpin, u8) {
+async fn accept(node: &Transport) -> (NodeId, DataReader, impl AsyncWrite + Unpin, u8) {
     loop {
-        let accepted = tokio::time::timeout(SOON, node.accept_data()).await;
+        let accepted = tokio::time::timeout(TEST_TIMEOUT, node.accept_data()).await;
         let (from, stream) = accepted.expect("in time").expect("a stream");
         let (mut receive, send) = stream.into_halves();
         if let Ok(byte) = receive.read_u8().await {
@@ -223,11 +226,15 @@ async fn accept(node: &Transport) -> (NodeId, DataIncoming, impl AsyncWrite + Un
 }
 
 #[tokio::test]
-async fn a_stream_to_a_node_out_of_reach_goes_through_a_third_until_there_is_a_direct_way() {
+async fn stream_to_unreachable_peer_is_relayed_until_direct_route_exists() {
     let ((one, _one), (two, _two), (three, _three)) = (node(1), node(2), node(3));
-    let at = nowhere();
-    one.dial(three.local_addr(), SOON).await.expect("connected");
-    two.dial(three.local_addr(), SOON).await.expect("connected");
+    let at = unused_address();
+    one.dial(three.local_addr(), TEST_TIMEOUT)
+        .await
+        .expect("connected");
+    two.dial(three.local_addr(), TEST_TIMEOUT)
+        .await
+        .expect("connected");
 
     let serves = async {
         let (from, mut receive, mut send, first) = accept(&two).await;
@@ -238,7 +245,7 @@ async fn a_stream_to_a_node_out_of_reach_goes_through_a_third_until_there_is_a_d
         (from, first)
     };
     let asks = async {
-        let opened = one.open_data(NodeId(2), at, SOON).await;
+        let opened = one.open_data(NodeId(2), at, TEST_TIMEOUT).await;
         let (mut receive, mut send) = opened.expect("a stream").into_halves();
         let long = "!".repeat(1 << 20);
         send.write_all(format!("?{long}").as_bytes())
@@ -253,16 +260,20 @@ async fn a_stream_to_a_node_out_of_reach_goes_through_a_third_until_there_is_a_d
     assert_eq!(served, (NodeId(3), b'?'));
 
     // Dropping the response cancels the request through a relay too.
-    let opened = one.open_data(NodeId(2), at, SOON).await;
+    let opened = one.open_data(NodeId(2), at, TEST_TIMEOUT).await;
     let (receive, mut send) = opened.expect("a stream").into_halves();
     send.write_all(b"?").await.expect("written");
     let (_, _request, mut answer, _) = accept(&two).await;
     drop(receive);
     let ended = async { while answer.write_all(&[0; 1000]).await.is_ok() {} };
-    tokio::time::timeout(SOON, ended).await.expect("ended");
+    tokio::time::timeout(TEST_TIMEOUT, ended)
+        .await
+        .expect("ended");
 
-    one.dial(two.local_addr(), SOON).await.expect("connected");
-    let opened = one.open_data(NodeId(2), at, SOON).await;
+    one.dial(two.local_addr(), TEST_TIMEOUT)
+        .await
+        .expect("connected");
+    let opened = one.open_data(NodeId(2), at, TEST_TIMEOUT).await;
     let (_receive, mut send) = opened.expect("a stream").into_halves();
     send.write_all(b"?").await.expect("written");
     assert_eq!(accept(&two).await.0, NodeId(1));
@@ -273,17 +284,26 @@ async fn a_stream_is_relayed_only_once() {
     let nodes = [node(1), node(2), node(3), node(4)];
     let [one, two, three, four] = nodes.each_ref().map(|(node, _)| node);
     for (from, to) in [(one, two), (two, three), (three, four)] {
-        from.dial(to.local_addr(), SOON).await.expect("connected");
+        from.dial(to.local_addr(), TEST_TIMEOUT)
+            .await
+            .expect("connected");
     }
-    let refused = one.open_data(NodeId(4), nowhere(), SOON).await.err();
-    assert_eq!(refused, Some(DialError::NobodyThere));
+    let refused = one
+        .open_data(NodeId(4), unused_address(), TEST_TIMEOUT)
+        .await
+        .err();
+    assert_eq!(refused, Some(DialError::PortClosed));
 }
 
 #[tokio::test]
-async fn a_call_to_a_node_out_of_reach_goes_through_a_third_and_still_names_the_caller() {
+async fn relayed_call_preserves_caller_identity() {
     let ((one, _one), (two, mut reports), (three, _three)) = (node(1), node(2), node(3));
-    one.dial(three.local_addr(), SOON).await.expect("connected");
-    two.dial(three.local_addr(), SOON).await.expect("connected");
+    one.dial(three.local_addr(), TEST_TIMEOUT)
+        .await
+        .expect("connected");
+    two.dial(three.local_addr(), TEST_TIMEOUT)
+        .await
+        .expect("connected");
     let (asks, mut asked_by) = mpsc::channel(1);
     let streams = two.clone();
     telemetry::spawn("streams", async move {
@@ -291,18 +311,22 @@ async fn a_call_to_a_node_out_of_reach_goes_through_a_third_and_still_names_the_
     });
     telemetry::spawn("answers", async move {
         while let Some(report) = reports.recv().await {
-            if let Incoming::Call { from, bytes, reply } = report {
+            if let TransportEvent::Call { from, bytes, reply } = report {
                 let _ = asks.send(from).await;
                 reply.send(bytes);
             }
         }
     });
     let question = Bytes::from_static(b"well?");
-    let at = nowhere();
-    let ask = || one.call(NodeId(2), at, question.clone(), SOON);
+    let at = unused_address();
+    let ask = || one.call(NodeId(2), at, question.clone(), TEST_TIMEOUT);
     ask().await.expect_err("nobody is there");
     // A data stream discovers the relay; calls then reuse it.
-    drop(one.open_data(NodeId(2), at, SOON).await.expect("a stream"));
+    drop(
+        one.open_data(NodeId(2), at, TEST_TIMEOUT)
+            .await
+            .expect("a stream"),
+    );
     assert_eq!(ask().await, Ok(question.clone()));
     assert_eq!(asked_by.recv().await, Some(NodeId(1)));
 }

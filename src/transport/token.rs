@@ -38,7 +38,7 @@ pub struct Secret([u8; 32]);
 /// The system random number generator failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the system returned no random bytes for the secret of the cluster")]
-pub struct NoRandomness;
+pub struct RngError;
 
 impl Secret {
     /// Wraps bytes that were stored or received.
@@ -57,11 +57,9 @@ impl Secret {
     ///
     /// # Errors
     /// The system provides no random bytes.
-    pub fn generate() -> Result<Self, NoRandomness> {
+    pub fn generate() -> Result<Self, RngError> {
         let mut bytes = [0; 32];
-        SystemRandom::new()
-            .fill(&mut bytes)
-            .map_err(|_| NoRandomness)?;
+        SystemRandom::new().fill(&mut bytes).map_err(|_| RngError)?;
         Ok(Self(bytes))
     }
 }
@@ -224,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_the_same_word_in_every_release() {
+    fn token_encoding_is_stable() {
         assert_eq!(
             token(vec!["a:1".into()]).to_string(),
             "mael1-0000000003zet1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70dgkmcapgxmpc"
@@ -232,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_of_a_token_is_called_damaged_and_other_texts_are_called_what_they_are() {
+    fn truncated_and_foreign_tokens_return_the_matching_error() {
         let text = token(vec!["10.0.0.1:7400".into(), "[::1]:7400".into()]).to_string();
         for end in PREFIX.len()..text.len() {
             assert_eq!(
@@ -250,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_hidden_from_logs_and_two_of_them_differ() {
+    fn secrets_are_redacted_and_unique() {
         assert_eq!(
             format!("{:?}", Secret::from_bytes([9; 32])),
             "Secret(hidden)"
@@ -263,7 +261,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_is_read_back_as_it_was_written(
+        fn token_round_trips(
             cluster in any::<u64>(), secret in any::<[u8; 32]>(),
             seeds in proptest::collection::vec("[a-z0-9.:\\[\\]]{0,60}", 0..6),
         ) {
@@ -272,13 +270,13 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_the_reader_panic(text in ".{0,200}", digits in "[0-9a-z]{0,200}") {
+        fn parser_never_panics(text in ".{0,200}", digits in "[0-9a-z]{0,200}") {
             let _ = text.parse::<Token>();
             let _ = format!("{PREFIX}{digits}").parse::<Token>();
         }
 
         #[test]
-        fn one_mistyped_letter_is_noticed(at in 6_usize..70, to in 0_usize..32) {
+        fn single_character_typo_is_detected(at in 6_usize..70, to in 0_usize..32) {
             let text = token(Vec::new()).to_string();
             let mut typed = text.into_bytes();
             prop_assume!(at < typed.len() && typed[at] != DIGITS[to]);

@@ -28,7 +28,7 @@ use rustls::sign::CertifiedKey;
 use super::token::Secret;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
-use crate::model::authority::{self as named, Authority};
+use crate::model::authority::{self as named, CaPublicKey};
 
 /// The server name in every node's certificate. It is the same everywhere: clusters are told apart
 /// by their certificate authority.
@@ -79,7 +79,7 @@ fn tls(error: impl fmt::Display) -> TrustError {
 }
 
 /// The certificate authority of the cluster and the node's own certificate.
-pub struct Trust {
+pub struct TlsIdentity {
     authority: CertifiedIssuer<'static, KeyPair>,
     /// Root certificate of each earlier live secret, and its cross-certificate for `authority`.
     earlier: Vec<[CertificateDer<'static>; 2]>,
@@ -92,7 +92,7 @@ pub struct Trust {
     key: PrivatePkcs8KeyDer<'static>,
 }
 
-impl fmt::Debug for Trust {
+impl fmt::Debug for TlsIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Trust")
             .field("node", &self.node)
@@ -100,7 +100,7 @@ impl fmt::Debug for Trust {
     }
 }
 
-impl Trust {
+impl TlsIdentity {
     /// Derives the certificate authority of the cluster and creates a certificate for `node`, valid
     /// around `wall`.
     ///
@@ -128,7 +128,7 @@ impl Trust {
     }
 
     /// Adds mutual trust with nodes that hold one of the `live` secrets. A node that dials with one
-    /// of the `ended` secrets gets [`super::DialError::SecretEnded`].
+    /// of the `ended` secrets gets [`super::DialError::SecretExpired`].
     ///
     /// # Errors
     /// A certificate cannot be created.
@@ -151,7 +151,7 @@ impl Trust {
 
     /// Whether a chain accepted by the handshake verifies only through secrets that the peer has
     /// expired.
-    pub(super) fn is_ended_for(&self, chain: &[CertificateDer<'static>], wall: Wall) -> bool {
+    pub(super) fn is_expired_for(&self, chain: &[CertificateDer<'static>], wall: Wall) -> bool {
         let is_ended = |der: &CertificateDer<'_>| {
             webpki::EndEntityCert::try_from(der).is_ok_and(|one| one.serial() == ENDED_SERIAL)
         };
@@ -324,12 +324,12 @@ fn authority_params(name: &str) -> Result<CertificateParams, TrustError> {
     Ok(params)
 }
 
-fn public_key(authority: &CertifiedIssuer<'static, KeyPair>) -> Result<Authority, TrustError> {
+fn public_key(authority: &CertifiedIssuer<'static, KeyPair>) -> Result<CaPublicKey, TrustError> {
     authority
         .key()
         .public_key_raw()
         .try_into()
-        .map(Authority)
+        .map(CaPublicKey)
         .map_err(tls)
 }
 
@@ -337,17 +337,17 @@ fn public_key(authority: &CertifiedIssuer<'static, KeyPair>) -> Result<Authority
 pub(super) fn node_authority_key(
     cluster: ClusterId,
     secret: &Secret,
-) -> Result<Authority, TrustError> {
+) -> Result<CaPublicKey, TrustError> {
     public_key(&node_authority(cluster, secret)?)
 }
 
 /// Client TLS configuration for a machine that has only a join token.
 pub(super) fn joining(
     cluster: ClusterId,
-    authority: Authority,
+    authority: CaPublicKey,
 ) -> Result<Arc<QuicClientConfig>, TrustError> {
     let roots = vec![TrustAnchor {
-        subject: Authority::subject(&authority_name(cluster)).into(),
+        subject: CaPublicKey::subject(&authority_name(cluster)).into(),
         subject_public_key_info: authority.public_key_info().into(),
         name_constraints: None,
     }];
@@ -366,7 +366,7 @@ pub(super) fn joining(
 ///
 /// # Errors
 /// The system random number generator fails.
-pub fn api_certificate(secret: &Secret) -> Result<(Authority, CertifiedKey), TrustError> {
+pub fn api_certificate(secret: &Secret) -> Result<(CaPublicKey, CertifiedKey), TrustError> {
     let authority = authority(named::API, &derive(secret, b"maelstrom admin API", &[])?)?;
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let mut params = CertificateParams::new(vec![format!("*.{}", named::API_DOMAIN)])?;
@@ -413,27 +413,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_certificates_of_a_peer_show_whether_it_has_ended_all_own_secrets() {
+    fn peer_chain_reveals_that_all_local_secrets_expired() {
         let wall = Wall(1_800_000_000_000);
         let secrets =
             |bytes: &[u8]| Vec::from_iter(bytes.iter().map(|byte| Secret::from_bytes([*byte; 32])));
         let trust = |newest: u8, live: &[u8], ended: &[u8]| {
-            Trust::new(ClusterId(1), &secrets(&[newest])[0], NodeId(1), wall)
+            TlsIdentity::new(ClusterId(1), &secrets(&[newest])[0], NodeId(1), wall)
                 .and_then(|trust| trust.with_earlier(&secrets(live), &secrets(ended)))
                 .expect("certificates")
         };
         let peer = trust(4, &[3], &[1, 2]);
         let chain = [peer.chain(), peer.ended].concat();
-        assert!(trust(2, &[1], &[]).is_ended_for(&chain, wall));
+        assert!(trust(2, &[1], &[]).is_expired_for(&chain, wall));
         for own in [trust(3, &[2], &[1]), trust(4, &[], &[1, 2, 3])] {
-            assert!(!own.is_ended_for(&chain, wall));
+            assert!(!own.is_expired_for(&chain, wall));
         }
     }
 
     #[test]
-    fn all_nodes_of_a_cluster_derive_the_same_authority_and_other_secrets_another() {
+    fn ca_is_deterministic_per_secret() {
         let trust = |cluster, secret, node, wall| {
-            Trust::new(
+            TlsIdentity::new(
                 ClusterId(cluster),
                 &Secret::from_bytes([secret; 32]),
                 NodeId(node),
@@ -448,10 +448,11 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_names_its_node() {
+    fn certificate_contains_node_id() {
         let secret = Secret::from_bytes([1; 32]);
         let mut trust =
-            Trust::new(ClusterId(1), &secret, NodeId(77), Wall(1_800_000_000_000)).expect("trust");
+            TlsIdentity::new(ClusterId(1), &secret, NodeId(77), Wall(1_800_000_000_000))
+                .expect("trust");
         assert_eq!(node_of(&trust.leaf), Some(NodeId(77)));
         let before = trust.leaf.clone();
         trust.renew(Wall(u64::MAX)).expect("renewed");

@@ -9,11 +9,11 @@ use std::time::Duration;
 use quinn::Connection;
 use tokio::sync::{Notify, watch};
 
-use super::close::Code;
+use super::close::CloseCode;
 use super::settings::DATA_IDLE;
 
 /// Liveness check interval for a connection in use.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Unanswered probes after which the peer is considered unresponsive. QUIC sends two per probe
 /// timeout (RTT plus 25 ms, doubling each time): after about 30, 90, 190 and 400 ms on a LAN. At 20
@@ -21,18 +21,18 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// causes rerouting. Longer process stalls are rare.
 const SILENT_PROBES: u64 = 8;
 
-/// References to a [`Usage`] that do not belong to streams: the table of connections, the task that
+/// References to a [`LinkActivity`] that do not belong to streams: the table of connections, the task that
 /// accepts streams, and [`monitor`].
 const BASE_REFERENCES: usize = 3;
 
 /// Shared by all open streams of a data connection.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct LinkActivity {
     opened: Notify,
     is_silent: watch::Sender<bool>,
 }
 
-impl Usage {
+impl LinkActivity {
     /// Returns the reference for a new stream.
     pub(super) fn begin(self: &Arc<Self>) -> Arc<Self> {
         self.opened.notify_one();
@@ -58,7 +58,7 @@ fn counts(connection: &Connection) -> (u64, u64) {
 
 /// Detects an unresponsive peer while the connection is in use, and closes the connection when
 /// idle. Returns once it is closed.
-pub(super) async fn monitor(connection: Connection, usage: Arc<Usage>) {
+pub(super) async fn monitor(connection: Connection, usage: Arc<LinkActivity>) {
     let (mut received, mut probes) = counts(&connection);
     loop {
         if Arc::strong_count(&usage) <= BASE_REFERENCES && !usage.is_silent() {
@@ -67,14 +67,14 @@ pub(super) async fn monitor(connection: Connection, usage: Arc<Usage>) {
                 () = usage.opened.notified() => {}
                 () = tokio::time::sleep(DATA_IDLE) => {
                     if Arc::strong_count(&usage) <= BASE_REFERENCES {
-                        return connection.close(Code::Unused.number(), b"");
+                        return connection.close(CloseCode::Unused.number(), b"");
                     }
                 }
             }
         }
         tokio::select! {
             _ = connection.closed() => return,
-            () = tokio::time::sleep(CHECK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
         let now = counts(&connection);
         if now.0 != received {

@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use super::Inner;
-use super::close::{Code, Ending};
+use super::close::{CloseCode, CloseReason};
 use crate::base::id::NodeId;
 use crate::base::time::Backoff;
 
@@ -31,11 +31,11 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 const SHORT_LIVED: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for the control connection. A LAN handshake is much shorter.
-const LINK_CHECK_EVERY: Duration = Duration::from_millis(200);
+const LINK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delays before each UDP port probe after the connection closes. An exiting process closes its
 /// sockets sequentially, within a millisecond as measured.
-const CHECK_AFTER: [Duration; 3] = [
+const PROBE_DELAYS: [Duration; 3] = [
     Duration::from_millis(5),
     Duration::from_millis(20),
     Duration::from_millis(100),
@@ -51,7 +51,7 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
         });
         let Some(target) = target else {
             // The node is not connected yet.
-            tokio::time::sleep(LINK_CHECK_EVERY).await;
+            tokio::time::sleep(LINK_POLL_INTERVAL).await;
             continue;
         };
         if let Ok(Ok(stream)) =
@@ -96,13 +96,13 @@ async fn until_ended(stream: &TcpStream) {
 
 /// Probes the peer process and closes its control connection if it is dead.
 async fn check_process(inner: &Inner, node: NodeId) {
-    for wait in CHECK_AFTER {
+    for wait in PROBE_DELAYS {
         tokio::time::sleep(wait).await;
         let Some(link) = inner.table.lock().current(node).cloned() else {
             return;
         };
         if inner.rejecting.is_closed(link.peer.seen).await {
-            link.end(Code::Unused, Ending::Reset);
+            link.end(CloseCode::Unused, CloseReason::Reset);
             return;
         }
     }

@@ -101,16 +101,16 @@ fn main() {
     print("frozen_p50_ms", frozen_docker.or(frozen_process));
 }
 
-type Figures = Vec<(String, Vec<f64>)>;
+type Measurements = Vec<(String, Vec<f64>)>;
 
-fn everything(figures: &mut Figures) {
+fn everything(figures: &mut Measurements) {
     process(figures);
     job(figures);
     events(figures);
     bursts(figures, BURST_ROUNDS);
     across_nodes(figures);
     frozen(figures, "process");
-    if !Docker::answers() {
+    if !Docker::is_responsive() {
         println!("NOT RUN: docker (nothing answers on {SOCKET})");
     } else if let Err(error) = Docker::import() {
         println!("NOT RUN: docker (no image: {error})");
@@ -121,7 +121,7 @@ fn everything(figures: &mut Figures) {
     }
 }
 
-fn process(figures: &mut Figures) {
+fn process(figures: &mut Measurements) {
     let daemon = Daemon::start("process");
     let this = std::env::current_exe()
         .expect("a path")
@@ -171,7 +171,7 @@ const BARE_COMMAND: &str = "a command by itself";
 const JOB: &str = "the same command as a job";
 
 /// Measures a job against running its command directly.
-fn job(figures: &mut Figures) {
+fn job(figures: &mut Measurements) {
     let daemon = Daemon::start("process");
     daemon.put(
         "components",
@@ -217,7 +217,7 @@ fn put_function(daemon: &Daemon, more: serde_json::Value) {
 }
 
 /// Measures event latency of a function that is frozen between events.
-fn events(figures: &mut Figures) {
+fn events(figures: &mut Measurements) {
     let daemon = Daemon::start("process");
     put_function(&daemon, serde_json::json!({"max": 1}));
     assert_eq!(daemon.get("function.localhost"), 200);
@@ -247,7 +247,7 @@ const BARE_CONTAINER: &str = "a command in a container by itself";
 const JOB_IN_CONTAINER: &str = "the same as a job in a container";
 
 /// Measures a containerized job against running the same container directly.
-fn job_in_container(figures: &mut Figures) {
+fn job_in_container(figures: &mut Measurements) {
     let daemon = Daemon::start("docker");
     let command = ["/bin/busybox", "true"];
     let component = serde_json::json!({
@@ -281,7 +281,7 @@ fn burst_name(max: u32) -> String {
 }
 
 /// Measures a burst of 20 events to a cold function whose start takes 200 ms of CPU time.
-fn bursts(figures: &mut Figures, rounds: usize) {
+fn bursts(figures: &mut Measurements, rounds: usize) {
     let daemon = Daemon::start("process");
     let mut times = BURSTS.map(|_| Vec::new());
     for round in 0..=rounds {
@@ -313,7 +313,7 @@ const LOCAL: &str = "three nodes, cold, enters where it starts";
 const REMOTE: &str = "three nodes, cold, enters elsewhere";
 
 /// Measures the extra cold start latency when the instance starts on a node other than the ingress.
-fn across_nodes(figures: &mut Figures) {
+fn across_nodes(figures: &mut Measurements) {
     let cluster = Cluster::start_with("across", 3, &["--log", "info"]);
     let this = std::env::current_exe()
         .expect("a path")
@@ -363,7 +363,7 @@ fn across_nodes(figures: &mut Figures) {
     figures.push((REMOTE.into(), remote));
 }
 
-fn docker(figures: &mut Figures) {
+fn docker(figures: &mut Measurements) {
     let daemon = Daemon::start("docker");
     daemon.put(
         "components",
@@ -395,7 +395,7 @@ fn docker(figures: &mut Figures) {
     figures.push(("docker, cold, through maelstromd".into(), ours));
 }
 
-fn frozen(figures: &mut Figures, runtime: &str) {
+fn frozen(figures: &mut Measurements, runtime: &str) {
     let daemon = Daemon::start(runtime);
     let this = std::env::current_exe()
         .expect("a path")
@@ -430,7 +430,7 @@ fn frozen(figures: &mut Figures, runtime: &str) {
 /// A Lambda function that returns a string for each event.
 fn function(api: &str) -> std::io::Result<()> {
     if std::env::var_os("BUSY").is_some() {
-        while processor_time() < Duration::from_millis(200) {}
+        while thread_cpu_time() < Duration::from_millis(200) {}
     }
     let mut stream = std::net::TcpStream::connect(api)?;
     stream.set_nodelay(true)?;
@@ -438,17 +438,17 @@ fn function(api: &str) -> std::io::Result<()> {
     let path = "/2018-06-01/runtime/invocation";
     loop {
         write!(stream, "GET {path}/next HTTP/1.1\r\nHost: {api}\r\n\r\n")?;
-        let id = read_answer(&mut answers)?;
+        let id = read_response(&mut answers)?;
         write!(
             stream,
             "POST {path}/{id}/response HTTP/1.1\r\nHost: {api}\r\nContent-Length: 4\r\n\r\n\"ok\""
         )?;
-        read_answer(&mut answers)?;
+        read_response(&mut answers)?;
     }
 }
 
 /// CPU time consumed by this thread.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux has it");
     let nanoseconds = text
         .split(' ')
@@ -458,7 +458,7 @@ fn processor_time() -> Duration {
 }
 
 /// Reads a Runtime API response and returns its request id, if any.
-fn read_answer(answers: &mut impl std::io::BufRead) -> std::io::Result<String> {
+fn read_response(answers: &mut impl std::io::BufRead) -> std::io::Result<String> {
     let (mut id, mut length) = (String::new(), 0);
     loop {
         let mut line = String::new();

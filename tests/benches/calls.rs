@@ -24,7 +24,9 @@ mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
 
-use bench::{Lines, Process, START, free_address, median, number, own_mib, put, start_caller};
+use bench::{
+    MetricLines, Process, START, anon_rss_mib, free_address, median, number, put, start_caller,
+};
 
 /// Command bytes: stream indefinitely, or echo one byte.
 const STREAM: u8 = b's';
@@ -44,10 +46,10 @@ fn main() -> anyhow::Result<()> {
     let (daemon, call) = start_ours(folder.path(), server)?;
     ping(call)?;
 
-    let mut lines = Lines::default();
-    let before = own_mib(daemon.0.id());
+    let mut lines = MetricLines::default();
+    let before = anon_rss_mib(daemon.0.id());
     let silent: Result<Vec<_>, _> = (0..SILENT).map(|_| ping(call)).collect();
-    let grown = (own_mib(daemon.0.id()) - before) * 1.048_576;
+    let grown = (anon_rss_mib(daemon.0.id()) - before) * 1.048_576;
     lines.put("calls.silent_1000_mb", grown, 1);
     drop(silent?);
 

@@ -24,7 +24,7 @@ mod support;
 use support::{Ports, exchange, free_port, quantile};
 
 /// Timeout for an event to reach all nodes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time budget for a cluster's crash and leave rounds. The output shows if it cut them short.
 const ROUNDS: Duration = Duration::from_secs(150);
 /// Measurement window for idle traffic.
@@ -106,8 +106,8 @@ impl Process {
 }
 
 /// Milliseconds until the last process has logged a line with all parts.
-fn known(all: &BTreeMap<usize, Process>, from: Instant, parts: &[&str]) -> Option<f64> {
-    while from.elapsed() < PATIENCE {
+fn convergence_ms(all: &BTreeMap<usize, Process>, from: Instant, parts: &[&str]) -> Option<f64> {
+    while from.elapsed() < CONVERGENCE_TIMEOUT {
         let seen: Option<Vec<Instant>> = all
             .values()
             .map(|process| process.seen(from, parts))
@@ -161,7 +161,7 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
             let up = cluster.up(index);
             let mut rest: BTreeMap<usize, Process> = std::mem::take(cluster.all());
             let own = rest.remove(&index);
-            if known(&rest, from, &strs(&up)).is_none() {
+            if convergence_ms(&rest, from, &strs(&up)).is_none() {
                 println!("!!!! {name}: node {index} was not seen by all");
             }
             rest.extend(own.map(|own| (index, own)));
@@ -177,7 +177,7 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
     for number in 0..changes {
         let from = Instant::now();
         let parts = cluster.change(number % count, number);
-        times.extend(known(cluster.all(), from, &strs(&parts)));
+        times.extend(convergence_ms(cluster.all(), from, &strs(&parts)));
         std::thread::sleep(Duration::from_millis(20));
     }
     println!(
@@ -210,14 +210,14 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
         }
         tried[usize::from(!is_crash)] += 1;
         let times = if is_crash { &mut crashes } else { &mut leaves };
-        times.extend(known(cluster.all(), from, &strs(&parts)));
+        times.extend(convergence_ms(cluster.all(), from, &strs(&parts)));
         let _ = gone.child.wait();
         let again = Instant::now();
         let up = cluster.up(index);
         let rest = std::mem::take(cluster.all());
         cluster.start(index);
         let own = std::mem::take(cluster.all());
-        let _ = known(&rest, again, &strs(&up));
+        let _ = convergence_ms(&rest, again, &strs(&up));
         cluster.all().extend(rest.into_iter().chain(own));
         // A node that has just started is not yet connected to all others.
         std::thread::sleep(Duration::from_millis(1500));
@@ -249,21 +249,21 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
     ]
 }
 
-struct Ours {
+struct MaelstromCluster {
     all: BTreeMap<usize, Process>,
     dir: PathBuf,
     ports: BTreeMap<usize, Ports>,
     token: String,
 }
 
-impl Drop for Ours {
+impl Drop for MaelstromCluster {
     fn drop(&mut self) {
         self.all.clear();
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
-impl Cluster for Ours {
+impl Cluster for MaelstromCluster {
     fn all(&mut self) -> &mut BTreeMap<usize, Process> {
         &mut self.all
     }
@@ -296,7 +296,7 @@ impl Cluster for Ours {
         }
         let from = Instant::now();
         let process = Process::start(command);
-        while process.seen(from, &["serving"]).is_none() && from.elapsed() < PATIENCE {
+        while process.seen(from, &["serving"]).is_none() && from.elapsed() < CONVERGENCE_TIMEOUT {
             std::thread::sleep(Duration::from_millis(2));
         }
         if index == 0 {
@@ -351,7 +351,7 @@ impl Cluster for Ours {
             if let Some(at) = process.seen(from, &["leaving the cluster"]) {
                 return at;
             }
-            if from.elapsed() > PATIENCE {
+            if from.elapsed() > CONVERGENCE_TIMEOUT {
                 return from;
             }
             std::thread::sleep(Duration::from_micros(200));
@@ -452,7 +452,7 @@ fn main() {
             std::process::id()
         ));
         std::fs::create_dir_all(&dir).expect("a directory");
-        let mut ours = Ours {
+        let mut ours = MaelstromCluster {
             all: BTreeMap::new(),
             dir,
             ports: BTreeMap::new(),

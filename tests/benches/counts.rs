@@ -40,7 +40,7 @@ const ALLOWED: f64 = 1.05;
 /// Repetitions of each series.
 const ROUNDS: usize = 5;
 /// Timeout per step; the daemon runs under callgrind with a slowed clock.
-const PATIENCE: Duration = Duration::from_secs(180);
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
 /// Sends one request and reads its response.
@@ -150,7 +150,7 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     counts.extend(count("mebibyte", &mut [&mut home], mebibyte(http)?, 2)?);
     put(home.api, "/v1/components/bench", &component)?;
 
-    let callee = bench::start_caller(home.api, folder.path(), "bench", PATIENCE)?;
+    let callee = bench::start_caller(home.api, folder.path(), "bench", STEP_TIMEOUT)?;
     counts.extend(count("call", &mut [&mut home], http1(callee)?, 40)?);
 
     let token = output(
@@ -320,7 +320,7 @@ impl Drop for Node {
 
 fn until_ok(address: SocketAddr, path: &str) -> anyhow::Result<()> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    bench::until(PATIENCE, || {
+    bench::until(STEP_TIMEOUT, || {
         let answer = exchange(address, &request).context(address)?;
         ensure!(
             answer.starts_with("HTTP/1.1 200"),
@@ -341,12 +341,12 @@ fn output(command: &mut Command) -> anyhow::Result<String> {
 fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(STEP_TIMEOUT))?;
     Ok(stream)
 }
 
 /// Sends the head of a request, and reads a response with this status until `end`.
-fn ask(stream: &mut TcpStream, head: &str, status: &str, end: &str) -> anyhow::Result<()> {
+fn send_request(stream: &mut TcpStream, head: &str, status: &str, end: &str) -> anyhow::Result<()> {
     stream.write_all(format!("{head}\r\nHost: localhost\r\n\r\n").as_bytes())?;
     let (mut text, mut buffer) = (String::new(), [0; 1024]);
     while !text.ends_with(end) {
@@ -368,7 +368,7 @@ fn echo(stream: &mut TcpStream, bytes: &mut [u8]) -> anyhow::Result<()> {
 fn http1(address: SocketAddr) -> anyhow::Result<Client> {
     let mut stream = connect(address)?;
     Ok(Box::new(move || {
-        ask(&mut stream, "GET / HTTP/1.1", "200", "world\n")
+        send_request(&mut stream, "GET / HTTP/1.1", "200", "world\n")
     }))
 }
 
@@ -408,7 +408,7 @@ fn http2(address: SocketAddr) -> anyhow::Result<Client> {
 fn websocket(address: SocketAddr) -> anyhow::Result<Client> {
     let mut stream = connect(address)?;
     let head = "GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket";
-    ask(&mut stream, head, "101", "\r\n\r\n")?;
+    send_request(&mut stream, head, "101", "\r\n\r\n")?;
     // Binary and masked, with a payload of 58 bytes.
     let mut frame = [&[0x82, 0x80 | 58][..], &[0; 62]].concat();
     Ok(Box::new(move || echo(&mut stream, &mut frame)))
@@ -420,7 +420,7 @@ fn mebibyte(address: SocketAddr) -> anyhow::Result<Client> {
     let (mut stream, mut piece) = (connect(address)?, vec![0; PIECE]);
     let head = format!("POST /echo HTTP/1.1\r\nContent-Length: {LENGTH}");
     Ok(Box::new(move || {
-        ask(&mut stream, &head, "200", "\r\n\r\n")?;
+        send_request(&mut stream, &head, "200", "\r\n\r\n")?;
         (0..LENGTH / PIECE).try_for_each(|_| echo(&mut stream, &mut piece))
     }))
 }

@@ -35,23 +35,23 @@ mod cluster;
 mod load;
 
 use bench::{
-    Lines, Process, cpu_seconds, free_address, median, number, start_nginx, wait_for_answer,
+    MetricLines, Process, cpu_seconds, free_address, median, number, start_nginx, wait_for_response,
 };
 use cluster::Cluster;
 use cluster::daemon::quantile;
-use load::{Answer, Closed, Connection};
+use load::{ClosedLoopResult, Connection, HttpResponse};
 
 const HOST: &str = "bench.localhost";
 /// Enough connections to saturate the nodes. The all-nodes test opens this many to each.
 const CONNECTIONS: usize = 32;
-/// Requests per sample: `ALONE` on one connection for latency, `BUSY` on many for CPU time.
-const ALONE: u64 = 3_000;
-const BUSY: u64 = 15_000;
+/// Requests per sample: `SERIAL_REQUESTS` on one connection for latency, `CONCURRENT_REQUESTS` on many for CPU time.
+const SERIAL_REQUESTS: u64 = 3_000;
+const CONCURRENT_REQUESTS: u64 = 15_000;
 /// The size of the large body in bytes.
 const LARGE: u64 = 1 << 30;
 const SOCKETS: usize = 2_000;
 /// WebSocket idle time; long enough to expose an idle timeout on inter-node streams.
-const SILENCE: Duration = Duration::from_secs(5);
+const IDLE_TIME: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -75,15 +75,15 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let rig = Rig::start()?;
+    let rig = Harness::start()?;
     let folder = tempfile::Builder::new()
         .prefix("maelstrom-bench-")
         .tempdir()?;
-    let peers = Peers::start(folder.path());
+    let peers = NginxChain::start(folder.path());
     if let Err(error) = &peers {
         println!("!!!! NOT MEASURED: nginx: {error:#}");
     }
-    let mut lines = Lines::default();
+    let mut lines = MetricLines::default();
     let is_whole = runtime.block_on(rig.all_entrances(requests, &mut lines));
     let cut = rig.cut_relayed();
     if let Err(error) = &cut {
@@ -104,12 +104,12 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
 }
 
 /// Three nodes, one of which (`home`) runs the instance.
-struct Rig {
+struct Harness {
     cluster: Cluster,
     home: usize,
 }
 
-impl Rig {
+impl Harness {
     fn start() -> anyhow::Result<Self> {
         let cluster = Cluster::start_with("forward", 3, &["--log", "info"]);
         let this = std::env::current_exe()?.display().to_string();
@@ -122,7 +122,7 @@ impl Rig {
         cluster.nodes[0].put("sources", "bench", &source.to_string());
         cluster.everywhere("/v1/sources/bench", 200);
         for node in &cluster.nodes {
-            wait_for_answer(node.http, HOST)?;
+            wait_for_response(node.http, HOST)?;
         }
         let is_home = |node: &cluster::daemon::Daemon| {
             let name = node.get_json("/v1/version")["node"].clone();
@@ -154,13 +154,13 @@ impl Rig {
     }
 
     /// Cuts the link between the third node and that of the instance, until the result is dropped.
-    fn cut_relayed(&self) -> anyhow::Result<Cut> {
+    fn cut_relayed(&self) -> anyhow::Result<LinkCut> {
         let ports = [self.home, self.relayed()].map(|place| self.cluster.nodes[place].peer.port());
-        let cut = Cut(ports);
+        let cut = LinkCut(ports);
         cut.change("-I")?;
         // Existing connections time out after five seconds.
         std::thread::sleep(Duration::from_secs(7));
-        wait_for_answer(self.address(self.relayed()), HOST)?;
+        wait_for_response(self.address(self.relayed()), HOST)?;
         Ok(cut)
     }
 
@@ -177,7 +177,7 @@ impl Rig {
         (0..3).map(|place| cpu_seconds(self.pid(place))).sum()
     }
 
-    async fn all_entrances(&self, requests: u64, lines: &mut Lines) -> bool {
+    async fn all_entrances(&self, requests: u64, lines: &mut MetricLines) -> bool {
         let entrances: Vec<SocketAddr> = self.cluster.nodes.iter().map(|node| node.http).collect();
         let all = load::closed(
             &entrances,
@@ -196,7 +196,13 @@ impl Rig {
         all.failed == 0 && all.asked == requests
     }
 
-    async fn rounds(&self, peers: Option<&Peers>, has_relay: bool, rounds: u64, lines: &mut Lines) {
+    async fn rounds(
+        &self,
+        peers: Option<&NginxChain>,
+        has_relay: bool,
+        rounds: u64,
+        lines: &mut MetricLines,
+    ) {
         let mut routes: Vec<Route<'_>> = vec![
             Route::new("here", self.address(self.home), Box::new(|| self.cpu())),
             Route::new("away", self.address(self.away()), Box::new(|| self.cpu())),
@@ -289,10 +295,10 @@ impl Rig {
     }
 
     /// Sends one large body in each direction through one hop, and measures memory.
-    fn large_bodies(&self, lines: &mut Lines) -> anyhow::Result<()> {
+    fn large_bodies(&self, lines: &mut MetricLines) -> anyhow::Result<()> {
         let pids = [self.pid(self.home), self.pid(self.away())];
         let before = pids.map(bench::rss_mib);
-        pids.into_iter().for_each(bench::forget_peak);
+        pids.into_iter().for_each(bench::reset_peak);
         for (name, is_up) in [("up", true), ("down", false)] {
             let begun = Instant::now();
             self.large(is_up).with_context(|| format!("1 GiB {name}"))?;
@@ -346,7 +352,7 @@ impl Rig {
     }
 
     /// Opens many WebSockets through a hop, leaves them silent for a while and then uses all.
-    async fn sockets(&self, lines: &mut Lines) -> bool {
+    async fn sockets(&self, lines: &mut MetricLines) -> bool {
         let pids = [self.pid(self.home), self.pid(self.away())];
         let before = pids.map(bench::rss_mib);
         let mut open = Vec::new();
@@ -361,7 +367,7 @@ impl Rig {
                 break;
             }
         }
-        tokio::time::sleep(SILENCE).await;
+        tokio::time::sleep(IDLE_TIME).await;
         let each =
             [0, 1].map(|at| (bench::rss_mib(pids[at]) - before[at]) * 1024.0 / open.len() as f64);
         let mut echoed = 0;
@@ -385,9 +391,9 @@ impl Rig {
 }
 
 /// Drops the packets between two UDP ports of this machine.
-struct Cut([u16; 2]);
+struct LinkCut([u16; 2]);
 
-impl Cut {
+impl LinkCut {
     fn change(&self, action: &str) -> anyhow::Result<()> {
         let [one, other] = self.0.map(|port| port.to_string());
         for (from, to) in [(&one, &other), (&other, &one)] {
@@ -403,7 +409,7 @@ impl Cut {
     }
 }
 
-impl Drop for Cut {
+impl Drop for LinkCut {
     fn drop(&mut self) {
         if let Err(error) = self.change("-D") {
             eprintln!("!!!! {error:#}");
@@ -411,7 +417,7 @@ impl Drop for Cut {
     }
 }
 
-fn is_hello(answer: &Answer) -> bool {
+fn is_hello(answer: &HttpResponse) -> bool {
     answer.body == "Hello, world\n"
 }
 
@@ -473,21 +479,21 @@ impl<'a> Route<'a> {
     }
 
     async fn sample(&self) -> [f64; 6] {
-        let mut alone = self.load(1, ALONE).await.latencies_us;
+        let mut alone = self.load(1, SERIAL_REQUESTS).await.latencies_us;
         let before = (self.cpu)();
-        let mut busy = self.load(CONNECTIONS, BUSY).await;
-        let cpu = ((self.cpu)() - before) * 1e6 / BUSY as f64;
+        let mut busy = self.load(CONNECTIONS, CONCURRENT_REQUESTS).await;
+        let cpu = ((self.cpu)() - before) * 1e6 / CONCURRENT_REQUESTS as f64;
         [
             quantile(&mut alone, 0.5),
             quantile(&mut alone, 0.99),
             quantile(&mut busy.latencies_us, 0.5),
             quantile(&mut busy.latencies_us, 0.99),
-            BUSY as f64 / busy.took.as_secs_f64(),
+            CONCURRENT_REQUESTS as f64 / busy.took.as_secs_f64(),
             cpu,
         ]
     }
 
-    async fn load(&self, connections: usize, requests: u64) -> Closed {
+    async fn load(&self, connections: usize, requests: u64) -> ClosedLoopResult {
         let closed = load::closed(
             &[self.address],
             connections,
@@ -511,7 +517,7 @@ impl<'a> Route<'a> {
 }
 
 /// Two chained nginx proxies with persistent TLS connections, in front of the same backend.
-struct Peers {
+struct NginxChain {
     front: Process,
     front_address: SocketAddr,
     back: Process,
@@ -520,7 +526,7 @@ struct Peers {
     _backend: Process,
 }
 
-impl Peers {
+impl NginxChain {
     fn start(folder: &Path) -> anyhow::Result<Self> {
         let (backend_process, backend) = bench::start_backend(HOST)?;
         let (front_address, back_plain, back_tls) =
@@ -578,9 +584,9 @@ impl Peers {
             upstream(back_tls)
         );
         let back = start_nginx(&back_home, &back_blocks)?;
-        wait_for_answer(back_plain, HOST)?;
+        wait_for_response(back_plain, HOST)?;
         let front = start_nginx(&front_home, &front_blocks)?;
-        wait_for_answer(front_address, HOST)?;
+        wait_for_response(front_address, HOST)?;
         Ok(Self {
             front,
             front_address,

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::rng::Rng;
 use maelstrom::placement::{
-    ComponentNeeds, Engine, Node, NodeMode, Planner, Presence, ScaleReason, Singleton, Targets,
-    View,
+    Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Planner, ScaleReason, Singleton,
+    Targets, View,
 };
 
 const MIB: u64 = 1 << 20;
@@ -48,7 +48,7 @@ fn main() {
     println!("{:<44}{:>12.1}", "a plan from nothing", millis(whole));
 
     let ids: Vec<NodeId> = view.nodes.keys().copied().collect();
-    let (mut lost, mut back) = (Moves::default(), Moves::default());
+    let (mut lost, mut back) = (ChurnStats::default(), ChurnStats::default());
     for _ in 0..NODES {
         let id = ids[rng.below(ids.len() as u64) as usize];
         let node = view.nodes[&id].clone();
@@ -57,7 +57,7 @@ fn main() {
             planner.handle_node(
                 id,
                 Some(Node {
-                    presence: Presence::Down,
+                    presence: NodeLiveness::Down,
                     ..node.clone()
                 }),
             )
@@ -66,7 +66,7 @@ fn main() {
         back.change(&mut planner, |planner| planner.handle_node(id, Some(node)));
         back.least += total(&planner.target(id));
     }
-    let mut added = Moves::default();
+    let mut added = ChurnStats::default();
     for index in 0..NODES as u64 {
         let id = NodeId(rng.next_u64());
         added.change(&mut planner, |planner| {
@@ -77,11 +77,11 @@ fn main() {
         planner.settle();
     }
     let names: Vec<&ComponentName> = view.wants.keys().collect();
-    let mut counts = Moves::default();
+    let mut counts = ChurnStats::default();
     for _ in 0..CHANGES {
         let name = names[rng.below(names.len() as u64) as usize];
         let wanted = rng.below(6) as u32;
-        let want = ComponentNeeds {
+        let want = PlacementRequest {
             wanted,
             ..view.wants[name].clone()
         };
@@ -103,13 +103,13 @@ fn main() {
 }
 
 #[derive(Debug, Default)]
-struct Moves {
+struct ChurnStats {
     took: Vec<Duration>,
     moved: u64,
     least: u64,
 }
 
-impl Moves {
+impl ChurnStats {
     fn change(&mut self, planner: &mut Planner, change: impl FnOnce(&mut Planner)) {
         let began = Instant::now();
         change(planner);
@@ -172,7 +172,7 @@ fn millis(took: Duration) -> f64 {
 /// the memory is reserved, more than in a usual cluster, so that capacity limits matter.
 fn cluster(nodes: u64, components: u64, rng: &mut Rng) -> View {
     let sizes = [64, 128, 128, 256, 512];
-    let want = |rng: &mut Rng| ComponentNeeds {
+    let want = |rng: &mut Rng| PlacementRequest {
         wanted: 1 + rng.below(3) as u32,
         because: ScaleReason::Minimum,
         reserve: sizes[rng.below(5) as usize] * MIB,
@@ -199,7 +199,7 @@ fn a_node(index: u64) -> Node {
         name: format!("node-{index}")
             .parse()
             .unwrap_or_else(|_| unreachable!("a letter and a number")),
-        presence: Presence::Alive,
+        presence: NodeLiveness::Alive,
         mode: NodeMode::Active,
         capacity: gib << 30,
         weight: u32::try_from(gib << 10)

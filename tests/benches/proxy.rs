@@ -32,7 +32,8 @@ mod backend;
 mod bench;
 
 use bench::{
-    Lines, Process, START, free_address, median, number, put, start_backend, wait_for_answer,
+    MetricLines, Process, START, free_address, median, number, put, start_backend,
+    wait_for_response,
 };
 
 /// The host name that all proxies route to the backend.
@@ -78,7 +79,7 @@ struct Sample {
 }
 
 /// A running proxy, or the backend itself.
-struct Peer {
+struct BenchTarget {
     name: &'static str,
     address: SocketAddr,
     /// `None` for the backend itself, whose CPU time is not measured.
@@ -95,7 +96,7 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
     fs::write(&script, REPORT)?;
 
     let (_backend, backend) = start_backend(HOST).context("the backend did not start")?;
-    let mut peers = vec![Peer {
+    let mut peers = vec![BenchTarget {
         name: "direct",
         address: backend,
         process: None,
@@ -139,7 +140,7 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
     }
     for (name, start) in started {
         match start {
-            Ok((process, address)) => peers.push(Peer {
+            Ok((process, address)) => peers.push(BenchTarget {
                 name,
                 address,
                 process: Some(process),
@@ -221,7 +222,12 @@ fn is_silent(mut socket: &TcpStream) -> bool {
 
 // ---- measurement ----
 
-fn measure(peer: &Peer, connections: u32, seconds: u64, script: &Path) -> anyhow::Result<Sample> {
+fn measure(
+    peer: &BenchTarget,
+    connections: u32,
+    seconds: u64,
+    script: &Path,
+) -> anyhow::Result<Sample> {
     let cpu_before = peer.process.as_ref().map_or(0.0, Process::cpu_seconds);
     let output = Command::new("wrk")
         .args([
@@ -261,7 +267,7 @@ fn measure(peer: &Peer, connections: u32, seconds: u64, script: &Path) -> anyhow
     })
 }
 
-fn report(peers: &[Peer], samples: &BTreeMap<(&str, u32), Vec<Sample>>) {
+fn report(peers: &[BenchTarget], samples: &BTreeMap<(&str, u32), Vec<Sample>>) {
     type Column = (&'static str, fn(&Sample) -> f64);
     const COLUMNS: [Column; 4] = [
         ("rps", |s| s.rps),
@@ -273,7 +279,7 @@ fn report(peers: &[Peer], samples: &BTreeMap<(&str, u32), Vec<Sample>>) {
         let found = samples.iter().find(|(key, _)| **key == (name, connections));
         median(found.into_iter().flat_map(|(_, list)| list).map(column))
     };
-    let mut lines = Lines::default();
+    let mut lines = MetricLines::default();
     println!(
         "\n{:<10} {:>5} {:>10} {:>9} {:>9} {:>12}",
         "proxy", "conns", "req/s", "p50 us", "p99 us", "cpu us/req"
@@ -347,7 +353,7 @@ fn start_nginx(folder: &Path, backend: SocketAddr) -> anyhow::Result<(Process, S
     }}"
     );
     let process = bench::start_nginx(&folder.join("nginx"), &blocks)?;
-    wait_for_answer(address, HOST)?;
+    wait_for_response(address, HOST)?;
     Ok((process, address))
 }
 
@@ -378,7 +384,7 @@ backend back
     let mut command = Command::new("haproxy");
     command.arg("-db").arg("-f").arg(&file);
     let process = Process::start(command)?;
-    wait_for_answer(address, HOST)?;
+    wait_for_response(address, HOST)?;
     Ok((process, address))
 }
 
@@ -408,7 +414,7 @@ fn start_ours(data: &Path, binary: &Path) -> anyhow::Result<(Process, SocketAddr
         "/v1/sources/bench",
         &serde_json::json!({"component": "bench", "http": {"host": HOST}}),
     )?;
-    wait_for_answer(address, HOST)?;
+    wait_for_response(address, HOST)?;
     Ok((process, address))
 }
 

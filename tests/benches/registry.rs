@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use maelstrom::base::id::ComponentName;
 use maelstrom::base::time::Wall;
-use maelstrom::crdt::{Expect, Kind, Registry, Row};
+use maelstrom::crdt::{Kind, Registry, Row, WritePrecondition};
 use maelstrom::model::Component;
 use maelstrom::registry::store::Store;
 
@@ -39,7 +39,13 @@ fn fill(dir: &Path) {
         };
         let now = Wall(1_700_000_000_000 + number as u64);
         let written = registry
-            .put(Kind::COMPONENT, name.as_str(), row, Expect::Any, now)
+            .put(
+                Kind::COMPONENT,
+                name.as_str(),
+                row,
+                WritePrecondition::Any,
+                now,
+            )
             .expect("written");
         changes.extend(written.changed);
         if changes.len() == 1000 || number + 1 == ROWS {

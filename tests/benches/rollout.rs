@@ -30,10 +30,10 @@ mod cluster;
 mod load;
 
 use backend::Record;
-use bench::{Lines, number};
+use bench::{MetricLines, number};
 use cluster::Cluster;
 use cluster::daemon::{Daemon, quantile};
-use load::{Entrances, Open, RequestResult};
+use load::{IngressPool, OpenLoop, RequestResult};
 
 const HOST: &str = "api.localhost";
 const RATE: u64 = 1_000;
@@ -43,7 +43,7 @@ const WORK: u64 = 20;
 const BEFORE: Duration = Duration::from_secs(3);
 const AFTER: Duration = Duration::from_secs(4);
 /// Timeout for the disruption to complete.
-const LONGEST: Duration = Duration::from_secs(40);
+const PHASE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Latency at which a response counts as affected: four times the baseline p99.
 const DISTURBED_MS: f64 = 100.0;
 /// The size of each phase's request ID range.
@@ -65,8 +65,8 @@ fn main() -> ExitCode {
     } else {
         wanted
     };
-    let mut rig = Rig::start(u32::try_from(rate).expect("a rate"));
-    let mut lines = Lines::default();
+    let mut rig = Harness::start(u32::try_from(rate).expect("a rate"));
+    let mut lines = MetricLines::default();
     println!(
         "{:<8} {:>8} {:>7} {:>11} {:>9} {:>9} {:>9} {:>9}",
         "phase", "requests", "failed", "duplicated", "p50 ms", "p99 ms", "max ms", "took ms"
@@ -88,20 +88,20 @@ fn request(id: u64) -> Vec<u8> {
     .into_bytes()
 }
 
-struct Rig {
+struct Harness {
     cluster: Cluster,
     rate: u32,
     records: PathBuf,
     version: u32,
 }
 
-impl Drop for Rig {
+impl Drop for Harness {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.records);
     }
 }
 
-impl Rig {
+impl Harness {
     fn start(rate: u32) -> Self {
         let records = cluster::dir("rollout-records");
         std::fs::create_dir_all(&records).expect("a folder");
@@ -166,7 +166,7 @@ impl Rig {
     }
 
     /// The node with the most instances.
-    fn home(&self) -> usize {
+    fn busiest_node(&self) -> usize {
         let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
         for (place, _) in self.instances() {
             *counts.entry(place).or_default() += 1;
@@ -190,16 +190,16 @@ impl Rig {
         instances.len() >= 2 && instances.iter().all(|(_, instance)| ready(instance)) && asked
     }
 
-    fn phase(&mut self, phase: &str, first: u64, lines: &mut Lines) {
+    fn phase(&mut self, phase: &str, first: u64, lines: &mut MetricLines) {
         if phase == "drain" && !has_drain() {
             println!("drain    NOT RUN: this build has no `maelctl node drain`");
             return;
         }
-        let entrances = Entrances::new(&self.entrances());
+        let entrances = IngressPool::new(&self.entrances());
         self.until("two instances serve", Self::is_current);
-        let load = Open::start(&entrances, self.rate, first, request);
+        let load = OpenLoop::start(&entrances, self.rate, first, request);
         std::thread::sleep(BEFORE);
-        let home = self.home();
+        let home = self.busiest_node();
         let begun = Instant::now();
         let gone = match phase {
             "update" => {
@@ -256,13 +256,16 @@ impl Rig {
         );
     }
 
-    /// Waits, and prints a notice after [`LONGEST`] without failing, because the results so far are
+    /// Waits, and prints a notice after [`PHASE_TIMEOUT`] without failing, because the results so far are
     /// still useful.
     fn until(&self, what: &str, is: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
         while !is(self) {
-            if begun.elapsed() > LONGEST {
-                println!("!!!! {what}: not within {LONGEST:?}; {:?}", self.places());
+            if begun.elapsed() > PHASE_TIMEOUT {
+                println!(
+                    "!!!! {what}: not within {PHASE_TIMEOUT:?}; {:?}",
+                    self.places()
+                );
                 return;
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -289,7 +292,13 @@ fn has_drain() -> bool {
 /// The node that was affected, the start of the event and its duration.
 type Event = (usize, Instant, Duration);
 
-fn report(phase: &str, shots: &[RequestResult], record: &Record, event: Event, lines: &mut Lines) {
+fn report(
+    phase: &str,
+    shots: &[RequestResult],
+    record: &Record,
+    event: Event,
+    lines: &mut MetricLines,
+) {
     let (home, at, took) = event;
     let failed: Vec<&RequestResult> = shots.iter().filter(|shot| shot.result.is_err()).collect();
     let executed = |shot: &&RequestResult| record.executed.get(&shot.id).copied().unwrap_or(0);

@@ -30,10 +30,10 @@ mod cluster;
 mod load;
 
 use backend::{Record, micros};
-use bench::{Lines, number};
+use bench::{MetricLines, number};
 use cluster::Cluster;
 use cluster::daemon::{Daemon, quantile};
-use load::{Answer, Closed};
+use load::{ClosedLoopResult, HttpResponse};
 
 const HOST: &str = "scale.localhost";
 /// Concurrent requests per instance.
@@ -46,7 +46,7 @@ const STEP: Duration = Duration::from_secs(10);
 /// Instance idle timeout.
 const IDLE: &str = "3s";
 /// Timeout for scaling to zero.
-const LONGEST: Duration = Duration::from_secs(60);
+const SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -54,8 +54,8 @@ fn main() -> ExitCode {
         return backend::run().unwrap_or(ExitCode::FAILURE);
     }
     let rounds = number(&arguments, "--rounds", 3).expect("a number");
-    let rig = Rig::start();
-    let mut all = Figures::default();
+    let rig = Harness::start();
+    let mut all = Measurements::default();
     println!(
         "{:<6} {:>12} {:>13} {:>13} {:>9} {:>7} {:>7} {:>12}",
         "round",
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
         rig.round(round, &mut all);
     }
     let over = all.most.saturating_sub(NEEDED) as f64;
-    let mut lines = Lines::default();
+    let mut lines = MetricLines::default();
     lines.put(
         "scale.reaction_p50_ms",
         quantile(&mut all.reactions, 0.5),
@@ -94,7 +94,7 @@ fn main() -> ExitCode {
 }
 
 #[derive(Debug, Default)]
-struct Figures {
+struct Measurements {
     /// Milliseconds from the first waiting request to the start of each needed instance. Instances
     /// beyond the needed number serve no waiting request and are counted in `started_over`.
     reactions: Vec<f64>,
@@ -107,12 +107,12 @@ struct Figures {
     failed: u64,
 }
 
-struct Rig {
+struct Harness {
     cluster: Cluster,
     records: PathBuf,
 }
 
-impl Drop for Rig {
+impl Drop for Harness {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.records);
     }
@@ -127,7 +127,7 @@ fn own(node: &Daemon) -> usize {
         .count()
 }
 
-impl Rig {
+impl Harness {
     fn start() -> Self {
         let records = cluster::dir("scale-records");
         std::fs::create_dir_all(&records).expect("a folder");
@@ -161,7 +161,7 @@ impl Rig {
     }
 
     /// Sends `requests` requests. `connections` is the number of connections to each node.
-    fn load(&self, connections: &[usize], requests: u64) -> Closed {
+    fn load(&self, connections: &[usize], requests: u64) -> ClosedLoopResult {
         let request = load::get(HOST, &format!("/once?id=1&ms={WORK_MS}"));
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -177,7 +177,7 @@ impl Rig {
         runtime.block_on(load::closed(&entrances, 1, requests, &request, is_done))
     }
 
-    fn round(&self, round: u64, all: &mut Figures) {
+    fn round(&self, round: u64, all: &mut Measurements) {
         let asked = micros();
         let first = self.load(&[1], 1);
         let starts = self.starts(asked);
@@ -215,7 +215,7 @@ impl Rig {
         // One instance is already running.
         let mut reactions: Vec<f64> = starts.iter().copied().take(NEEDED - 1).collect();
         let to_needed = reactions.get(NEEDED - 2).copied().unwrap_or(f64::NAN);
-        while self.living() > 0 && ended.elapsed() < LONGEST {
+        while self.living() > 0 && ended.elapsed() < SCALE_DOWN_TIMEOUT {
             std::thread::sleep(Duration::from_millis(50));
         }
         let to_zero = if self.living() == 0 {
@@ -249,6 +249,6 @@ impl Rig {
     }
 }
 
-fn is_done(answer: &Answer) -> bool {
+fn is_done(answer: &HttpResponse) -> bool {
     answer.body.starts_with('1')
 }

@@ -28,7 +28,7 @@ mod cluster;
 #[path = "../support/load.rs"]
 mod load;
 
-use bench::{Lines, number, wait_for_answer};
+use bench::{MetricLines, number, wait_for_response};
 use cluster::Cluster;
 use cluster::daemon::Daemon;
 
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
 
 /// Resource usage of one node.
 #[derive(Debug, Clone, Copy)]
-struct Use {
+struct ResourceUsage {
     memory_mib: f64,
     /// Anonymous memory, excluding file-backed pages.
     own_mib: f64,
@@ -68,7 +68,7 @@ struct Use {
     disk_kib: u64,
 }
 
-impl Use {
+impl ResourceUsage {
     fn of(node: &Daemon) -> Self {
         let count = |what| {
             let entries = std::fs::read_dir(format!("/proc/{}/{what}", node.pid()));
@@ -76,7 +76,7 @@ impl Use {
         };
         Self {
             memory_mib: bench::rss_mib(node.pid()),
-            own_mib: bench::own_mib(node.pid()),
+            own_mib: bench::anon_rss_mib(node.pid()),
             descriptors: count("fd"),
             threads: count("task"),
             disk_kib: disk(&node.dir) / 1024,
@@ -120,7 +120,7 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     first.put("sources", "web", &http.to_string());
     first.put("sources", "ticks", &cron.to_string());
     for node in &cluster.nodes {
-        wait_for_answer(node.http, HOST)?;
+        wait_for_response(node.http, HOST)?;
     }
     let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
     let (began, mut failed, mut samples) = (Instant::now(), 0, Vec::new());
@@ -128,7 +128,7 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         "minute, and for each node: MiB memory, without files, descriptors, threads, KiB on disk"
     );
     for minute in 0..=minutes {
-        let sample: Vec<Use> = cluster.nodes.iter().map(Use::of).collect();
+        let sample: Vec<ResourceUsage> = cluster.nodes.iter().map(ResourceUsage::of).collect();
         let texts = sample.iter().map(|one| {
             let (memory, own, disk) = (one.memory_mib, one.own_mib, one.disk_kib);
             format!(
@@ -153,10 +153,10 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
             std::thread::sleep(Duration::from_secs(1).saturating_sub(second.elapsed()));
         }
     }
-    let mut lines = Lines::default();
+    let mut lines = MetricLines::default();
     lines.put("soak.failed", failed as f64, 0);
     let warm = &samples[WARM_MINUTES.min(minutes / 2) as usize];
-    let growth = |get: fn(&Use) -> f64| {
+    let growth = |get: fn(&ResourceUsage) -> f64| {
         let pairs = samples[minutes as usize].iter().zip(warm);
         let growth = pairs.map(|(last, warm)| get(last) - get(warm));
         growth.fold(f64::MIN, f64::max)

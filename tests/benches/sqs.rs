@@ -34,7 +34,7 @@ mod fault;
 #[path = "../support/queue.rs"]
 mod queue;
 
-use bench::{Lines, cpu_seconds, median, number};
+use bench::{MetricLines, cpu_seconds, median, number};
 use cluster::Cluster;
 use fault::Proxy;
 use queue::{Kind, Server};
@@ -47,11 +47,11 @@ const CONCURRENCY: u64 = 20;
 /// Handler latency in milliseconds, like a small database query.
 const WORK: u64 = 5;
 /// The number of messages per receive and per delete.
-const TEN: i32 = 10;
+const BATCH_SIZE: i32 = 10;
 /// Measurement window for an idle queue: three long polls.
 const IDLE: Duration = Duration::from_secs(60);
 /// Timeout per round.
-const LONGEST: Duration = Duration::from_secs(120);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
         .enable_all()
         .build()
         .expect("a runtime");
-    let mut lines = Lines::default();
+    let mut lines = MetricLines::default();
     runtime.block_on(async {
         rate(&setup, rounds, &server, &mut lines).await;
         idle(&server, &mut lines).await;
@@ -100,7 +100,7 @@ struct Round {
     cpu_us: Option<f64>,
 }
 
-async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut Lines) {
+async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLines) {
     let cluster = Cluster::start_with("sqs-rate", 1, &["--log", "info"]);
     let node = &cluster.nodes[0];
     put_component(&cluster);
@@ -239,7 +239,7 @@ fn put_component(cluster: &Cluster) {
 /// Waits until all messages are deleted. The rate counts from the first receive with messages to
 /// the last delete.
 async fn finished(setup: &Setup, proxy: &Proxy, cpu: impl Fn() -> Option<f64>) -> Round {
-    let end = Instant::now() + LONGEST;
+    let end = Instant::now() + ROUND_TIMEOUT;
     loop {
         let deleted =
             proxy.count("DeleteMessage").entries + proxy.count("DeleteMessageBatch").entries;
@@ -259,7 +259,7 @@ async fn finished(setup: &Setup, proxy: &Proxy, cpu: impl Fn() -> Option<f64>) -
         }
         assert!(
             Instant::now() < end,
-            "{deleted} of {} after {LONGEST:?}: {:?}",
+            "{deleted} of {} after {ROUND_TIMEOUT:?}: {:?}",
             setup.messages,
             proxy.counts()
         );
@@ -277,7 +277,7 @@ async fn consume(
     stop: Arc<AtomicBool>,
 ) {
     let mut connections = Vec::new();
-    for _ in 0..TEN {
+    for _ in 0..BATCH_SIZE {
         let stream = TcpStream::connect(component)
             .await
             .expect("the component accepts");
@@ -289,7 +289,7 @@ async fn consume(
             .polls
             .receive_message()
             .queue_url(&url)
-            .max_number_of_messages(TEN)
+            .max_number_of_messages(BATCH_SIZE)
             .wait_time_seconds(20);
         let got = receive
             .send()
@@ -348,7 +348,7 @@ async fn post(stream: &mut TcpStream, path: &str, body: &str) -> bool {
 }
 
 /// Measures what a queue without messages costs while three nodes are ready to read it.
-async fn idle(server: &Server, lines: &mut Lines) {
+async fn idle(server: &Server, lines: &mut MetricLines) {
     let cluster = Cluster::start_with("sqs-idle", 3, &["--log", "info"]);
     put_component(&cluster);
     let proxy = Proxy::start(server.address);

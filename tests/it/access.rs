@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::dir;
 use crate::support::daemon::{Daemon, exchange, request};
-use crate::support::laptop::{assert_has, outcome};
 use crate::support::maelctl::{address, command, expect, maelctl_at};
 use crate::support::sample::testapp;
+use crate::support::workstation::{assert_has, outcome};
 
 /// Admin-only endpoints. Deliberately duplicated here so that a one-line change cannot lower a
 /// required role.
@@ -58,7 +58,7 @@ fn remote(token: &str, line: &str) -> Command {
 }
 
 #[test]
-fn each_endpoint_answers_the_roles_that_it_is_for_and_no_lower_one() {
+fn each_endpoint_enforces_its_minimum_role() {
     let node = Daemon::start("process");
     let tokens = ["view", "deploy", "admin"].map(|role| token(&node, role, role, &[]));
     let document = node.get_json("/v1/openapi.json");
@@ -94,7 +94,7 @@ fn each_endpoint_answers_the_roles_that_it_is_for_and_no_lower_one() {
 }
 
 #[test]
-fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
+fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
     let node = Daemon::start("process");
     for line in [
         "comp put bank --image bank:1 --pull never",
@@ -223,7 +223,7 @@ fn a_deploy_token_gets_no_power_over_a_node_and_nothing_of_other_names() {
 
 #[test]
 #[ignore = "requires root"]
-fn a_deploy_token_does_not_enter_an_instance_of_an_earlier_revision() {
+fn deploy_token_cannot_exec_into_an_earlier_revision() {
     let node = Daemon::start("process");
     let privileged = json!({"command": [testapp()], "user": "root", "min": 1, "max": 1});
     node.put("components", "shop", &privileged.to_string());
@@ -326,7 +326,7 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
 }
 
 #[test]
-fn the_tokens_that_somebody_has_created_end_with_their_own() {
+fn token_revocation_cascades_to_tokens_it_created() {
     let node = Daemon::start("process");
     let create = |with: &str, name: &str| {
         let (_, view) = call(
@@ -361,7 +361,7 @@ fn holds(file: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn no_file_has_the_password_of_an_image_registry_and_the_same_one_changes_nothing() {
+fn registry_password_is_never_stored_in_plaintext_and_put_is_idempotent() {
     let node = Daemon::start("process");
     let document = json!({"image": "x:1", "pull": "never", "credentials": {"username": "u", "password": "Pa55word-XYZ"}});
     let versions = [(); 2].map(|()| {
@@ -376,7 +376,7 @@ fn no_file_has_the_password_of_an_image_registry_and_the_same_one_changes_nothin
 }
 
 #[test]
-fn a_mount_that_gives_away_the_cluster_needs_a_flag_of_its_own() {
+fn mount_exposing_cluster_credentials_needs_explicit_flag() {
     let node = Daemon::start("process");
     for path in [
         "/var/run/docker.sock",
@@ -392,7 +392,7 @@ fn a_mount_that_gives_away_the_cluster_needs_a_flag_of_its_own() {
 }
 
 #[test]
-fn labels_and_a_name_that_are_set_by_command_place_instances_and_last() {
+fn node_labels_and_name_set_by_cli_persist_and_affect_placement() {
     let node = Daemon::start_in(
         dir("labels"),
         "process",

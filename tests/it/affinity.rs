@@ -28,7 +28,7 @@ fn get(entrance: SocketAddr, cookie: &str) -> (String, Option<String>) {
 }
 
 #[test]
-fn a_client_comes_back_to_its_instance_through_every_node_until_that_one_is_gone() {
+fn session_is_sticky_through_every_node_until_instance_is_gone() {
     let cluster = Cluster::start("affinity", 3);
     let node = &cluster.nodes[0];
     let mut shop = json!({
@@ -106,8 +106,7 @@ fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
 }
 
 #[test]
-fn a_page_of_the_old_version_finds_its_files_while_both_run_and_after_that_until_they_are_forgotten()
- {
+fn old_version_assets_are_served_during_and_after_rollout_until_purged() {
     let cluster = Cluster::start("old-files", 2);
     let put = |version: &str, more: serde_json::Value| {
         let mut shop = json!({"command": [testapp()], "env": {"VERSION": version}});
@@ -151,7 +150,7 @@ fn a_page_of_the_old_version_finds_its_files_while_both_run_and_after_that_until
 }
 
 #[test]
-fn requests_for_missing_files_while_two_versions_run_block_nobody() {
+fn missing_asset_requests_during_rollout_do_not_block() {
     let cluster = Cluster::start("missing-files", 2);
     let put = |version: &str, delay: &str| {
         let shop = json!({

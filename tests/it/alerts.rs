@@ -67,7 +67,7 @@ fn view(node: &Daemon, name: &str) -> Value {
 }
 
 #[test]
-fn the_death_of_the_sending_node_is_told_once_and_so_is_its_return() {
+fn sender_failure_and_recovery_are_each_notified_once() {
     let mut cluster = Cluster::start("alerts", 3);
     let (url, requests) = receiver(200);
     let hanging = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -123,7 +123,7 @@ fn the_death_of_the_sending_node_is_told_once_and_so_is_its_return() {
 }
 
 #[test]
-fn mail_and_heartbeats_go_out_and_no_url_is_shown_or_stored_in_plain() {
+fn mail_and_heartbeats_are_sent_and_urls_stay_secret() {
     let programs = tempfile::tempdir().expect("a folder");
     let sendmail = programs.path().join("sendmail");
     std::fs::write(&sendmail, "#!/bin/sh\n{ echo \"$@\"; cat; } > \"$0.out\"\n").expect("written");

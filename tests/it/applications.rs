@@ -26,7 +26,7 @@ fn examples() -> Vec<(&'static str, &'static str)> {
 
 #[test]
 #[ignore = "requires root and the Debian applications"]
-fn every_example_of_the_page_on_ordinary_applications_answers() {
+fn every_documented_application_example_responds() {
     let node = crate::users::node("applications");
     let examples = examples();
     assert_eq!(examples.len(), 6, "{examples:?}");

@@ -12,7 +12,7 @@ use crate::support::daemon::{Daemon, Ports, binary};
 use crate::support::maelctl::{code_and_text, maelctl_with_input};
 
 #[test]
-fn a_cluster_that_lost_all_nodes_continues_from_its_backup_and_repeats_no_run_that_must_not_be() {
+fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     let mut cluster = Cluster::start("backup", 2);
     let [often, once] = ["often", "once"].map(|name| cron::record("backup", name));
     let kept = tempfile::tempdir().expect("a directory");

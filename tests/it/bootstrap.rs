@@ -11,8 +11,8 @@ use serde_json::json;
 use crate::cron;
 use crate::support::cluster::{Cluster, dir};
 use crate::support::daemon::{Daemon, Ports, binary};
-use crate::support::laptop::outcome;
 use crate::support::maelctl::code_and_text;
+use crate::support::workstation::outcome;
 
 fn has_tls_keys(node: &Daemon) -> bool {
     let temp = tempfile::tempdir().expect("a directory");
@@ -89,7 +89,9 @@ impl Hosts {
         cluster
             .nodes
             .extend((0..count).map(|index| self.spawn(index)));
-        cluster.until("all answer", || cluster.nodes.iter().all(Daemon::answers));
+        cluster.until("all answer", || {
+            cluster.nodes.iter().all(Daemon::is_responsive)
+        });
         cluster.all_alive();
         cluster
     }
@@ -140,7 +142,9 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
 
     cluster.nodes.push(hosts.spawn(2));
     cluster.until("they have joined", || !cron::fired(&record).is_empty());
-    cluster.until("all answer", || cluster.nodes.iter().all(Daemon::answers));
+    cluster.until("all answer", || {
+        cluster.nodes.iter().all(Daemon::is_responsive)
+    });
     cluster.everywhere("/v1/sources/old", 200);
 }
 

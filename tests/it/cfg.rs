@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, try_exchange};
 use crate::support::image::TestImage;
 use crate::support::maelctl::maelctl_with_input as maelctl;
 use crate::support::sample::testapp;
-use crate::support::visitors::{all_served, under_load};
 
 /// The secrets that the tests write in turn. Each is unique enough to be found in any file.
 const SECRETS: [&str; 4] = [
@@ -45,7 +45,7 @@ fn deploy(node: &Daemon, name: &str, more: Value) {
 }
 
 /// Sends one request. The status is 0 if the connection broke.
-fn ask(address: SocketAddr, path: &str) -> (u16, String) {
+fn send_request(address: SocketAddr, path: &str) -> (u16, String) {
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: api.localhost\r\nConnection: close\r\n\r\n");
     TcpStream::connect(address)
@@ -55,7 +55,7 @@ fn ask(address: SocketAddr, path: &str) -> (u16, String) {
 
 /// Reads an environment variable of the responding instance.
 fn variable(node: &Daemon, name: &str) -> String {
-    let (_, env) = ask(node.http, "/env");
+    let (_, env) = send_request(node.http, "/env");
     let value = env
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -63,7 +63,7 @@ fn variable(node: &Daemon, name: &str) -> String {
 }
 
 /// The index of the node with the only instance.
-fn home(cluster: &Cluster) -> usize {
+fn hosting_node(cluster: &Cluster) -> usize {
     let own = |node: &Daemon| {
         let name = node.get_json("/v1/version")["node"].clone();
         node.instances().iter().any(|item| item["node"] == name)
@@ -127,8 +127,7 @@ fn shown(node: &Daemon) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_secret_reaches_an_instance_on_another_node_changes_without_failed_requests_and_appears_nowhere()
- {
+fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
     // Other crates log at debug as well, because they could log a secret too.
     let mut cluster = Cluster::start_with("cfg", 3, &["--log", "debug,quinn=warn"]);
     let first = &cluster.nodes[0];
@@ -144,15 +143,15 @@ fn a_secret_reaches_an_instance_on_another_node_changes_without_failed_requests_
     for name in ["TOKEN", "CERT", "LEVEL"] {
         cluster.everywhere(&format!("/v1/cfg/{name}"), 200);
     }
-    assert_eq!(ask(first.http, "/").0, 200, "{}", cluster.logs());
-    let home = home(&cluster);
+    assert_eq!(send_request(first.http, "/").0, 200, "{}", cluster.logs());
+    let home = hosting_node(&cluster);
     let other = &cluster.nodes[(home + 1) % 3];
     assert_eq!(
         (variable(other, "TOKEN"), variable(other, "LEVEL")),
         (SECRETS[0].to_owned(), PLAIN.to_owned())
     );
     let certificate = || {
-        ask(
+        send_request(
             other.http,
             &format!("/read?path={}", variable(other, "CERT_FILE")),
         )
@@ -224,7 +223,7 @@ fn a_secret_reaches_an_instance_on_another_node_changes_without_failed_requests_
     let roots: Vec<PathBuf> = cluster.nodes.iter().map(root).collect();
     // The instance may have moved while it was replaced.
     assert!(
-        roots[self::home(&cluster)].exists(),
+        roots[hosting_node(&cluster)].exists(),
         "its file is in memory"
     );
     // Stop the nodes gracefully one after the other. The instance moves until no node is left.
@@ -260,7 +259,7 @@ fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
         &json!({"component": "api", "http": {"host": "api.localhost"}}).to_string(),
     );
     assert_eq!(
-        ask(node.http, "/").0,
+        send_request(node.http, "/").0,
         200,
         "{}",
         node.get_json("/v1/components/api")
@@ -271,14 +270,14 @@ fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
     );
     for path in [variable(&node, "CERT_FILE"), "/etc/tls/cert.pem".to_owned()] {
         assert_eq!(
-            ask(node.http, &format!("/read?path={path}")).1,
+            send_request(node.http, &format!("/read?path={path}")).1,
             SECRETS[2],
             "{path}"
         );
     }
     put(&node, "CERT?secret=true", SECRETS[3]);
     node.until("the new one is in use", || {
-        ask(node.http, "/read?path=/etc/tls/cert.pem").1 == SECRETS[3]
+        send_request(node.http, "/read?path=/etc/tls/cert.pem").1 == SECRETS[3]
     });
     node.until("the old one is gone", || node.instances().len() == 1);
     for (what, text) in shown(&node) {
@@ -298,8 +297,7 @@ fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
 }
 
 #[test]
-fn a_missing_setting_is_named_with_the_command_that_creates_it_and_then_the_component_starts_by_itself()
- {
+fn missing_setting_is_reported_with_a_hint_and_component_recovers() {
     let node = Daemon::start("process");
     deploy(
         &node,

@@ -45,8 +45,7 @@ fn a_put_on_any_of_five_nodes_reaches_all_and_killing_two_loses_nothing() {
 }
 
 #[test]
-fn puts_of_one_name_on_both_sides_of_a_partition_show_one_winner_and_a_conflict_until_the_next_put()
-{
+fn concurrent_puts_in_a_partition_conflict_until_the_next_put() {
     let cluster = Cluster::start_behind_relays("split", 5);
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.ports.peer).collect();
     put(&cluster.nodes[0], "api");
@@ -128,7 +127,7 @@ fn a_wiped_node_at_the_same_address_is_a_new_node_and_gets_everything() {
 }
 
 #[test]
-fn a_renamed_node_keeps_its_components_and_two_of_one_name_are_told_apart() {
+fn renamed_node_keeps_its_components_and_duplicate_names_are_disambiguated() {
     let mut cluster = Cluster::start("renamed", 2);
     let on = |name: &str| {
         let constraint = format!("node={name}");
@@ -244,7 +243,7 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
 }
 
 #[test]
-fn the_first_signal_to_a_node_that_ends_because_it_was_removed_does_not_cut_off_its_requests() {
+fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
     let mut cluster = Cluster::start_with("dismissed", 3, &["--label", "place=n{index}"]);
     let files = tempfile::tempdir().expect("a directory");
     let (begun, may_end) = (files.path().join("begun"), files.path().join("may-end"));
@@ -333,7 +332,7 @@ fn nodes_that_are_not_found_after_a_start_are_listed_as_down_and_logged_as_a_war
 }
 
 #[test]
-fn a_new_node_needs_only_a_token_and_one_that_finds_no_peer_says_so_and_runs_no_schedule() {
+fn node_joins_with_only_a_token_and_runs_no_schedule_without_peers() {
     let cluster = Cluster::start("token", 1);
     let token = cluster.token.clone();
     let token = ["--token", &token];

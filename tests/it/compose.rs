@@ -6,12 +6,12 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
-use crate::support::laptop::{Laptop, assert_has, outcome};
 use crate::support::machines::Machines;
+use crate::support::workstation::{Workstation, assert_has, outcome};
 
 /// Creates a client machine with the sample projects and their images.
-fn laptop() -> Laptop {
-    let laptop = Laptop::new();
+fn laptop() -> Workstation {
+    let laptop = Workstation::new();
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
     let run = |script: &str| {
         let (code, text) = outcome(
@@ -32,7 +32,7 @@ fn laptop() -> Laptop {
 
 /// A sample project under test.
 struct Sample<'a> {
-    laptop: &'a Laptop,
+    laptop: &'a Workstation,
     cluster: &'a Cluster,
     name: &'static str,
     file: &'static str,
@@ -316,19 +316,19 @@ fn run_samples(test: &str, nodes: u8) {
 
 #[test]
 #[ignore = "requires root and dockerd"]
-fn the_sample_projects_give_their_answers_on_one_node() {
+fn sample_projects_work_on_one_node() {
     run_samples("samples1", 1);
 }
 
 #[test]
 #[ignore = "requires root and dockerd"]
-fn the_sample_projects_give_their_answers_on_three_nodes() {
+fn sample_projects_work_on_three_nodes() {
     run_samples("samples3", 3);
 }
 
 #[test]
 #[ignore = "requires root and dockerd"]
-fn a_node_that_never_saw_an_image_starts_it_after_the_node_that_got_it_is_gone() {
+fn uploaded_image_survives_loss_of_the_receiving_node() {
     let machines = Machines::start("blobs", 3);
     let (mut cluster, laptop) = (machines.cluster(), laptop());
     laptop.write("site/index.html", "sent along");
@@ -406,7 +406,7 @@ fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
     use crate::support::image::{self, TestImage};
 
     let base = TestImage::get();
-    let (laptop, node) = (Laptop::new(), Daemon::start("docker"));
+    let (laptop, node) = (Workstation::new(), Daemon::start("docker"));
     laptop.write("tools/docker", "#!/bin/sh\n: >ran\n");
     let executable = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(laptop.path("tools/docker"), executable).expect("a file");

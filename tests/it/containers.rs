@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
+use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::image::{self, TestImage};
-use crate::support::visitors::{all_served, under_load};
 
 /// The component of the test under load. Containers are found by this name, and other tests have
 /// containers of the same image.
@@ -64,9 +64,9 @@ fn two_of_two(cluster: &Cluster, image: &TestImage, what: &str) -> Vec<String> {
 }
 
 /// Removes the test's containers, even if the test fails.
-struct Sweep<'a>(&'a TestImage);
+struct ContainerCleanup<'a>(&'a TestImage);
 
-impl Drop for Sweep<'_> {
+impl Drop for ContainerCleanup<'_> {
     fn drop(&mut self) {
         for id in containers(self.0) {
             drop(image::call(
@@ -212,7 +212,7 @@ fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() 
 fn check(test: &str, count: usize) {
     let image = TestImage::get();
     let mut cluster = Cluster::start_of(test, count, "docker");
-    let _sweep = Sweep(&image);
+    let _sweep = ContainerCleanup(&image);
     deploy(&cluster, &image, "1");
     let source = json!({"component": COMPONENT, "http": {"host": "api.localhost"}});
     cluster.nodes[0].put("sources", "api", &source.to_string());
@@ -298,7 +298,7 @@ fn an_image_whose_health_check_never_succeeds_is_reported_with_the_result_of_the
 
 #[test]
 #[ignore = "requires Docker"]
-fn containers_have_a_bound_on_processes_and_share_the_memory_of_their_node() {
+fn containers_have_a_pid_limit_and_share_node_memory() {
     let image = TestImage::get();
     let node = Daemon::start_in(
         crate::support::cluster::dir("bounded"),

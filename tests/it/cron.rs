@@ -10,20 +10,20 @@ use maelstrom::base::time::Wall;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{self, Cluster, count};
-use crate::support::daemon::{Daemon, PATIENCE, quantile};
+use crate::support::daemon::{Daemon, TEST_TIMEOUT, quantile};
 use crate::support::disk::SmallDisk;
 use crate::support::sample::{build_dir, testapp};
 
 pub const EVERY_SECOND: &str = "* * * * * *";
 
 /// A request as the component received it.
-pub struct Fired {
+pub struct CronDelivery {
     /// Arrival time in Unix milliseconds.
     came: u64,
     headers: BTreeMap<String, String>,
 }
 
-impl Fired {
+impl CronDelivery {
     fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
@@ -34,7 +34,7 @@ impl Fired {
     }
 }
 
-pub fn fired(record: &Path) -> Vec<Fired> {
+pub fn fired(record: &Path) -> Vec<CronDelivery> {
     let text = std::fs::read_to_string(record).unwrap_or_default();
     let lines = text.lines().map(|line| {
         let mut parts = line.split('\t');
@@ -43,7 +43,7 @@ pub fn fired(record: &Path) -> Vec<Fired> {
             .and_then(|came| came.parse().ok())
             .expect("a time");
         let headers = parts.filter_map(|part| part.split_once(": "));
-        Fired {
+        CronDelivery {
             came,
             headers: headers
                 .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
@@ -54,7 +54,7 @@ pub fn fired(record: &Path) -> Vec<Fired> {
 }
 
 /// Counts deliveries per scheduled time.
-pub fn planned(fired: &[Fired]) -> BTreeMap<u64, usize> {
+pub fn planned(fired: &[CronDelivery]) -> BTreeMap<u64, usize> {
     let mut all = BTreeMap::new();
     fired
         .iter()
@@ -99,7 +99,7 @@ fn with_status<'a>(runs: &'a [Value], status: &str) -> Vec<&'a Value> {
 /// With `CRON_PERIOD=minute` this takes an hour, and instances go idle between runs. The test ends
 /// once the last node has restarted, after about thirty runs.
 #[test]
-fn every_planned_time_fires_despite_restarts_and_a_crash_and_at_most_once_never_fires_twice() {
+fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     let (expression, period, least) = match std::env::var("CRON_PERIOD").as_deref() {
         Ok("minute") => ("* * * * *", Duration::from_secs(60), 60),
         Ok(other) => {
@@ -120,7 +120,7 @@ fn every_planned_time_fires_despite_restarts_and_a_crash_and_at_most_once_never_
     schedule(&cluster.nodes[1], "once", &once, rule);
     let times = |record: &Path| planned(&fired(record)).len();
     let until_fired = |cluster: &Cluster, record: &Path, count: usize| {
-        cluster.until_within(PATIENCE + 60 * period, "it fires", || {
+        cluster.until_within(TEST_TIMEOUT + 60 * period, "it fires", || {
             times(record) >= count
         });
     };
@@ -220,7 +220,7 @@ fn every_planned_time_fires_despite_restarts_and_a_crash_and_at_most_once_never_
 }
 
 #[test]
-fn a_schedule_is_shown_run_by_hand_paused_and_resumed_without_a_burst() {
+fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     let cluster = Cluster::start("cron-hand", 2);
     let path = record("hand", "hand");
     let (node, other) = (&cluster.nodes[0], &cluster.nodes[1]);

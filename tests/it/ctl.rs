@@ -129,7 +129,7 @@ fn lists_show_which_components_and_sources_fail() {
 }
 
 #[test]
-fn exit_codes_tell_scripts_what_happened() {
+fn exit_codes_reflect_the_outcome() {
     let daemon = Daemon::start("process");
     put_hello(&daemon);
     let (_, shown, _) = maelctl(&daemon, &["comp", "show", "hello", "-o", "json"]);
@@ -268,7 +268,7 @@ fn put_with_wait_succeeds_if_the_instance_stops_again_because_it_is_idle() {
 }
 
 #[test]
-fn a_question_goes_to_the_next_node_if_one_hangs() {
+fn query_fails_over_if_a_node_hangs() {
     let (hangs, answers) = (Daemon::start("process"), Daemon::start("process"));
     hangs.signal("STOP");
     let nodes = format!("http://{},http://{}", hangs.api, answers.api);
@@ -290,7 +290,7 @@ fn a_list_shows_which_components_have_too_few_instances() {
 }
 
 #[test]
-fn what_show_prints_can_be_put_again_and_a_hidden_password_stays() {
+fn show_output_round_trips_through_put_and_keeps_redacted_password() {
     let daemon = Daemon::start("process");
     let login = [
         "--image",

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use crate::support::daemon::{Daemon, PATIENCE, Ports, exchange, free_port};
+use crate::support::daemon::{Daemon, Ports, TEST_TIMEOUT, exchange, free_port};
 use crate::support::maelctl::maelctl;
 
 /// The daemon's own sample component.
@@ -43,7 +43,9 @@ fn a_thousand_simultaneous_cold_requests_start_one_instance_and_all_are_answered
             .expect("sent");
     }
     for stream in &mut streams {
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream
+            .set_read_timeout(Some(TEST_TIMEOUT))
+            .expect("a timeout");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("an answer");
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
@@ -54,7 +56,7 @@ fn a_thousand_simultaneous_cold_requests_start_one_instance_and_all_are_answered
 }
 
 #[test]
-fn after_kill_9_everything_that_was_acknowledged_is_there_and_the_instance_is_adopted() {
+fn acknowledged_writes_survive_kill_9_and_the_instance_is_adopted() {
     let daemon = Daemon::start("process");
     put(&daemon, "api", json!({}));
     for n in 0..20 {
@@ -248,7 +250,7 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
 
 #[test]
 #[ignore = "requires Python"]
-fn health_checks_name_the_host_under_which_clients_reach_the_component() {
+fn health_checks_use_the_public_host_name() {
     let daemon = Daemon::start("process");
     // Accepts only its own host name, as Django and Rails do.
     let script = "import http.server, os\n\
@@ -273,7 +275,7 @@ fn health_checks_name_the_host_under_which_clients_reach_the_component() {
 }
 
 #[test]
-fn bad_input_is_refused_with_field_and_allowed_values_and_nothing_is_lost() {
+fn invalid_input_is_rejected_with_field_and_allowed_values() {
     let daemon = Daemon::start("process");
     put(&daemon, "api", json!({}));
     let long = "a".repeat(61);
@@ -353,7 +355,7 @@ fn bad_input_is_refused_with_field_and_allowed_values_and_nothing_is_lost() {
 }
 
 #[test]
-fn every_operation_of_the_openapi_document_refuses_a_parameter_that_it_does_not_know() {
+fn every_openapi_operation_rejects_unknown_parameters() {
     let daemon = Daemon::start("process");
     let document = daemon.get_json("/v1/openapi.json");
     let mut asked = 0;
@@ -430,7 +432,7 @@ fn instances_are_left_running_when_the_operator_asks_for_it() {
 }
 
 #[test]
-fn a_flag_wins_over_the_variable_and_that_over_the_file_and_a_refusal_names_the_origin() {
+fn config_precedence_is_flag_env_file_and_errors_name_the_source() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("m.toml");
     std::fs::write(&file, "http = 'in file'").expect("written");
@@ -502,7 +504,9 @@ fn clients_that_follow_events_do_not_lock_others_out_of_the_api() {
     let mut followers = Vec::new();
     let (status, text) = loop {
         let mut stream = TcpStream::connect(daemon.api).expect("the API accepts");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream
+            .set_read_timeout(Some(TEST_TIMEOUT))
+            .expect("a timeout");
         stream.write_all(follow.as_bytes()).expect("sent");
         let mut head = [0; 12];
         stream.read_exact(&mut head).expect("an answer");

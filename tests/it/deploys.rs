@@ -10,7 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, kill};
 use crate::support::maelctl::{address, command};
 use crate::support::sample::testapp;
-use crate::support::successor::Successor;
+use crate::support::successor::SuccessorProcess;
 
 fn said(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
@@ -47,7 +47,7 @@ fn put_job(node: &Daemon, dir: &Path) {
 }
 
 #[test]
-fn deploys_of_a_component_at_two_nodes_run_their_jobs_one_after_the_other() {
+fn concurrent_deploys_serialize_their_jobs() {
     let cluster = Cluster::start("deploys", 3);
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
     let dir = one.dir.clone();
@@ -106,9 +106,9 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     });
     std::fs::write(dir.join("go"), "").expect("written");
     let ended = end(deploy);
-    let _successor = Successor::of(&daemon);
+    let _successor = SuccessorProcess::of(&daemon);
     assert_eq!(ended.0, 0, "{ended:?}\n{}", daemon.log());
-    daemon.until("it answers", || daemon.answers());
+    daemon.until("it answers", || daemon.is_responsive());
     let shop = daemon.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
     assert_eq!(shop["definition"]["labels"]["restarted"], "now", "{shop}");

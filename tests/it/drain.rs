@@ -21,7 +21,7 @@ fn deploy(cluster: &Cluster, name: &str, more: Value) {
 }
 
 /// The index of the node that runs a component, once the first node knows of an instance.
-fn home(cluster: &Cluster, component: &str) -> usize {
+fn hosting_node(cluster: &Cluster, component: &str) -> usize {
     let mut place = None;
     cluster.until(&format!("an instance of {component} is known"), || {
         // Send a request each time, because an idle instance may stop before it is seen.
@@ -51,7 +51,7 @@ fn modes(cluster: &Cluster, place: usize) -> Vec<Value> {
 }
 
 /// Waits until all nodes report this mode, and plan accordingly. The component `api` must exist.
-fn all_say(cluster: &Cluster, place: usize, mode: &str) {
+fn wait_for_mode(cluster: &Cluster, place: usize, mode: &str) {
     cluster.until(&format!("all say that it is {mode}"), || {
         modes(cluster, place).iter().all(|said| said == mode)
     });
@@ -78,7 +78,7 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
         json!({"idle": "1s", "instances": {"max": 1}}),
     );
     assert_eq!(cluster.nodes[0].get("api.localhost"), 200);
-    let old = home(&cluster, "api");
+    let old = hosting_node(&cluster, "api");
     let name = format!("n{old}");
     let asked = &cluster.nodes[(old + 1) % 3];
     let (code, text) = maelctl(asked, &["node", "drain", &name, "--wait"]);
@@ -87,7 +87,7 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
         "{code} {text}\n{}",
         cluster.logs()
     );
-    all_say(&cluster, old, "draining");
+    wait_for_mode(&cluster, old, "draining");
     let health = |node: &Daemon| node.ask("any.example", "/.well-known/maelstrom/health").0;
     let states: Vec<u16> = cluster.nodes.iter().map(health).collect();
     assert_eq!(states.iter().filter(|state| **state == 200).count(), 2);
@@ -96,19 +96,19 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
     for node in &cluster.nodes {
         assert_eq!(node.get("api.localhost"), 200, "{}", cluster.logs());
     }
-    assert_ne!(home(&cluster, "api"), old);
+    assert_ne!(hosting_node(&cluster, "api"), old);
     let node = cluster.nodes.remove(old);
     let site = node.site.clone();
     cluster.start_again(old, (node.stop(), site));
     cluster.all_alive();
-    all_say(&cluster, old, "draining");
+    wait_for_mode(&cluster, old, "draining");
     for index in 0..4 {
         deploy(&cluster, &format!("c{index}"), json!({}));
         cluster.until("it is answered", || {
             cluster.nodes[old].get(&format!("c{index}.localhost")) == 200
         });
         assert_ne!(
-            home(&cluster, &format!("c{index}")),
+            hosting_node(&cluster, &format!("c{index}")),
             old,
             "{}",
             cluster.logs()
@@ -118,7 +118,7 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
         maelctl(&cluster.nodes[0], &["node", "uncordon", &name]).0,
         0
     );
-    all_say(&cluster, old, "active");
+    wait_for_mode(&cluster, old, "active");
 }
 
 #[test]
@@ -126,12 +126,12 @@ fn a_cordoned_node_keeps_its_instances_and_gets_no_new_ones() {
     let cluster = Cluster::start("cordoned", 3);
     deploy(&cluster, "api", json!({"instances": {"max": 1}}));
     assert_eq!(cluster.nodes[0].get("api.localhost"), 200);
-    let old = home(&cluster, "api");
+    let old = hosting_node(&cluster, "api");
     assert_eq!(
         maelctl(&cluster.nodes[old], &["node", "cordon", &format!("n{old}")]).0,
         0
     );
-    all_say(&cluster, old, "cordoned");
+    wait_for_mode(&cluster, old, "cordoned");
     cluster.nodes[old].until("it follows", || {
         cluster.nodes[old]
             .log()
@@ -143,12 +143,12 @@ fn a_cordoned_node_keeps_its_instances_and_gets_no_new_ones() {
         cluster.until("it is answered", || {
             cluster.nodes[old].get(&format!("{name}.localhost")) == 200
         });
-        assert_ne!(home(&cluster, &name), old, "{}", cluster.logs());
+        assert_ne!(hosting_node(&cluster, &name), old, "{}", cluster.logs());
     }
     for node in &cluster.nodes {
         assert_eq!(node.get("api.localhost"), 200);
     }
-    assert_eq!(home(&cluster, "api"), old, "it serves where it was");
+    assert_eq!(hosting_node(&cluster, "api"), old, "it serves where it was");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
 }
 
 #[test]
-fn what_only_the_drained_node_can_run_stays_until_it_is_forced_and_then_stops_last() {
+fn bound_component_stays_until_drain_is_forced_and_stops_last() {
     let cluster = Cluster::start("bound", 2);
     let bound = json!({"constraints": ["node=n0"], "instances": {"min": 1, "max": 1}});
     deploy(&cluster, "data", bound);
@@ -217,7 +217,9 @@ fn what_only_the_drained_node_can_run_stays_until_it_is_forced_and_then_stops_la
         let mut here = instances.iter().filter(|one| one["node"] == "n0");
         here.any(|one| one["component"] == name)
     };
-    cluster.until("both run", || there("data") && home(&cluster, "app") < 2);
+    cluster.until("both run", || {
+        there("data") && hosting_node(&cluster, "app") < 2
+    });
     let drain = |more: &[&str]| {
         let words = [&["node", "drain", "n0", "--wait"], more].concat();
         maelctl(&cluster.nodes[1], &words)

@@ -30,7 +30,7 @@ fn node_with_app() -> Daemon {
 }
 
 /// Sends a request as a trusted local proxy would on behalf of `client`.
-fn ask(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
+fn send_request(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: app.localhost\r\nX-Forwarded-For: {client}\r\nAuthorization: {login}\r\n\
          Connection: close\r\n\r\n"
@@ -39,7 +39,7 @@ fn ask(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
 }
 
 #[test]
-fn a_guarded_path_needs_its_network_and_its_login_however_it_is_spelled() {
+fn access_policy_applies_to_every_spelling_of_a_path() {
     let node = node_with_app();
     let put = "es put admin -c app --http-host app.localhost --http-path /count --allow 10.0.0.0/8 --basic-auth USERS \
                --bearer-auth TOKENS";
@@ -72,17 +72,17 @@ fn a_guarded_path_needs_its_network_and_its_login_however_it_is_spelled() {
         ("192.0.2.7", "/status/caf%c3%a9", "", 403),
     ] {
         assert_eq!(
-            ask(&node, client, path, login).0,
+            send_request(&node, client, path, login).0,
             status,
             "{client} {path} {login}"
         );
     }
     maelctl(&node, "cfg rm USERS");
-    assert_eq!(ask(&node, "10.0.0.1", "/count", ann).0, 401);
+    assert_eq!(send_request(&node, "10.0.0.1", "/count", ann).0, 401);
 }
 
 #[test]
-fn a_client_over_its_rate_gets_429_and_is_named_while_others_are_answered() {
+fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
     let node = node_with_app();
     maelctl(
         &node,
@@ -90,7 +90,7 @@ fn a_client_over_its_rate_gets_429_and_is_named_while_others_are_answered() {
     );
     let clients = ["2001:db8::1", "2001:db8::2", "2001:db8::3", "192.0.2.7"];
     assert_eq!(
-        clients.map(|client| ask(&node, client, "/", "").0),
+        clients.map(|client| send_request(&node, client, "/", "").0),
         [200, 200, 429, 200]
     );
     let events = maelctl(&node, "events -o wide");
@@ -135,7 +135,7 @@ fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
     let node = Daemon::start("process");
     node.put("components", "app", r#"{"command": ["/srv/secret/run"]}"#);
     maelctl(&node, "es put app -c app --http-host app.localhost");
-    let (status, body) = ask(&node, "192.0.2.7", "/", "");
+    let (status, body) = send_request(&node, "192.0.2.7", "/", "");
     assert!(
         status == 503 && !body.contains("secret") && !body.contains("maelctl"),
         "{body}"
@@ -151,7 +151,7 @@ fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
 }
 
 #[test]
-fn silent_connections_lock_nobody_out_of_the_invoke_api() {
+fn idle_connections_do_not_exhaust_the_invoke_api() {
     let address = format!("127.0.0.1:{}", free_port());
     let node = Daemon::start_in(
         crate::support::cluster::dir("silent-invoke"),
@@ -174,7 +174,7 @@ fn silent_connections_lock_nobody_out_of_the_invoke_api() {
 }
 
 #[test]
-fn silent_connections_lock_nobody_out_of_the_admin_api() {
+fn idle_connections_do_not_exhaust_the_admin_api() {
     let node = Daemon::start("process");
     let silent =
         Vec::from_iter((0..200).map(|_| TcpStream::connect(node.api).expect("a connection")));
@@ -188,9 +188,9 @@ fn silent_connections_lock_nobody_out_of_the_admin_api() {
 }
 
 /// A server running as user `nobody`. Killed on drop.
-struct Stranger(Child);
+struct PortSquatter(Child);
 
-impl Stranger {
+impl PortSquatter {
     fn at(port: u16) -> Self {
         let mut command = Command::new("busybox");
         command.args([
@@ -212,7 +212,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for PortSquatter {
     fn drop(&mut self) {
         let _ = (self.0.kill(), self.0.wait());
     }
@@ -223,7 +223,7 @@ impl Drop for Stranger {
 fn maelctl_sends_nothing_to_a_port_of_another_user() {
     assert_root();
     let (node, port) = (Daemon::start("process"), free_port());
-    let _stranger = Stranger::at(port);
+    let _stranger = PortSquatter::at(port);
     node.until("it listens", || {
         TcpStream::connect(("127.0.0.1", port)).is_ok()
     });
@@ -236,7 +236,7 @@ fn maelctl_sends_nothing_to_a_port_of_another_user() {
 
 #[test]
 #[ignore = "requires root"]
-fn an_instance_is_not_ready_while_a_stranger_has_its_port() {
+fn instance_is_not_ready_while_another_user_holds_its_port() {
     assert_root();
     let node = Daemon::start("process");
     let (port, started) = (free_port(), node.dir.join("started"));
@@ -247,7 +247,7 @@ fn an_instance_is_not_ready_while_a_stranger_has_its_port() {
     std::thread::scope(|scope| {
         let request = scope.spawn(|| node.ask("app.localhost", "/login"));
         node.until("the program has started", || started.exists());
-        let _stranger = Stranger::at(port);
+        let _stranger = PortSquatter::at(port);
         let (status, body) = request.join().expect("a thread");
         assert!(
             status == 503 && body.contains("a program of user 65534"),

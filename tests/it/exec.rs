@@ -11,10 +11,10 @@ use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, PATIENCE, free_port};
+use crate::support::daemon::{Daemon, TEST_TIMEOUT, free_port};
 use crate::support::image::{self, TestImage};
 use crate::support::maelctl::{address, code_and_text, command, maelctl, maelctl_with_input};
-use crate::support::successor::Successor;
+use crate::support::successor::SuccessorProcess;
 
 /// Starts two nodes with a scaled-to-zero service `web` constrained to the second.
 fn two_nodes(test: &str, idle: &Value) -> Cluster {
@@ -186,7 +186,7 @@ fn an_upgrade_ends_open_sessions_and_their_temporary_instances() {
     );
     let (client, mark) = stubborn(&daemon, &["exec", "--new", "job"]);
     daemon.signal("USR2");
-    let _successor = Successor::of(&daemon);
+    let _successor = SuccessorProcess::of(&daemon);
     assert_cut_off(client);
     let instances = || std::fs::read_dir(daemon.dir.join("instances")).expect("a folder");
     daemon.until("nothing is left", || {
@@ -258,7 +258,7 @@ fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connectio
     // The server closes its side only after receiving our half-close.
     let mut connection = TcpStream::connect(local).expect("it listens");
     connection
-        .set_read_timeout(Some(PATIENCE))
+        .set_read_timeout(Some(TEST_TIMEOUT))
         .expect("a limit");
     connection
         .write_all(b"GET / HTTP/1.1\r\n\r\n")

@@ -6,9 +6,9 @@ use std::net::TcpStream;
 
 use serde_json::json;
 
+use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, try_exchange};
-use crate::support::visitors::{all_served, under_load};
 
 fn deploy(cluster: &Cluster, name: &str, more: serde_json::Value) {
     let mut document = json!({"command": [env!("CARGO_BIN_EXE_maelstromd"), "hello"]});
@@ -34,7 +34,7 @@ fn instances(cluster: &Cluster) -> Vec<usize> {
 }
 
 /// Sends one request and returns its status, or 0 if the connection broke.
-fn ask(address: std::net::SocketAddr, host: &str) -> u16 {
+fn send_request(address: std::net::SocketAddr, host: &str) -> u16 {
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     let answer = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
     answer.map_or(0, |(status, _)| status)
@@ -52,7 +52,7 @@ fn cold_requests_at_all_nodes_at_once_start_one_instance_and_it_answers_all() {
     std::thread::scope(|scope| {
         let asked = |index: usize| {
             let entrance = entrances[index % 3];
-            scope.spawn(move || ask(entrance, "api.localhost"))
+            scope.spawn(move || send_request(entrance, "api.localhost"))
         };
         let asked: Vec<_> = (0..30).map(asked).collect();
         asked
@@ -90,7 +90,7 @@ fn when_the_node_of_the_instance_dies_another_node_takes_over() {
         "api",
         json!({"concurrency": 100, "instances": {"max": 1}}),
     );
-    assert_eq!(ask(cluster.nodes[0].http, "api.localhost"), 200);
+    assert_eq!(send_request(cluster.nodes[0].http, "api.localhost"), 200);
     let home = instances(&cluster)
         .iter()
         .position(|count| *count == 1)
@@ -98,7 +98,9 @@ fn when_the_node_of_the_instance_dies_another_node_takes_over() {
     let gone = cluster.kill_9(home);
     for node in &cluster.nodes {
         // Safe requests are retried elsewhere as soon as the node is known to be gone.
-        node.until("it is answered", || ask(node.http, "api.localhost") == 200);
+        node.until("it is answered", || {
+            send_request(node.http, "api.localhost") == 200
+        });
     }
     // Two nodes may start an instance in the same millisecond: the one that the plan chose, and one
     // where a request waits.
@@ -108,7 +110,7 @@ fn when_the_node_of_the_instance_dies_another_node_takes_over() {
     cluster.start_again(home, gone);
     cluster.all_alive();
     for node in &cluster.nodes {
-        assert_eq!(ask(node.http, "api.localhost"), 200);
+        assert_eq!(send_request(node.http, "api.localhost"), 200);
     }
 }
 
@@ -116,19 +118,22 @@ fn when_the_node_of_the_instance_dies_another_node_takes_over() {
 fn a_node_that_cannot_reach_the_instance_starts_a_single_one_for_all_its_requests() {
     let cluster = Cluster::start_behind_relays("cut", 3);
     deploy(&cluster, "api", json!({}));
-    assert_eq!(ask(cluster.nodes[0].http, "api.localhost"), 200);
+    assert_eq!(send_request(cluster.nodes[0].http, "api.localhost"), 200);
     let home = instances(&cluster)
         .iter()
         .position(|count| *count > 0)
         .expect("an instance");
     let entrance = (home + 1) % 3;
     // This request opens a connection between the two nodes.
-    assert_eq!(ask(cluster.nodes[entrance].http, "api.localhost"), 200);
+    assert_eq!(
+        send_request(cluster.nodes[entrance].http, "api.localhost"),
+        200
+    );
     let port = |index: usize| cluster.nodes[index].ports.peer;
     cluster.weather.split(&[port(entrance)], &[port(home)]);
     for _ in 0..5 {
         assert_eq!(
-            ask(cluster.nodes[entrance].http, "api.localhost"),
+            send_request(cluster.nodes[entrance].http, "api.localhost"),
             200,
             "{}",
             cluster.logs()
@@ -146,7 +151,7 @@ fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
         "api",
         json!({"concurrency": 100, "instances": {"max": 1}}),
     );
-    assert_eq!(ask(cluster.nodes[0].http, "api.localhost"), 200);
+    assert_eq!(send_request(cluster.nodes[0].http, "api.localhost"), 200);
     let home = instances(&cluster)
         .iter()
         .position(|count| *count == 1)

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::supervisor::function::sample;
 use crate::support::daemon::{Daemon, consistently, free_port};
 use crate::support::image::TestImage;
-use crate::support::successor::Successor;
+use crate::support::successor::SuccessorProcess;
 
 /// A daemon that offers the Invoke API at the returned address.
 fn start(runtime: &str) -> (Daemon, SocketAddr) {
@@ -69,7 +69,7 @@ fn a_function_answers_http_clients_and_callers_in_one_process() {
 }
 
 #[test]
-fn each_instance_has_a_tmp_of_its_own_or_its_log_says_that_it_has_none() {
+fn each_instance_has_a_private_tmp_or_logs_a_warning() {
     let (daemon, api) = start("process");
     for name in ["one", "two"] {
         put(&daemon, name, &json!({}));
@@ -86,7 +86,7 @@ fn each_instance_has_a_tmp_of_its_own_or_its_log_says_that_it_has_none() {
 }
 
 #[test]
-fn the_event_of_a_rest_api_has_the_names_of_headers_as_the_client_wrote_them() {
+fn rest_api_event_preserves_header_name_case() {
     let (daemon, _) = start("process");
     put(&daemon, "rest", &json!({"events": "1.0"}));
     // The second event comes over the same connection to the instance.
@@ -108,7 +108,7 @@ fn the_event_of_a_rest_api_has_the_names_of_headers_as_the_client_wrote_them() {
 }
 
 #[test]
-fn calls_by_name_are_neither_refused_nor_cut_while_the_daemon_is_replaced() {
+fn invocations_survive_a_daemon_upgrade() {
     let (daemon, api) = start("process");
     put(&daemon, "orders", &json!({"cwd": daemon.dir}));
     std::thread::scope(|scope| {
@@ -126,7 +126,7 @@ fn calls_by_name_are_neither_refused_nor_cut_while_the_daemon_is_replaced() {
             assert!(head.starts_with("http/1.1 404"), "{head}\n{}", daemon.log());
             daemon.log().matches("serving node=").count() == 2
         });
-        let _successor = Successor::of(&daemon);
+        let _successor = SuccessorProcess::of(&daemon);
         // Longer than the drain timeout of the admin API.
         consistently(Duration::from_secs(6), "the call stays open", || {
             !long.is_finished()
@@ -139,7 +139,7 @@ fn calls_by_name_are_neither_refused_nor_cut_while_the_daemon_is_replaced() {
 }
 
 #[test]
-fn callers_hear_of_their_mistakes_in_the_words_of_aws() {
+fn invoke_errors_use_the_aws_format() {
     let (daemon, api) = start("process");
     put(&daemon, "orders", &json!({}));
     daemon.put("components", "web", r#"{"command": ["true"]}"#);
@@ -164,7 +164,7 @@ fn callers_hear_of_their_mistakes_in_the_words_of_aws() {
 }
 
 #[test]
-fn an_event_sent_by_hand_with_a_path_or_a_header_that_its_function_would_not_get_is_refused() {
+fn manual_event_with_undeliverable_path_or_header_is_rejected() {
     let (daemon, _) = start("process");
     put(&daemon, "orders", &json!({}));
     let invoke = |query: &str| daemon.api("POST", &format!("/v1/invoke/orders{query}"), "{}");
@@ -181,7 +181,7 @@ fn an_event_sent_by_hand_with_a_path_or_a_header_that_its_function_would_not_get
 }
 
 #[test]
-fn an_event_that_nobody_waits_for_is_handled_with_the_id_that_its_caller_got() {
+fn async_invocation_uses_the_returned_request_id() {
     let (daemon, api) = start("process");
     put(&daemon, "orders", &json!({}));
     let (head, _) = call(
@@ -208,7 +208,7 @@ fn an_event_that_nobody_waits_for_is_handled_with_the_id_that_its_caller_got() {
 }
 
 #[test]
-fn a_program_that_asks_for_no_event_is_told_what_a_function_is() {
+fn process_that_never_polls_for_events_gets_a_helpful_error() {
     let (daemon, api) = start("process");
     let server = json!({"command": ["sleep", "60"], "start_timeout": "300ms"});
     put(&daemon, "server", &server);
@@ -228,7 +228,7 @@ fn a_program_that_asks_for_no_event_is_told_what_a_function_is() {
 }
 
 #[test]
-fn a_function_goes_on_when_the_daemon_is_killed_and_started_again() {
+fn function_survives_a_daemon_crash() {
     let (daemon, _) = start("process");
     put(&daemon, "orders", &json!({}));
     let (_, before) = daemon.ask("orders.localhost", "/state");
@@ -415,7 +415,7 @@ fn the_runtime_clients_of_aws_work_unchanged() {
 }
 
 #[test]
-fn an_event_that_was_given_up_goes_to_the_component_for_dead_letters() {
+fn failed_event_goes_to_the_dead_letter_component() {
     let daemon = Daemon::start("process");
     let kept = daemon.dir.join("kept");
     put(&daemon, "orders", &json!({}));

@@ -7,7 +7,7 @@ use maelstrom::base::id::NodeId;
 use maelstrom::proxy::ingress::Options;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::proxy::rig::{self, Rig, component, eventually, honest, scripted};
+use crate::proxy::harness::{self, ProxyHarness, component, eventually, scripted, well_behaved};
 
 #[expect(
     clippy::duplicate_mod,
@@ -17,17 +17,17 @@ use crate::proxy::rig::{self, Rig, component, eventually, honest, scripted};
 mod cases;
 
 /// The instances run on a node other than the ingress node.
-const WAY: rig::Way = rig::Way::Hop;
+const TOPOLOGY: harness::Topology = harness::Topology::Hop;
 
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 const POST: &str = "POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
 
-/// A [`Rig`] with these instances on the far node, and none on the node that receives the requests.
-async fn two_nodes(far: &[std::net::SocketAddr]) -> Rig {
-    Rig::with(WAY, component(), Options::default(), far).await
+/// A [`ProxyHarness`] with these instances on the far node, and none on the node that receives the requests.
+async fn two_nodes(far: &[std::net::SocketAddr]) -> ProxyHarness {
+    ProxyHarness::with(TOPOLOGY, component(), Options::default(), far).await
 }
 
-fn entrance(rig: &Rig) -> &rig::Entry {
+fn entrance(rig: &ProxyHarness) -> &harness::IngressNode {
     rig.entry.as_ref().expect("two nodes")
 }
 
@@ -58,10 +58,10 @@ async fn when_a_node_dies_with_a_request_a_post_fails_and_a_get_is_retried() {
         let mut client = rig.connect().await;
         client.send(request).await;
         eventually("the instance has it", || seen.load(Ordering::SeqCst) == 1).await;
-        let (here, _) = honest().await;
+        let (here, _) = well_behaved().await;
         rig.set_here(&[here]);
         entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
-        let answer = client.answer().await;
+        let answer = client.read_response().await;
         assert!(answer.starts_with(expected), "{request:?}: {answer}");
         assert!(
             expected.contains("200") || answer.contains(r#""code":"upstream""#),
@@ -71,7 +71,7 @@ async fn when_a_node_dies_with_a_request_a_post_fails_and_a_get_is_retried() {
 }
 
 #[tokio::test]
-async fn a_repeatable_request_leaves_a_node_that_falls_silent_and_any_other_keeps_waiting() {
+async fn only_retryable_requests_fail_over_from_an_unresponsive_node() {
     let (held, seen) = silent().await;
     let rig = two_nodes(&[held]).await;
     let (mut waits, mut leaves) = (rig.connect().await, rig.connect().await);
@@ -79,18 +79,18 @@ async fn a_repeatable_request_leaves_a_node_that_falls_silent_and_any_other_keep
     eventually("the instance has it", || seen.load(Ordering::SeqCst) == 1).await;
     leaves.send(GET).await;
     eventually("it has both", || seen.load(Ordering::SeqCst) == 2).await;
-    let (here, _) = honest().await;
+    let (here, _) = well_behaved().await;
     rig.set_here(&[here]);
     entrance(&rig).silence.send_replace(true);
-    let answer = leaves.answer().await;
+    let answer = leaves.read_response().await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     // The request may have been executed and the node may recover, so the proxy waits until the
     // connection closes.
-    tokio::time::timeout(Duration::from_millis(300), waits.answer())
+    tokio::time::timeout(Duration::from_millis(300), waits.read_response())
         .await
         .expect_err("no answer yet");
     entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
-    let answer = waits.answer().await;
+    let answer = waits.read_response().await;
     assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
 }
 
@@ -100,7 +100,7 @@ async fn an_unreachable_node_fails_no_request_whatever_its_method() {
         let rig = two_nodes(&[]).await;
         // No node has this id.
         *entrance(&rig).core.destinations.lock().expect("no panic") = vec![NodeId(9)];
-        let (here, _) = honest().await;
+        let (here, _) = well_behaved().await;
         let slow = tokio::time::sleep(Duration::from_millis(200));
         let asked = async {
             let answer = rig.ask(request).await;
@@ -118,7 +118,7 @@ async fn an_unreachable_node_fails_no_request_whatever_its_method() {
 async fn a_body_waits_for_a_permit_at_the_other_node_and_is_complete_if_it_goes_elsewhere() {
     let mut streaming = component();
     streaming.buffer = false;
-    let rig = Rig::with(WAY, streaming, Options::default(), &[]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, streaming, Options::default(), &[]).await;
     let mut client = rig.connect().await;
     client
         .send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\nabc")
@@ -128,11 +128,11 @@ async fn a_body_waits_for_a_permit_at_the_other_node_and_is_complete_if_it_goes_
     })
     .await;
     // The node goes away before it has a permit, so nothing of the body was sent.
-    let (here, _) = honest().await;
+    let (here, _) = well_behaved().await;
     rig.set_here(&[here]);
     entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
     client.send("def").await;
-    let answer = client.answer().await;
+    let answer = client.read_response().await;
     assert!(
         answer.starts_with("HTTP/1.1 200") && answer.ends_with("abcdef"),
         "{answer}"
@@ -140,7 +140,7 @@ async fn a_body_waits_for_a_permit_at_the_other_node_and_is_complete_if_it_goes_
 }
 
 #[tokio::test]
-async fn a_request_that_the_other_node_sends_elsewhere_is_complete() {
+async fn request_redirected_by_the_peer_stays_intact() {
     let rig = two_nodes(&[]).await;
     rig.core.redirects.store(true, Ordering::SeqCst);
     let mut client = rig.connect().await;
@@ -151,9 +151,9 @@ async fn a_request_that_the_other_node_sends_elsewhere_is_complete() {
         entrance(&rig).core.waits.load(Ordering::SeqCst) == 1
     })
     .await;
-    let (here, _) = honest().await;
+    let (here, _) = well_behaved().await;
     rig.set_here(&[here]);
-    let answer = client.answer().await;
+    let answer = client.read_response().await;
     assert!(
         answer.starts_with("HTTP/1.1 200") && answer.ends_with("abc"),
         "{answer}"
@@ -162,7 +162,7 @@ async fn a_request_that_the_other_node_sends_elsewhere_is_complete() {
 
 #[tokio::test]
 async fn a_forwarded_request_is_not_forwarded_again() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let rig = two_nodes(&[]).await;
     // The other node would forward the request if that were allowed.
     *rig.core.destinations.lock().expect("no panic") = vec![NodeId(1)];
@@ -173,14 +173,14 @@ async fn a_forwarded_request_is_not_forwarded_again() {
     })
     .await;
     rig.set(&[instance]);
-    assert!(client.answer().await.starts_with("HTTP/1.1 200"));
+    assert!(client.read_response().await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn invalid_bytes_on_a_stream_close_only_that_stream() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let rig = two_nodes(&[instance]).await;
-    let (far, other) = (entrance(&rig).far.clone(), rig::quic(3));
+    let (far, other) = (entrance(&rig).far.clone(), harness::quic(3));
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         &[0, 0, 0, 0, 0],
@@ -189,7 +189,7 @@ async fn invalid_bytes_on_a_stream_close_only_that_stream() {
         &[],
     ] {
         let stream = other
-            .open_data(NodeId(2), far.local_addr(), rig::PATIENCE)
+            .open_data(NodeId(2), far.local_addr(), harness::STEP_TIMEOUT)
             .await
             .expect("a stream");
         let (mut receive, mut send) = stream.into_halves();
@@ -204,7 +204,7 @@ async fn invalid_bytes_on_a_stream_close_only_that_stream() {
 }
 
 /// A client that reads the head of a large response and then stalls.
-async fn stalled(rig: &Rig) -> rig::Client {
+async fn stalled(rig: &ProxyHarness) -> harness::Client {
     let mut client = rig.connect().await;
     client
         .send("GET /big?50000000 HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -214,8 +214,8 @@ async fn stalled(rig: &Rig) -> rig::Client {
 }
 
 #[tokio::test]
-async fn clients_that_read_nothing_do_not_stop_the_others() {
-    let (instance, seen) = honest().await;
+async fn stalled_clients_do_not_block_others() {
+    let (instance, seen) = well_behaved().await;
     let rig = two_nodes(&[instance]).await;
     let mut clients = Vec::new();
     for _ in 0..24 {
@@ -234,7 +234,7 @@ async fn clients_that_read_nothing_do_not_stop_the_others() {
 
 #[tokio::test]
 async fn hundreds_of_websockets_are_open_between_two_nodes_at_once() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let rig = two_nodes(&[instance]).await;
     let mut sockets = Vec::new();
     for _ in 0..200 {
@@ -255,11 +255,11 @@ async fn hundreds_of_websockets_are_open_between_two_nodes_at_once() {
 
 #[tokio::test]
 async fn waiting_for_a_connection_fails_at_once_when_the_node_is_known_to_be_gone() {
-    let near = rig::quic(1);
+    let near = harness::quic(1);
     // A black-holed host: the port is open, but nothing reads from it.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("an address");
-    let asked = near.open_data(NodeId(9), address, rig::PATIENCE);
+    let asked = near.open_data(NodeId(9), address, harness::STEP_TIMEOUT);
     let notify = async {
         // The first packet shows that the connection attempt has begun.
         silent.set_nonblocking(true).expect("a socket");

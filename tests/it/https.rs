@@ -10,23 +10,23 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::proxy::rig::Way;
+use crate::proxy::harness::Topology;
 use crate::support::cluster::{Cluster, index_of};
-use crate::support::daemon::{Daemon, Ports, Site, free_port};
+use crate::support::daemon::{Daemon, NetworkLocation, Ports, free_port};
 use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text;
 use crate::support::netns::Hosts;
 use crate::support::sample;
-use crate::support::successor::Successor;
+use crate::support::successor::SuccessorProcess;
 
 #[expect(clippy::duplicate_mod, reason = "the same must hold over TLS")]
 #[path = "proxy/cases/mod.rs"]
 mod cases;
 
-const WAY: Way = Way::Tls;
+const TOPOLOGY: Topology = Topology::Tls;
 
 /// Nodes at 127.0.0.10 and the following addresses, with the same ports, and a CA that is not started yet.
-struct Lab {
+struct AcmeTestbed {
     cluster: Cluster,
     programs: Vec<Child>,
     /// Node ports (HTTPS, redirect), then Pebble ports (ACME, management, DNS, DNS management).
@@ -35,7 +35,7 @@ struct Lab {
     _network: Hosts,
 }
 
-impl Drop for Lab {
+impl Drop for AcmeTestbed {
     fn drop(&mut self) {
         for program in &mut self.programs {
             let _ = (program.kill(), program.wait());
@@ -57,7 +57,7 @@ fn view(node: &Daemon, name: &str) -> Value {
         .unwrap_or_default()
 }
 
-impl Lab {
+impl AcmeTestbed {
     fn start(test: &str, nodes: u8) -> Self {
         // Chromium aborts requests with ERR_NETWORK_CHANGED when an interface appears, which on the
         // host happens whenever a container starts.
@@ -84,7 +84,7 @@ impl Lab {
             ("LD_PRELOAD", "libnss_wrapper.so".into()),
             ("NSS_WRAPPER_HOSTS", lab.file("hosts")),
         ];
-        let site = |index| Site {
+        let site = |index| NetworkLocation {
             host: IpAddr::from([127, 0, 0, 10 + index]),
             ..Ports::free().into()
         };
@@ -288,8 +288,8 @@ impl Lab {
 
 #[test]
 #[ignore = "requires root and Pebble"]
-fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies_at_each_step() {
-    let mut lab = Lab::start("acme", 3);
+fn all_nodes_serve_one_certificate_despite_ca_outage_and_controller_crashes() {
+    let mut lab = AcmeTestbed::start("acme", 3);
     lab.route("shop.test");
     lab.until_error("shop.test", "DNS has no address");
     let steps = ["POST /order-plz", "POST /chalZ/", "POST /finalize-order/"];
@@ -343,7 +343,7 @@ fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies
     assert_eq!(lab.view("issue.test")["state"], "unused");
     let node = &lab.cluster.nodes[2];
     node.signal("USR2");
-    let _successor = Successor::of(node);
+    let _successor = SuccessorProcess::of(node);
     lab.until_served("shop.test", "root.pem");
     for node in &lab.cluster.nodes {
         let page = lab.chromium(node, "shop.test").to_lowercase();
@@ -353,8 +353,8 @@ fn all_nodes_serve_one_certificate_although_the_ca_was_away_and_the_orderer_dies
 
 #[test]
 #[ignore = "requires root and Pebble"]
-fn after_a_rotation_no_node_serves_a_certificate_whose_key_a_copy_of_before_has() {
-    let mut lab = Lab::start("rotated-certificate", 2);
+fn rotation_replaces_certificate_keys_known_to_old_copies() {
+    let mut lab = AcmeTestbed::start("rotated-certificate", 2);
     lab.set_dns(&["shop.test"]);
     lab.start_ca(86_400);
     lab.route("shop.test");
@@ -379,8 +379,8 @@ fn after_a_rotation_no_node_serves_a_certificate_whose_key_a_copy_of_before_has(
 
 #[test]
 #[ignore = "requires root and Pebble"]
-fn a_certificate_is_renewed_and_a_refusal_is_shown_in_the_words_of_the_ca() {
-    let mut lab = Lab::start("renewal", 1);
+fn certificate_is_renewed_and_ca_errors_are_shown() {
+    let mut lab = AcmeTestbed::start("renewal", 1);
     lab.set_dns(&["short.test", "elsewhere.test"]);
     lab.start_ca(12);
     lab.route("short.test");
@@ -411,8 +411,8 @@ fn a_certificate_is_renewed_and_a_refusal_is_shown_in_the_words_of_the_ca() {
 
 #[test]
 #[ignore = "requires root and Pebble"]
-fn a_certificate_of_ones_own_serves_its_names_and_another_node_resumes_its_sessions() {
-    let lab = Lab::start("own-certificate", 2);
+fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
+    let lab = AcmeTestbed::start("own-certificate", 2);
     lab.self_signed("own", "DNS:*.own.test");
     let (cert, key) = (lab.file("own.pem"), lab.file("own.key"));
     for (line, error) in [
@@ -475,7 +475,7 @@ fn a_certificate_of_ones_own_serves_its_names_and_another_node_resumes_its_sessi
 #[ignore = "requires root and Pebble"]
 fn ordering_fails_over_when_the_disk_of_the_leader_is_full() {
     let disks = ClusterDisks::mount("acme-full", 3);
-    let mut lab = Lab::start("acme-full", 3);
+    let mut lab = AcmeTestbed::start("acme-full", 3);
     lab.set_dns(&["shop.test"]);
     lab.start_ca(86_400);
     lab.route("shop.test");

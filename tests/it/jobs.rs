@@ -101,7 +101,7 @@ fn a_schedule_runs_a_job_once_and_its_history_has_the_exit_code() {
 }
 
 #[test]
-fn jobs_that_are_asked_for_at_once_run_beside_each_other_and_each_gets_one_event() {
+fn concurrent_jobs_run_in_parallel_with_one_event_each() {
     let daemon = Daemon::start("process");
     put(&daemon, "work", "sleep 0.3; echo $$");
     let pids: Vec<String> = std::thread::scope(|scope| {
@@ -154,7 +154,7 @@ fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
 }
 
 #[test]
-fn a_job_ends_when_its_time_is_over_or_its_component_is_removed() {
+fn job_is_terminated_on_timeout_or_component_removal() {
     let daemon = Daemon::start("process");
     let (begun, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
     let script = format!(
@@ -179,7 +179,7 @@ fn a_job_ends_when_its_time_is_over_or_its_component_is_removed() {
 }
 
 #[test]
-fn a_scheduled_job_that_is_replaced_ends_before_it_runs_beside_the_next_one() {
+fn replaced_scheduled_job_exits_before_the_next_starts() {
     let daemon = Daemon::start("process");
     let file = daemon.dir.join("said");
     let script = format!(
@@ -198,7 +198,7 @@ fn a_scheduled_job_that_is_replaced_ends_before_it_runs_beside_the_next_one() {
 }
 
 #[test]
-fn a_service_that_ends_at_once_is_tried_once_and_the_answer_proposes_a_job() {
+fn service_that_exits_immediately_is_tried_once_and_error_suggests_a_job() {
     let daemon = Daemon::start("process");
     let ran = daemon.dir.join("ran");
     let document = json!({"command": ["sh", "-c", format!("echo x >> {}", ran.display())]});
@@ -216,7 +216,7 @@ fn a_service_that_ends_at_once_is_tried_once_and_the_answer_proposes_a_job() {
 }
 
 #[test]
-fn a_retry_does_not_run_beside_a_job_that_still_ends_because_its_time_is_over() {
+fn retry_waits_for_the_timed_out_job_to_exit() {
     let daemon = Daemon::start("process");
     let log = daemon.dir.join("log");
     let script = format!(

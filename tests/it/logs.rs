@@ -108,7 +108,7 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
 }
 
 #[test]
-fn the_lines_of_one_run_are_found_among_those_of_others() {
+fn logs_can_be_filtered_by_run() {
     let node = Daemon::start("process");
     let job = json!({"kind": "job", "command": ["sh", "-c", "echo I am $MAELSTROM_RUN_ID"]});
     node.put("components", "backup", &job.to_string());
@@ -142,7 +142,7 @@ fn the_lines_of_one_run_are_found_among_those_of_others() {
 
 #[test]
 #[ignore = "requires root"]
-fn a_disk_that_fills_takes_old_logs_and_an_event_says_what_is_left() {
+fn disk_pressure_evicts_old_logs_and_emits_an_event() {
     let disk = SmallDisk::mount(&cluster::dir("full-logs"), "96m");
     let node = Daemon::start_in(disk.path().join("data"), "process", &[]);
     let script =

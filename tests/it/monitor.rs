@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::support::background_clients::under_load;
 use crate::support::cluster::{self, Cluster};
-use crate::support::daemon::{Daemon, PATIENCE, exchange, free_port, request};
+use crate::support::daemon::{Daemon, TEST_TIMEOUT, exchange, free_port, request};
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::queue::{self, Kind, REGION, Server};
 use crate::support::sample::testapp;
-use crate::support::visitors::under_load;
 
 /// Deploys the component `api`, which responds to `/release` with this status.
 fn put(node: &Daemon, status: u16, more: Value) {
@@ -34,7 +34,7 @@ fn start(test: &str, nodes: usize, more: Value) -> Cluster {
 }
 
 /// Sends a request with a forwarded address for `client`, and returns the status.
-fn ask(node: &Daemon, method: &str, path: &str, client: u32) -> u16 {
+fn send_request(node: &Daemon, method: &str, path: &str, client: u32) -> u16 {
     let head = format!(
         "{method} {path} HTTP/1.1\r\nHost: api.localhost\r\nX-Forwarded-For: 192.0.2.{client}\r\nConnection: close\r\n\r\n"
     );
@@ -57,7 +57,7 @@ fn problems(node: &Daemon) -> Value {
 }
 
 #[test]
-fn a_release_that_answers_500_goes_back_and_the_old_instance_answers_its_visitors_meanwhile() {
+fn release_returning_500_is_rolled_back_while_the_standby_serves() {
     let cluster = start("trial-bad", 3, json!({}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
@@ -95,7 +95,7 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
     until_replaced(first, 1);
     put(first, 500, json!({"max": 1}));
     until_replaced(first, 2);
-    assert_eq!(ask(first, "POST", "/release", 1), 500);
+    assert_eq!(send_request(first, "POST", "/release", 1), 500);
     let mut open = TcpStream::connect(first.http).expect("connected");
     let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
     std::io::Write::write_all(&mut open, head).expect("sent");
@@ -112,20 +112,20 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
 }
 
 #[test]
-fn a_release_without_a_standby_goes_back_when_several_clients_get_errors() {
+fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
     let cluster = start("trial-alone", 1, json!({"max": 1}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
     put(node, 500, json!({"max": 1}));
     until_replaced(node, 2);
-    assert_eq!(ask(node, "POST", "/release", 1), 500);
+    assert_eq!(send_request(node, "POST", "/release", 1), 500);
     node.until("it is in doubt", || {
         rollout(node)["trial"]["in_doubt"] == true
     });
     std::thread::scope(|scope| {
         let waiting =
             scope.spawn(|| maelctl(node, &["comp", "rollout", "status", "api", "--wait"]));
-        (2..12).for_each(|client| _ = ask(node, "POST", "/release", client));
+        (2..12).for_each(|client| _ = send_request(node, "POST", "/release", client));
         let (code, text) = waiting.join().expect("it ends");
         assert!(
             code == 1 && text.contains("rolled back to revision 1"),
@@ -133,34 +133,38 @@ fn a_release_without_a_standby_goes_back_when_several_clients_get_errors() {
         );
     });
     node.until("the old revision serves", || {
-        ask(node, "POST", "/release", 1) == 200
+        send_request(node, "POST", "/release", 1) == 200
     });
 }
 
 #[test]
-fn a_second_bad_release_goes_back_to_the_good_one_and_so_does_a_third_after_that() {
+fn consecutive_bad_releases_roll_back_to_the_good_one() {
     let cluster = start("trial-twice", 1, json!({}));
     let node = &cluster.nodes[0];
     let until_back = || {
         node.until("it is rolled back", || {
-            ask(node, "GET", "/release", 1);
+            send_request(node, "GET", "/release", 1);
             rollout(node)["state"] == "rolled-back"
         })
     };
-    assert_eq!(ask(node, "GET", "/release", 1), 200);
+    assert_eq!(send_request(node, "GET", "/release", 1), 200);
     put(node, 500, json!({}));
     until_replaced(node, 2);
-    assert_eq!(ask(node, "POST", "/release", 1), 500);
+    assert_eq!(send_request(node, "POST", "/release", 1), 500);
     put(node, 503, json!({}));
     until_replaced(node, 3);
     until_back();
     node.until("the first one serves", || {
-        ask(node, "POST", "/release", 1) == 200
+        send_request(node, "POST", "/release", 1) == 200
     });
     node.until("the others are gone", || node.states() == ["ready"]);
     put(node, 503, json!({}));
     until_replaced(node, 5);
-    assert_eq!(ask(node, "GET", "/release", 1), 200, "the standby answers");
+    assert_eq!(
+        send_request(node, "GET", "/release", 1),
+        200,
+        "the standby answers"
+    );
     until_back();
 }
 
@@ -169,7 +173,7 @@ fn a_rollout_pauses_while_its_first_instance_fails_requests() {
     let cluster = start("rollout-pause", 1, json!({"min": 2}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
-    assert_eq!(ask(node, "POST", "/release", 1), 200);
+    assert_eq!(send_request(node, "POST", "/release", 1), 200);
     let (dir, app) = (node.dir.display(), testapp());
     // Only one instance starts before the file `go` exists.
     let script = format!(
@@ -182,7 +186,7 @@ fn a_rollout_pauses_while_its_first_instance_fails_requests() {
         json!({"min": 2, "command": ["sh", "-c", script]}),
     );
     node.until("the first instance fails a request", || {
-        ask(node, "POST", "/release", 1) == 500
+        send_request(node, "POST", "/release", 1) == 500
     });
     node.until("the rollout is paused", || {
         node.api("GET", "/v1/components/api/plan", "")
@@ -197,13 +201,13 @@ fn a_rollout_pauses_while_its_first_instance_fails_requests() {
     assert_eq!(rollout(node)["old"], 1);
 
     node.until("successful requests resume the rollout", || {
-        ask(node, "POST", "/status/200", 1);
+        send_request(node, "POST", "/status/200", 1);
         rollout(node)["old"] == 0
     });
 }
 
 #[test]
-fn a_job_whose_runs_fail_after_a_release_goes_back() {
+fn job_with_failing_runs_is_rolled_back() {
     let node = Daemon::start("process");
     let put = |command| {
         node.put(
@@ -225,14 +229,14 @@ fn a_job_whose_runs_fail_after_a_release_goes_back() {
 }
 
 #[test]
-fn errors_that_the_old_revision_has_too_take_nothing_back() {
+fn preexisting_errors_cause_no_rollback() {
     let cluster = start("trial-outage", 1, json!({}));
     let node = &cluster.nodes[0];
-    assert_eq!(ask(node, "GET", "/release", 1), 200);
+    assert_eq!(send_request(node, "GET", "/release", 1), 200);
     put(node, 201, json!({}));
     until_replaced(node, 2);
     for client in 0..40 {
-        assert_eq!(ask(node, "GET", "/status/503", client), 503);
+        assert_eq!(send_request(node, "GET", "/status/503", client), 503);
     }
     node.until("the wave is a problem", || {
         problems(node)["errors/api"].is_object()
@@ -264,7 +268,7 @@ fn history(node: &Daemon) -> (Vec<u64>, Value) {
 }
 
 #[test]
-fn any_node_shows_each_request_once_and_names_a_dead_node_and_a_restart_forgets_nothing() {
+fn history_counts_requests_once_reports_dead_nodes_and_survives_restart() {
     let on_n1 = json!({"constraints": ["node=n1"]});
     let mut cluster = start("numbers", 3, on_n1);
     until_replaced(&cluster.nodes[0], 1);
@@ -276,7 +280,7 @@ fn any_node_shows_each_request_once_and_names_a_dead_node_and_a_restart_forgets_
     ] {
         (0..count).for_each(|_| _ = cluster.nodes[node].ask("api.localhost", path));
     }
-    assert_eq!(ask(&cluster.nodes[0], "POST", "/exit", 1), 502);
+    assert_eq!(send_request(&cluster.nodes[0], "POST", "/exit", 1), 502);
     let all = (vec![7, 2, 3, 6, 1], json!([]));
     cluster.until("all are in the history", || {
         history(&cluster.nodes[2]) == all
@@ -294,7 +298,8 @@ fn any_node_shows_each_request_once_and_names_a_dead_node_and_a_restart_forgets_
     });
 
     let mut live = TcpStream::connect(cluster.nodes[0].api).expect("connected");
-    live.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    live.set_read_timeout(Some(TEST_TIMEOUT))
+        .expect("a timeout");
     live.write_all(request("GET", "/v1/live", "").as_bytes())
         .expect("sent");
     let lines = BufReader::new(live)
@@ -326,7 +331,7 @@ fn any_node_shows_each_request_once_and_names_a_dead_node_and_a_restart_forgets_
 }
 
 #[test]
-fn a_trace_is_passed_on_and_made_if_there_is_no_valid_one() {
+fn trace_context_is_propagated_or_generated() {
     let cluster = start("trace", 1, json!({}));
     let seen = |sent: &str| {
         let head =

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, component, count, put, states};
+use crate::support::heartbeat_log::HeartbeatLog;
 use crate::support::netns::Hosts;
 use crate::support::sample::testapp;
-use crate::support::witness::Witness;
 
 /// Observation window under packet loss: about forty probe periods, longer than any suspicion.
 const WATCHED: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 
 #[test]
 #[ignore = "requires root and network namespaces"]
-fn other_hosts_reach_a_program_that_listens_on_every_address_only_at_a_port_of_its_own_choice() {
+fn wildcard_listener_is_reachable_externally_only_on_a_self_chosen_port() {
     let hosts = Hosts::build(2);
     hosts.enter_switch().expect("the switch");
     let cluster = Cluster::start_at("every-address", vec![hosts.site(0)]);
@@ -131,7 +131,7 @@ fn packet_loss_marks_no_healthy_node_as_down_and_puts_reach_all() {
             break;
         }
     }
-    cluster.nobody_was_given_up();
+    cluster.assert_no_false_downs();
     hosts.heal();
     cluster.all_alive();
 }
@@ -153,7 +153,7 @@ fn two_hosts_with_a_one_way_connection_stay_alive_and_in_sync() {
     cluster.all_alive();
     put(&cluster.nodes[0], "healed");
     cluster.everywhere("/v1/components/healed", 200);
-    cluster.nobody_was_given_up();
+    cluster.assert_no_false_downs();
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn two_hosts_with_a_one_way_connection_stay_alive_and_in_sync() {
 fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_effort_one_on_both() {
     let hosts = Hosts::build(3);
     let cluster = Cluster::start_at("singletons", hosts.sites());
-    let witness = Witness::new("singletons");
+    let witness = HeartbeatLog::new("singletons");
     // The instance ignores SIGTERM, so it must be killed in time.
     let strict = serde_json::json!({"singleton": "strict", "env": {"IGNORE_TERM": "1"}});
     let best = serde_json::json!({"command": [testapp()], "min": 1, "singleton": "best-effort"});
@@ -189,7 +189,7 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     cluster.until("the larger side has it", || {
         others.iter().any(|index| ready(*index, "strict") == 1)
     });
-    witness.never_two();
+    witness.assert_no_overlap();
     cluster.nodes[place].until("the node that was cut off says why", || {
         cluster.nodes[place]
             .log()
@@ -209,5 +209,5 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     cluster.all_alive();
     cluster.until("one of the two goes", || places("best").len() == 1);
     cluster.until("there is one", || places("strict").len() == 1);
-    witness.never_two();
+    witness.assert_no_overlap();
 }

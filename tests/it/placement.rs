@@ -23,7 +23,7 @@ fn deploy(cluster: &Cluster, name: &str, more: Value) {
 }
 
 /// Sends one request. The status is 0 if the connection broke.
-fn ask(address: SocketAddr, component: &str, path: &str) -> (u16, String) {
+fn send_request(address: SocketAddr, component: &str, path: &str) -> (u16, String) {
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {component}.localhost\r\nConnection: close\r\n\r\n");
     let answer = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
@@ -78,7 +78,7 @@ fn requests_to_one_node_are_served_by_instances_on_all_nodes() {
     );
     let entrance = cluster.nodes[0].http;
     let asked: Vec<_> = (0..6)
-        .map(|_| std::thread::spawn(move || ask(entrance, "api", "/sleep?ms=5000").0))
+        .map(|_| std::thread::spawn(move || send_request(entrance, "api", "/sleep?ms=5000").0))
         .collect();
     cluster.until("each node has two", || spread(&cluster, "api") == [2, 2, 2]);
     asked
@@ -99,7 +99,7 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
     let entrance = cluster.nodes[0].http;
     // Far more requests than the instances can handle at once. None may fail or be lost.
     let asked: Vec<_> = (0..60)
-        .map(|_| std::thread::spawn(move || ask(entrance, "api", "/sleep?ms=300").0))
+        .map(|_| std::thread::spawn(move || send_request(entrance, "api", "/sleep?ms=300").0))
         .collect();
     asked
         .into_iter()
@@ -122,7 +122,7 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
 }
 
 #[test]
-fn memory_is_never_allocated_twice_and_the_least_recently_used_instance_makes_room() {
+fn memory_is_never_overcommitted_and_the_lru_instance_is_evicted() {
     let cluster = Cluster::start_with("memory", 2, &["--memory", "250MiB"]);
     for name in ["one", "two", "three", "four", "five"] {
         deploy(
@@ -132,7 +132,11 @@ fn memory_is_never_allocated_twice_and_the_least_recently_used_instance_makes_ro
         );
     }
     for name in ["one", "two", "three", "four"] {
-        assert_eq!(ask(cluster.nodes[0].http, name, "/").0, 200, "{name}");
+        assert_eq!(
+            send_request(cluster.nodes[0].http, name, "/").0,
+            200,
+            "{name}"
+        );
         cluster.until("all count it", || {
             cluster
                 .nodes
@@ -146,14 +150,18 @@ fn memory_is_never_allocated_twice_and_the_least_recently_used_instance_makes_ro
     cluster.until("each has one", || {
         let places = ["one", "two", "three", "four"].map(|name| (name, there(name)));
         for (name, _) in places.iter().filter(|(_, count)| *count == 0) {
-            assert_eq!(ask(cluster.nodes[0].http, name, "/").0, 200, "{name}");
+            assert_eq!(
+                send_request(cluster.nodes[0].http, name, "/").0,
+                200,
+                "{name}"
+            );
         }
         places.iter().all(|(_, count)| *count == 1)
             && cluster.nodes.iter().all(|node| reserved(node) == 200 * MIB)
     });
     // Both nodes are full, so an idle instance is evicted.
     assert_eq!(
-        ask(cluster.nodes[1].http, "five", "/").0,
+        send_request(cluster.nodes[1].http, "five", "/").0,
         200,
         "{}",
         cluster.logs()
@@ -176,7 +184,7 @@ fn memory_is_never_allocated_twice_and_the_least_recently_used_instance_makes_ro
 }
 
 #[test]
-fn a_request_waits_for_memory_and_is_told_why_if_its_time_is_over() {
+fn request_waits_for_memory_and_timeout_states_the_reason() {
     let cluster = Cluster::start_with("full", 2, &["--memory", "120MiB"]);
     for (name, timeout) in [
         ("one", "1m"),
@@ -190,7 +198,7 @@ fn a_request_waits_for_memory_and_is_told_why_if_its_time_is_over() {
     }
     let entrance = cluster.nodes[0].http;
     let busy: Vec<_> = ["one", "two"]
-        .map(|name| std::thread::spawn(move || ask(entrance, name, "/sleep?ms=5000").0))
+        .map(|name| std::thread::spawn(move || send_request(entrance, name, "/sleep?ms=5000").0))
         .into_iter()
         .collect();
     cluster.until("both are at work", || {
@@ -201,7 +209,7 @@ fn a_request_waits_for_memory_and_is_told_why_if_its_time_is_over() {
             .count()
             == 2
     });
-    let patient = std::thread::spawn(move || ask(entrance, "three", "/").0);
+    let patient = std::thread::spawn(move || send_request(entrance, "three", "/").0);
     let (status, text) = cluster.nodes[0].ask("four.localhost", "/");
     assert!(
         status == 503 && text.contains("100MiB") && text.contains("maelctl explain"),
@@ -218,7 +226,7 @@ fn a_component_runs_only_where_its_constraints_are_met() {
     deploy(&cluster, "there", json!({"constraints": ["place=n2"]}));
     deploy(&cluster, "nowhere", json!({"constraints": ["place=n7"]}));
     for node in &cluster.nodes {
-        assert_eq!(ask(node.http, "there", "/").0, 200);
+        assert_eq!(send_request(node.http, "there", "/").0, 200);
     }
     assert_eq!(
         cluster
@@ -240,7 +248,7 @@ fn the_first_request_to_a_restarted_node_reaches_a_component_that_only_another_n
     let mut cluster = Cluster::start_with("first", 3, &["--label", "place=n{index}"]);
     for (name, place) in [("there", "place=n0"), ("beyond", "place=n1")] {
         deploy(&cluster, name, json!({"constraints": [place]}));
-        assert_eq!(ask(cluster.nodes[0].http, name, "/").0, 200);
+        assert_eq!(send_request(cluster.nodes[0].http, name, "/").0, 200);
     }
     for name in ["there", "beyond"].into_iter().cycle().take(6) {
         let entrance = cluster.nodes[2].http;
@@ -250,7 +258,7 @@ fn the_first_request_to_a_restarted_node_reaches_a_component_that_only_another_n
             // starting node.
             let ask = || {
                 std::thread::sleep(Duration::from_millis(1));
-                ask(entrance, name, "/")
+                send_request(entrance, name, "/")
             };
             std::iter::repeat_with(ask).find(|(status, _)| *status != 0)
         });

@@ -3,16 +3,16 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use crate::support::background_clients::under_load;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
-use crate::support::laptop::{Laptop, assert_has, outcome};
-use crate::support::visitors::under_load;
+use crate::support::workstation::{Workstation, assert_has, outcome};
 use crate::support::{maelctl, sample};
 
 /// A laptop with a project whose job waits for the file `go`, and counts its runs in the file `runs`.
-fn shop() -> Laptop {
-    let laptop = Laptop::new();
+fn shop() -> Workstation {
+    let laptop = Workstation::new();
     let (app, dir) = (sample::testapp(), laptop.path(""));
     let (app, dir) = (app.display(), dir.display());
     laptop.write(
@@ -44,7 +44,7 @@ fn version(node: &Daemon, component: &str) -> serde_json::Value {
     node.get_json(&format!("/v1/components/{component}"))["definition"]["env"]["VERSION"].clone()
 }
 
-fn runs(laptop: &Laptop) -> usize {
+fn runs(laptop: &Workstation) -> usize {
     std::fs::read_to_string(laptop.path("runs"))
         .unwrap_or_default()
         .lines()
@@ -52,7 +52,7 @@ fn runs(laptop: &Laptop) -> usize {
 }
 
 #[test]
-fn a_release_is_planned_carried_out_once_and_undone_with_its_secrets() {
+fn release_is_planned_applied_once_and_undone_with_its_secrets() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     let arguments = laptop.path("arguments");
     let check = format!(
@@ -122,7 +122,7 @@ fn a_release_is_planned_carried_out_once_and_undone_with_its_secrets() {
 }
 
 #[test]
-fn if_one_component_fails_all_go_back_and_its_last_lines_are_printed() {
+fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "apply");
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
@@ -202,7 +202,7 @@ fn a_revision_that_a_new_secret_supersedes_keeps_its_definition_and_time() {
 
 #[test]
 fn the_history_lists_releases_and_each_undo_goes_further_back() {
-    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     for number in 1..=3 {
         let env = serde_json::json!({"VERSION": number.to_string()});
         let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "env": env});
@@ -249,7 +249,7 @@ fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
 }
 
 /// Writes a project whose `web` responds to `/release` with `status`, and whose services all change with it.
-fn write_site(laptop: &Laptop, status: u16, workers: &[&str]) {
+fn write_site(laptop: &Workstation, status: u16, workers: &[&str]) {
     let environment =
         serde_json::json!({"VERSION": status.to_string(), "STATUS": status.to_string()});
     let mut services = serde_json::json!({
@@ -269,7 +269,7 @@ fn write_site(laptop: &Laptop, status: u16, workers: &[&str]) {
 
 #[test]
 fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() {
-    let (cluster, laptop) = (Cluster::start("late-rollback", 2), Laptop::new());
+    let (cluster, laptop) = (Cluster::start("late-rollback", 2), Workstation::new());
     let node = &cluster.nodes[0];
     write_site(&laptop, 200, &["worker", "patched", "pruned"]);
     laptop.expect(0, node, "apply");
@@ -305,7 +305,7 @@ fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() 
 
 #[test]
 fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
-    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     write_site(&laptop, 200, &["worker"]);
     laptop.expect(0, node, "apply");
     write_site(&laptop, 500, &["worker"]);
@@ -314,7 +314,7 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
         // A verdict takes 100 failures of one client. At this rate that outlasts the wait of an idle site.
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
-            std::thread::sleep(maelstrom::deploy::release::STEADY / 30);
+            std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);
         }
         assert_has(&apply.join().expect("it fails"), &["got a 5xx"]);
     });
@@ -394,8 +394,8 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
 }
 
 #[test]
-fn a_plan_is_refused_if_somebody_has_changed_the_project_since() {
-    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+fn stale_plan_is_rejected() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     let spec = |version: &str| {
         let doc = serde_json::json!({"command": "sleep 600", "kind": "worker", "min": 0, "env": {"V": version}});
         serde_json::json!({"components": {"p-a": {"service": "a", "definition": doc}}}).to_string()
@@ -413,7 +413,7 @@ fn a_plan_is_refused_if_somebody_has_changed_the_project_since() {
 }
 
 #[test]
-fn a_release_outlives_its_laptop_and_its_node_and_a_second_laptop_is_refused_meanwhile() {
+fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
     let (mut cluster, laptop) = (Cluster::start("release", 3), shop());
     std::fs::remove_file(laptop.path("go")).expect("removed");
     // Pin the job to a surviving node.
@@ -478,7 +478,7 @@ fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
 
 #[test]
 fn a_global_service_runs_on_each_node_and_a_global_job_once_also_on_one_that_joins() {
-    let (cluster, laptop) = (Cluster::start("global", 2), Laptop::new());
+    let (cluster, laptop) = (Cluster::start("global", 2), Workstation::new());
     let file = format!(
         "name: each
 services:
@@ -513,8 +513,8 @@ services:
 }
 
 #[test]
-fn an_env_file_becomes_settings_or_none_of_it_does() {
-    let (node, laptop) = (&Daemon::start("process"), Laptop::new());
+fn env_file_import_is_all_or_nothing() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     laptop.write("bad.env", "A=1\nnot a line\n");
     assert_has(
         &laptop.expect(1, node, "cfg put --env-file bad.env"),
@@ -531,7 +531,7 @@ fn an_env_file_becomes_settings_or_none_of_it_does() {
 
 /// Installs an `ssh` wrapper that logs its calls and connects to a private `sshd`. Remote commands
 /// take their `PATH` from the file `path`.
-fn with_sshd(laptop: &Laptop) -> String {
+fn with_sshd(laptop: &Workstation) -> String {
     crate::support::assert_root();
     let dir = laptop.path("ssh");
     let dir = dir.display();
@@ -571,7 +571,7 @@ fn with_sshd(laptop: &Laptop) -> String {
 
 #[test]
 #[ignore = "requires root and sshd"]
-fn a_context_reaches_its_first_node_that_answers_with_one_ssh_for_a_whole_release() {
+fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
     let (node, laptop) = (Daemon::start("process"), shop());
     let path = with_sshd(&laptop);
     let run = |line: &str| outcome(laptop.command(line).env("PATH", &path));

@@ -2,7 +2,7 @@
 //! set of instances.
 
 mod cases;
-pub(crate) mod rig;
+pub(crate) mod harness;
 
 /// The instances run on the node that receives the requests.
-const WAY: rig::Way = rig::Way::Local;
+const TOPOLOGY: harness::Topology = harness::Topology::Local;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, component, components, count, put, states};
-use crate::support::daemon::{Daemon, Ports, Site, request, try_exchange};
+use crate::support::daemon::{Daemon, NetworkLocation, Ports, request, try_exchange};
 
 /// Sends a put that may fail, and returns whether it was acknowledged.
 fn try_put(api: SocketAddr, name: &str) -> bool {
@@ -94,7 +94,7 @@ fn twenty_processes_join_and_have_the_same_components() {
 
 #[test]
 fn a_cluster_on_ipv6_replicates_its_registry_and_detects_a_dead_node() {
-    let site = |_| Site {
+    let site = |_| NetworkLocation {
         host: Ipv6Addr::LOCALHOST.into(),
         ..Ports::free().into()
     };

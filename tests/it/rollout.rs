@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
+use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::sample::testapp;
-use crate::support::visitors::{all_served, under_load};
 
 /// The first JSON document of the output. Stdout comes first.
 fn first_json(text: &str) -> Value {
@@ -125,7 +125,7 @@ fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_r
 }
 
 #[test]
-fn what_was_replaced_within_seconds_comes_back_if_its_successor_fails_later() {
+fn short_lived_revision_is_a_valid_rollback_target() {
     let cluster = start("soon-replaced");
     // The new version serves at first, so no old instance is left by the time it fails.
     let serves_for_a_while = r#""$0" & sleep 3; kill $!; exit 3"#;
@@ -389,7 +389,7 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
 }
 
 #[test]
-fn undo_goes_back_to_another_definition_and_not_to_other_settings() {
+fn undo_reverts_the_definition_and_not_settings() {
     let daemon = Daemon::start("process");
     put(&daemon, json!({"env": {"MARK": "1"}}));
     put(&daemon, json!({"env": {"MARK": "2"}}));

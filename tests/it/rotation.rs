@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::{Cluster, count, dir};
-use crate::support::daemon::{Daemon, PATIENCE, Ports, binary};
-use crate::support::laptop::{assert_has, outcome};
+use crate::support::daemon::{Daemon, Ports, TEST_TIMEOUT, binary};
 use crate::support::maelctl::expect;
 use crate::support::sample;
-use crate::support::successor::Successor;
-use crate::support::visitors::{all_served, under_load};
+use crate::support::successor::SuccessorProcess;
+use crate::support::workstation::{assert_has, outcome};
 
 fn token(node: &Daemon, flags: &[&str]) -> String {
     let (code, token) = outcome(
@@ -62,7 +62,7 @@ fn until_complete(cluster: &Cluster, number: u32) {
     });
 }
 
-fn until_refused(node: &mut Daemon) {
+fn until_rejected(node: &mut Daemon) {
     assert_eq!(node.wait(), Some(1), "{}", node.log());
     assert_has(
         &node.log(),
@@ -71,7 +71,7 @@ fn until_refused(node: &mut Daemon) {
 }
 
 #[test]
-fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_command() {
+fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     let mut cluster = Cluster::start("rotation", 4);
     let first = &cluster.nodes[0];
     expect(0, first, "cfg put PASSWORD=before --secret");
@@ -104,12 +104,12 @@ fn a_rotation_fails_no_request_and_a_node_that_comes_too_late_is_let_in_by_one_c
         expect(0, &cluster.nodes[1], "cfg put LATER=after --secret");
         let mut refused = Daemon::spawn(late.0, "process", late.1.clone(), &[]);
         let begun = Instant::now();
-        while refused.ended().is_none() && begun.elapsed() < PATIENCE {
+        while refused.ended().is_none() && begun.elapsed() < TEST_TIMEOUT {
             let connected = TcpStream::connect(late_http);
             assert!(connected.is_err(), "a refused start has let a client wait");
             std::thread::sleep(Duration::from_millis(1));
         }
-        until_refused(&mut refused);
+        until_rejected(&mut refused);
         assert_eq!(
             refused.log().matches(" serving ").count(),
             1,
@@ -165,12 +165,12 @@ fn rotated_apart(test: &str, rotating: usize) -> Cluster {
 #[test]
 fn a_running_node_that_was_cut_off_during_a_whole_rotation_stops() {
     let mut cluster = rotated_apart("rotation-cut-off", 0);
-    until_refused(&mut cluster.nodes[2]);
+    until_rejected(&mut cluster.nodes[2]);
     assert_eq!(count(&cluster.nodes[0], "alive"), 2);
 }
 
 #[test]
-fn a_node_that_has_rotated_alone_stops_none_of_the_majority_and_keeps_none_from_starting() {
+fn minority_rotation_does_not_lock_out_the_majority() {
     let mut cluster = rotated_apart("rotation-alone", 2);
     let is_told = |node: &Daemon| {
         node.log()
@@ -200,14 +200,14 @@ fn a_running_node_that_is_alone_joins_by_one_command() {
         &join(&node.dir, &token(&cluster.nodes[0], &["--once"])),
         &["has joined"],
     );
-    let _successor = Successor::of(&node);
+    let _successor = SuccessorProcess::of(&node);
     cluster.until("both see each other", || {
         count(&cluster.nodes[0], "alive") == 2
     });
 }
 
 #[test]
-fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_new_setting() {
+fn rotation_locks_out_cloned_data_directories_and_old_tokens() {
     let mut cluster = Cluster::start("stolen", 3);
     expect(0, &cluster.nodes[0], "cfg put PASSWORD=before --secret");
     cluster.everywhere("/v1/cfg/PASSWORD", 200);
@@ -231,7 +231,7 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
         site.clone(),
         &["--join", &first.peer.to_string()],
     );
-    until_refused(&mut thief);
+    until_rejected(&mut thief);
     // Use the secret from the copy, with a node ID that was never removed.
     let flags = [
         "--token",
@@ -239,7 +239,7 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
         "--join",
         &first.peer.to_string(),
     ];
-    until_refused(&mut Daemon::spawn(
+    until_rejected(&mut Daemon::spawn(
         dir("stolen-secret"),
         "process",
         Ports::free(),
@@ -255,7 +255,7 @@ fn after_a_rotation_a_copied_data_directory_and_old_tokens_open_no_peer_and_no_n
 }
 
 #[test]
-fn a_join_token_ends_after_its_time_its_single_use_and_the_removal_of_a_node() {
+fn join_token_is_invalidated_by_expiry_single_use_and_node_removal() {
     let mut cluster = Cluster::start("join-tokens", 2);
     let first = &cluster.nodes[0];
     let once = token(first, &["--once"]);

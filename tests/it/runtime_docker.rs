@@ -8,30 +8,33 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use maelstrom::base::id::{InstanceId, NodeId};
-use maelstrom::model::cfg::{Delivery, SettingValue};
+use maelstrom::model::cfg::{InjectionMode, SettingValue};
 use maelstrom::model::component::{
-    Component, Container, Image, PullPolicy, Volume, VolumeKind, Workload,
+    Component, ContainerOptions, Image, PullPolicy, Volume, VolumeKind, Workload,
 };
 use maelstrom::model::failure::Phase;
 use maelstrom::runtime::docker::DockerRuntime;
 use maelstrom::runtime::{
-    BoxFuture, Exit, InstanceSpec, LogBook, Owner, Runtime, RuntimeError, RuntimeEvent, Started,
+    BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, LogStore, RunningInstance, Runtime,
+    RuntimeError, RuntimeEvent,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::support::contract::{self, Bench, PATIENCE, eventually, get, quiet, unique};
+use crate::support::contract::{
+    self, RuntimeFixture, TEST_TIMEOUT, eventually, get, quiet, unique,
+};
 use crate::support::daemon::free_port;
 use crate::support::image::{self, TestImage};
 
-crate::contract_tests!(DockerBench::new(), #[ignore = "requires Docker"]);
+crate::contract_tests!(DockerFixture::new(), #[ignore = "requires Docker"]);
 
-struct DockerBench {
+struct DockerFixture {
     image: Arc<TestImage>,
-    owners: Mutex<Vec<Owner>>,
+    owners: Mutex<Vec<InstanceOwner>>,
 }
 
-impl DockerBench {
+impl DockerFixture {
     fn new() -> Self {
         Self {
             image: TestImage::get(),
@@ -40,7 +43,7 @@ impl DockerBench {
     }
 }
 
-impl Drop for DockerBench {
+impl Drop for DockerFixture {
     fn drop(&mut self) {
         for owner in self.owners.lock().expect("no test panics in it").iter() {
             image::remove_containers(&format!("maelstrom.node={}", owner.node));
@@ -48,12 +51,12 @@ impl Drop for DockerBench {
     }
 }
 
-impl Bench for DockerBench {
+impl RuntimeFixture for DockerFixture {
     fn open<'a>(
         &'a self,
         data_dir: &'a Path,
-        owner: Owner,
-        logs: Arc<LogBook>,
+        owner: InstanceOwner,
+        logs: Arc<LogStore>,
         events: mpsc::Sender<RuntimeEvent>,
     ) -> BoxFuture<'a, Arc<dyn Runtime>> {
         self.owners
@@ -89,7 +92,7 @@ impl Bench for DockerBench {
         Box::pin(async move { left })
     }
 
-    fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()> {
+    fn kill<'a>(&'a self, started: &'a RunningInstance) -> BoxFuture<'a, ()> {
         let path = format!("/containers/{}", started.handle);
         image::json("POST", &format!("{path}/kill"), None);
         // Docker lists the container as running until it notices the exit. The call fails if the
@@ -101,7 +104,7 @@ impl Bench for DockerBench {
 
 fn workload(reference: &str) -> Workload {
     Workload::Image(Image {
-        container: Container::default(),
+        container: ContainerOptions::default(),
         pinned: None,
         reference: reference.into(),
         command: Vec::new(),
@@ -126,9 +129,9 @@ fn absent() -> Workload {
 
 /// A Docker runtime with its own owner id, logs and events.
 struct Node {
-    bench: DockerBench,
-    owner: Owner,
-    logs: Arc<LogBook>,
+    bench: DockerFixture,
+    owner: InstanceOwner,
+    logs: Arc<LogStore>,
     runtime: Arc<dyn Runtime>,
     events: mpsc::Receiver<RuntimeEvent>,
     _dir: tempfile::TempDir,
@@ -136,9 +139,9 @@ struct Node {
 
 impl Node {
     async fn new() -> Self {
-        let bench = DockerBench::new();
+        let bench = DockerFixture::new();
         let dir = tempfile::tempdir().expect("a directory");
-        let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
         let owner = contract::new_owner();
         let (sender, events) = mpsc::channel(64);
         let runtime = bench
@@ -168,7 +171,7 @@ impl Node {
         }
     }
 
-    async fn start(&self, spec: &InstanceSpec) -> Started {
+    async fn start(&self, spec: &InstanceSpec) -> RunningInstance {
         let started = self.runtime.start(spec, quiet()).await.expect("started");
         get(started.address, "/").await;
         started
@@ -188,8 +191,8 @@ impl Node {
             .expect_err("it cannot start")
     }
 
-    async fn exit(&mut self) -> Exit {
-        let event = tokio::time::timeout(PATIENCE, self.events.recv())
+    async fn exit(&mut self) -> InstanceExit {
+        let event = tokio::time::timeout(TEST_TIMEOUT, self.events.recv())
             .await
             .expect("an event")
             .expect("open");
@@ -200,12 +203,12 @@ impl Node {
     }
 }
 
-fn inspect(started: &Started) -> Value {
+fn inspect(started: &RunningInstance) -> Value {
     image::json("GET", &format!("/containers/{}/json", started.handle), None)
 }
 
 /// The state of the container's freezer, with cgroup v1 or v2.
-fn is_frozen(started: &Started) -> bool {
+fn is_frozen(started: &RunningInstance) -> bool {
     let read = |path: String| std::fs::read_to_string(&path).expect(&path);
     let groups = read(format!("/proc/{}/cgroup", inspect(started)["State"]["Pid"]));
     let group = |marker| {
@@ -282,7 +285,7 @@ async fn the_error_names_an_entry_point_that_does_not_exist() {
 
 #[tokio::test]
 #[ignore = "requires Docker"]
-async fn a_container_has_time_to_stop_only_if_something_in_it_handles_the_signal() {
+async fn grace_period_applies_only_if_the_container_handles_the_signal() {
     let node = Node::new().await;
     let server = "trap 'sleep 0.2; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done";
     let of_child = format!("sh -c \"{server}\"; echo over");
@@ -304,8 +307,8 @@ async fn a_container_has_time_to_stop_only_if_something_in_it_handles_the_signal
         })
         .await;
         // Waiting out the grace period would hang the test.
-        let stop = node.runtime.stop(&spec.id, "SIGTERM", 60 * PATIENCE);
-        let stopped = tokio::time::timeout(PATIENCE, stop).await;
+        let stop = node.runtime.stop(&spec.id, "SIGTERM", 60 * TEST_TIMEOUT);
+        let stopped = tokio::time::timeout(TEST_TIMEOUT, stop).await;
         stopped.expect(script).expect("stopped");
         let mut lines = node.logs.last_lines(&spec.id, 10);
         lines.retain(|line| line != "over");
@@ -375,7 +378,7 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
 async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_label() {
     let node = Node::new().await;
     let mut spec = node.spec(|_| {});
-    let file = Delivery::File {
+    let file = InjectionMode::File {
         path: "/etc/tls/api.key".into(),
         variable: Some("KEY_FILE".into()),
     };
@@ -416,7 +419,7 @@ async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_lab
 
 #[tokio::test]
 #[ignore = "requires Docker"]
-async fn on_the_network_of_the_host_an_instance_is_on_the_loopback() {
+async fn host_network_instance_uses_loopback() {
     let node = Node::new().await;
     let port = free_port();
     let spec = node.spec(|component| {
@@ -430,7 +433,7 @@ async fn on_the_network_of_the_host_an_instance_is_on_the_loopback() {
 
 #[tokio::test]
 #[ignore = "requires Docker"]
-async fn two_instances_on_the_network_of_the_host_never_share_a_port() {
+async fn host_network_instances_never_share_a_port() {
     let node = Node::new().await;
     let port = free_port();
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a port");
@@ -535,10 +538,10 @@ async fn an_instance_that_exceeds_its_memory_is_reported_as_out_of_memory() {
     );
     assert_eq!(
         node.exit().await,
-        Exit {
+        InstanceExit {
             code: Some(137),
             out_of_memory: true,
-            ..Exit::default()
+            ..InstanceExit::default()
         }
     );
 }
@@ -701,7 +704,7 @@ async fn a_cancelled_start_leaves_nothing() {
 
 #[tokio::test]
 #[ignore = "requires Docker"]
-async fn an_image_that_was_built_here_is_found_after_its_name_has_moved_to_the_next_build() {
+async fn locally_built_image_is_found_after_its_tag_moves() {
     let node = Node::new().await;
     let builds = ["old", "new"].map(|mark| {
         let mark = format!("ENV MARK={mark}");
@@ -751,7 +754,7 @@ async fn a_log_driver_that_cannot_be_read_is_reported_in_the_log() {
 #[tokio::test]
 async fn without_docker_the_error_says_where_and_what_to_do() {
     let dir = tempfile::tempdir().expect("a directory");
-    let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+    let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
     let (sender, _events) = mpsc::channel(1);
     let host = Some("/nonexistent/docker.sock");
     let error = DockerRuntime::connect(host, dir.path(), contract::new_owner(), logs, sender).await;
@@ -786,12 +789,12 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
     node.runtime.freeze(&stays.id).await.expect("frozen");
 
     open.close();
-    let lost = tokio::time::timeout(PATIENCE, node.events.recv())
+    let lost = tokio::time::timeout(TEST_TIMEOUT, node.events.recv())
         .await
         .expect("told")
         .expect("open");
     assert!(
-        matches!(&lost, RuntimeEvent::Lost(reason) if reason.contains("is it running?")),
+        matches!(&lost, RuntimeEvent::Disconnected(reason) if reason.contains("is it running?")),
         "{lost:?}"
     );
     let error = node.refused(&node.spec(|_| {})).await;
@@ -810,21 +813,23 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
     let _open = DockerProxy::open(&proxy_socket);
     let (mut back, mut exit) = (0, None);
     while back == 0 || exit.is_none() {
-        match tokio::time::timeout(PATIENCE, node.events.recv())
+        match tokio::time::timeout(TEST_TIMEOUT, node.events.recv())
             .await
             .expect("told")
             .expect("open")
         {
-            RuntimeEvent::Back => back += 1,
+            RuntimeEvent::Reconnected => back += 1,
             RuntimeEvent::Exited(id, end) if id == ends.id && exit.is_none() => exit = Some(end),
-            event @ (RuntimeEvent::Exited(..) | RuntimeEvent::Lost(_)) => panic!("{event:?}"),
+            event @ (RuntimeEvent::Exited(..) | RuntimeEvent::Disconnected(_)) => {
+                panic!("{event:?}")
+            }
         }
     }
     assert_eq!(
         exit,
-        Some(Exit {
+        Some(InstanceExit {
             code: Some(137),
-            ..Exit::default()
+            ..InstanceExit::default()
         })
     );
     let found = node.runtime.adopt().await.expect("adopted");

@@ -5,19 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use maelstrom::base::id::InstanceId;
-use maelstrom::model::component::{Command, Container, Image, PullPolicy, Workload};
+use maelstrom::model::component::{Command, ContainerOptions, Image, PullPolicy, Workload};
 use maelstrom::model::failure::Phase;
 use maelstrom::runtime::process::ProcessRuntime;
-use maelstrom::runtime::{BoxFuture, InstanceSpec, LogBook, Owner, Runtime, RuntimeEvent, Started};
+use maelstrom::runtime::{
+    BoxFuture, InstanceOwner, InstanceSpec, LogStore, RunningInstance, Runtime, RuntimeEvent,
+};
 use tokio::sync::mpsc;
 
-use crate::support::contract::{self, Bench, component, eventually, new_owner, quiet};
+use crate::support::contract::{self, RuntimeFixture, component, eventually, new_owner, quiet};
 use crate::support::daemon::kill;
 use crate::support::sample::testapp;
 
-crate::contract_tests!(ProcessBench);
+crate::contract_tests!(ProcessFixture);
 
-struct ProcessBench;
+struct ProcessFixture;
 
 fn program(argv: &[&str]) -> Workload {
     Workload::Command(Command {
@@ -27,12 +29,12 @@ fn program(argv: &[&str]) -> Workload {
     })
 }
 
-impl Bench for ProcessBench {
+impl RuntimeFixture for ProcessFixture {
     fn open<'a>(
         &'a self,
         data_dir: &'a Path,
-        owner: Owner,
-        logs: Arc<LogBook>,
+        owner: InstanceOwner,
+        logs: Arc<LogStore>,
         events: mpsc::Sender<RuntimeEvent>,
     ) -> BoxFuture<'a, Arc<dyn Runtime>> {
         Box::pin(async move {
@@ -71,7 +73,7 @@ impl Bench for ProcessBench {
         })
     }
 
-    fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()> {
+    fn kill<'a>(&'a self, started: &'a RunningInstance) -> BoxFuture<'a, ()> {
         kill(&started.handle, "KILL").expect("signalled");
         // The port closes shortly before the process exits.
         let stat = format!("/proc/{}/stat", started.handle);
@@ -86,11 +88,11 @@ impl Bench for ProcessBench {
 }
 
 /// The error with which a component fails to start.
-async fn refusal(workload: Workload, port: Option<NonZeroU16>) -> String {
+async fn start_error(workload: Workload, port: Option<NonZeroU16>) -> String {
     let dir = tempfile::tempdir().expect("a directory");
-    let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+    let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
     let (events, _receiver) = mpsc::channel(8);
-    let runtime = ProcessBench
+    let runtime = ProcessFixture
         .open(dir.path(), new_owner(), logs, events)
         .await;
     let component = Arc::new(component("api", workload, port));
@@ -107,7 +109,7 @@ async fn refusal(workload: Workload, port: Option<NonZeroU16>) -> String {
         .expect_err("it cannot be started");
     assert_eq!(error.phase, Phase::Start);
     assert_eq!(
-        ProcessBench.remains(dir.path(), &spec.id).await,
+        ProcessFixture.remains(dir.path(), &spec.id).await,
         Vec::<String>::new()
     );
     error.reason
@@ -115,7 +117,7 @@ async fn refusal(workload: Workload, port: Option<NonZeroU16>) -> String {
 
 #[tokio::test]
 async fn a_command_that_is_not_found_is_refused_with_its_name_and_the_searched_path() {
-    let reason = refusal(program(&["no-such-program-anywhere"]), None).await;
+    let reason = start_error(program(&["no-such-program-anywhere"]), None).await;
     assert!(
         reason.contains("no-such-program-anywhere") && reason.contains("PATH"),
         "{reason}"
@@ -123,18 +125,18 @@ async fn a_command_that_is_not_found_is_refused_with_its_name_and_the_searched_p
 }
 
 #[tokio::test]
-async fn a_file_that_is_no_program_is_refused() {
+async fn non_executable_file_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("notes.txt");
     std::fs::write(&file, "no program").expect("written");
-    let reason = refusal(program(&[&file.to_string_lossy()]), None).await;
+    let reason = start_error(program(&[&file.to_string_lossy()]), None).await;
     assert!(reason.contains("not executable"), "{reason}");
 }
 
 #[tokio::test]
-async fn an_image_is_refused_with_what_to_do() {
+async fn image_is_rejected_with_a_hint() {
     let image = Image {
-        container: Container::default(),
+        container: ContainerOptions::default(),
         pinned: None,
         reference: "nginx:1".into(),
         command: Vec::new(),
@@ -143,7 +145,7 @@ async fn an_image_is_refused_with_what_to_do() {
         pull: PullPolicy::Missing,
         credentials: None,
     };
-    let reason = refusal(Workload::Image(image), None).await;
+    let reason = start_error(Workload::Image(image), None).await;
     assert!(
         reason.contains("nginx:1") && reason.contains("--runtime docker"),
         "{reason}"
@@ -151,10 +153,10 @@ async fn an_image_is_refused_with_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_port_that_is_taken_is_named_before_anything_starts() {
+async fn port_conflict_is_reported_before_start() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("its address").port();
-    let reason = refusal(
+    let reason = start_error(
         program(&[&testapp().to_string_lossy()]),
         NonZeroU16::new(port),
     )
@@ -168,9 +170,9 @@ async fn a_port_that_is_taken_is_named_before_anything_starts() {
 #[tokio::test]
 async fn a_component_does_not_inherit_the_daemons_protection_from_the_oom_killer() {
     let dir = tempfile::tempdir().expect("a directory");
-    let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+    let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
     let (events, _receiver) = mpsc::channel(8);
-    let runtime = ProcessBench
+    let runtime = ProcessFixture
         .open(dir.path(), new_owner(), logs, events)
         .await;
     let component = Arc::new(component("api", program(&["sleep", "100"]), None));

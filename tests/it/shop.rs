@@ -19,7 +19,7 @@ use crate::support::cluster::{Cluster, count, dir};
 use crate::support::daemon::{free_port, try_exchange};
 use crate::support::engine::IMAGE;
 use crate::support::machines::Machines;
-use crate::support::successor::Successor;
+use crate::support::successor::SuccessorProcess;
 
 const SHOPS: [&str; 2] = ["books", "music"];
 
@@ -76,9 +76,9 @@ exec "$bin/postgres" -D "$DATA/pg" -h "$BIND" -p "$PORT" -k "" -c shared_buffers
 "#;
 
 /// Directory with the application and the data of non-container databases.
-struct Folder(PathBuf);
+struct AppDir(PathBuf);
 
-impl Drop for Folder {
+impl Drop for AppDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -164,7 +164,7 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
 }
 
 #[derive(Default)]
-struct Customers {
+struct CustomerLoad {
     accepted: Mutex<BTreeSet<String>>,
     failed: Mutex<Vec<String>>,
     /// Incremented before and after each kill, so odd while one is in progress.
@@ -173,15 +173,15 @@ struct Customers {
 }
 
 /// Stops the customers on drop, even if the test fails.
-struct Open<'a>(&'a Customers);
+struct StopGuard<'a>(&'a CustomerLoad);
 
-impl Drop for Open<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.is_over.store(true, Ordering::SeqCst);
     }
 }
 
-impl Customers {
+impl CustomerLoad {
     /// Places orders through one node until stopped.
     fn order(&self, shop: &str, entrance: SocketAddr) {
         for number in (0..).take_while(|_| !self.is_over.load(Ordering::SeqCst)) {
@@ -230,7 +230,7 @@ type KillInstances<'a> = &'a dyn Fn(usize, &[Value]);
 fn kill(
     cluster: &mut Cluster,
     index: usize,
-    customers: &Customers,
+    customers: &CustomerLoad,
     kill_instances: Option<KillInstances<'_>>,
 ) {
     let mut instances = cluster.nodes[index].instances();
@@ -247,7 +247,7 @@ fn kill(
     customers.are_served(cluster);
 }
 
-fn play(mut cluster: Cluster, folder: &Folder, kill_instances: KillInstances<'_>) {
+fn run_scenario(mut cluster: Cluster, folder: &AppDir, kill_instances: KillInstances<'_>) {
     std::fs::create_dir_all(&folder.0).expect("a directory");
     std::fs::write(folder.0.join("shop.py"), APPLICATION).expect("a file");
     for (home, shop) in SHOPS.into_iter().enumerate() {
@@ -256,9 +256,9 @@ fn play(mut cluster: Cluster, folder: &Folder, kill_instances: KillInstances<'_>
         let (status, text) = cluster.nodes[2].ask(shop, "/orders");
         assert_eq!(status, 200, "{text}\n{}", cluster.logs());
     }
-    let (customers, mut successors) = (Customers::default(), Vec::new());
+    let (customers, mut successors) = (CustomerLoad::default(), Vec::new());
     thread::scope(|scope| {
-        let (_open, customers) = (Open(&customers), &customers);
+        let (_open, customers) = (StopGuard(&customers), &customers);
         for (shop, node) in SHOPS
             .iter()
             .flat_map(|shop| cluster.nodes.iter().map(move |node| (shop, node.http)))
@@ -272,8 +272,8 @@ fn play(mut cluster: Cluster, folder: &Folder, kill_instances: KillInstances<'_>
         }
         for node in &cluster.nodes {
             node.signal("USR2");
-            successors.push(Successor::of(node));
-            node.until("it answers", || node.answers());
+            successors.push(SuccessorProcess::of(node));
+            node.until("it answers", || node.is_responsive());
             cluster.all_alive();
             customers.are_served(&cluster);
         }
@@ -307,8 +307,8 @@ fn play(mut cluster: Cluster, folder: &Folder, kill_instances: KillInstances<'_>
 #[ignore = "requires root and dockerd"]
 fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
     let machines = Machines::start("shop", 3);
-    let folder = Folder(dir("shop-in-containers"));
-    play(machines.cluster(), &folder, &|index, _| {
+    let folder = AppDir(dir("shop-in-containers"));
+    run_scenario(machines.cluster(), &folder, &|index, _| {
         machines.engines[index].clear()
     });
 }
@@ -316,8 +316,8 @@ fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upg
 #[test]
 #[ignore = "requires root and the Debian applications"]
 fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
-    let folder = Folder(dir("shop-of-programs"));
-    play(
+    let folder = AppDir(dir("shop-of-programs"));
+    run_scenario(
         Cluster::start_with("shop-programs", 3, &["--run-as", "auto"]),
         &folder,
         &|_, instances| {

@@ -5,10 +5,10 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
-use crate::support::witness::Witness;
+use crate::support::heartbeat_log::HeartbeatLog;
 
 /// Id and node of the instance that started last, if the first node shows it as ready.
-fn ready(nodes: &[Daemon], witness: &Witness) -> Option<(String, String)> {
+fn ready(nodes: &[Daemon], witness: &HeartbeatLog) -> Option<(String, String)> {
     let id = witness.last()?;
     let all = nodes[0].instances();
     let one = all
@@ -18,7 +18,11 @@ fn ready(nodes: &[Daemon], witness: &Witness) -> Option<(String, String)> {
 }
 
 /// Waits until an instance other than `before` is ready, and returns its id and node.
-fn until_ready(cluster: &Cluster, witness: &Witness, before: Option<&str>) -> (String, String) {
+fn until_ready(
+    cluster: &Cluster,
+    witness: &HeartbeatLog,
+    before: Option<&str>,
+) -> (String, String) {
     let mut found = None;
     cluster.until("an instance is ready", || {
         found = ready(&cluster.nodes, witness).filter(|(id, _)| Some(&**id) != before);
@@ -30,7 +34,7 @@ fn until_ready(cluster: &Cluster, witness: &Witness, before: Option<&str>) -> (S
 #[test]
 fn a_strict_singleton_is_changed_and_moved_without_ever_running_twice() {
     let cluster = Cluster::start("single-moves", 3);
-    let witness = Witness::new("single-moves");
+    let witness = HeartbeatLog::new("single-moves");
     let nodes = &cluster.nodes;
     nodes[0].put(
         "components",
@@ -44,7 +48,7 @@ fn a_strict_singleton_is_changed_and_moved_without_ever_running_twice() {
         &witness.component(&json!({"singleton": "strict", "env": {"NEW": "1"}})),
     );
     let (second, was) = until_ready(&cluster, &witness, Some(&first));
-    witness.never_two();
+    witness.assert_no_overlap();
     assert_eq!(
         nodes[2]
             .api("POST", &format!("/v1/nodes/{was}/drain"), "")
@@ -55,13 +59,13 @@ fn a_strict_singleton_is_changed_and_moved_without_ever_running_twice() {
     cluster.until("another node has it", || {
         ready(nodes, &witness).is_some_and(|(id, place)| id != second && place != was)
     });
-    witness.never_two();
+    witness.assert_no_overlap();
 }
 
 #[test]
 fn the_instance_of_a_daemon_that_was_killed_is_gone_before_the_next_one_starts() {
     let mut cluster = Cluster::start("single-killed", 3);
-    let witness = Witness::new("single-killed");
+    let witness = HeartbeatLog::new("single-killed");
     let component = witness.component(&json!({"singleton": "strict", "env": {"IGNORE_TERM": "1"}}));
     cluster.nodes[0].put("components", "one", &component);
     let (first, was) = until_ready(&cluster, &witness, None);
@@ -75,18 +79,18 @@ fn the_instance_of_a_daemon_that_was_killed_is_gone_before_the_next_one_starts()
     });
     let home = cluster.kill_9(index);
     let (second, _) = until_ready(&cluster, &witness, Some(&first));
-    witness.never_two();
+    witness.assert_no_overlap();
     cluster.start_again(index, home);
     cluster.all_alive();
     until_ready(&cluster, &witness, None);
     assert!(witness.stretches().contains(&second));
-    witness.never_two();
+    witness.assert_no_overlap();
 }
 
 #[test]
 fn a_request_for_a_singleton_is_refused_if_a_restarted_node_finds_no_majority() {
     let mut cluster = Cluster::start("single-alone", 3);
-    let witness = Witness::new("single-alone");
+    let witness = HeartbeatLog::new("single-alone");
     let document = witness.component(&json!({"singleton": "strict", "min": 0}));
     cluster.nodes[0].put("components", "one", &document);
     let source = json!({"component": "one", "http": {"host": "one.localhost"}});

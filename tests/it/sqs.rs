@@ -42,7 +42,7 @@ use crate::support::queue::{self, Kind, REGION, Server};
 use crate::support::sample::testapp;
 
 /// A cluster with a component that records what it handles, and an SQS server.
-struct Stage {
+struct SqsTestbed {
     client: Client,
     cluster: Cluster,
     log: PathBuf,
@@ -50,7 +50,7 @@ struct Stage {
     server: Server,
 }
 
-impl Stage {
+impl SqsTestbed {
     async fn new(test: &str, nodes: usize) -> Self {
         Self::with(Kind::Fauxqs, test, nodes).await
     }
@@ -136,7 +136,7 @@ fn count(notes: &[String], text: &str) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_message_starts_its_component_is_described_in_headers_and_deleted_after_it_was_handled() {
-    let stage = Stage::new("message", 1).await;
+    let stage = SqsTestbed::new("message", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 2, 30).await;
     stage.source("jobs", "", json!({"queue": "jobs", "backoff": "0s"}));
     let colour = MessageAttributeValue::builder()
@@ -188,7 +188,7 @@ async fn a_message_starts_its_component_is_described_in_headers_and_deleted_afte
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires moto"]
 async fn an_event_source_works_with_moto() {
-    let stage = Stage::with(Kind::Moto, "moto", 1).await;
+    let stage = SqsTestbed::with(Kind::Moto, "moto", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 2, 30).await;
     let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 5, 30).await;
     stage.source("jobs", "", json!({"queue": "jobs", "backoff": "1s"}));
@@ -207,7 +207,7 @@ async fn an_event_source_works_with_moto() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_batch_has_lambdas_format_and_only_reported_failures_are_delivered_again() {
-    let stage = Stage::new("batch", 1).await;
+    let stage = SqsTestbed::new("batch", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 3, 30).await;
     stage.send(&jobs, &["a", "b", "poison", "c", "d"]).await;
     stage.source(
@@ -243,8 +243,8 @@ async fn a_batch_has_lambdas_format_and_only_reported_failures_are_delivered_aga
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
-async fn a_refused_message_goes_to_the_dead_letter_queue_at_once_if_the_source_says_so() {
-    let stage = Stage::new("refused", 1).await;
+async fn rejected_message_is_dead_lettered_immediately_if_configured() {
+    let stage = SqsTestbed::new("refused", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.source(
         "jobs",
@@ -260,7 +260,7 @@ async fn a_refused_message_goes_to_the_dead_letter_queue_at_once_if_the_source_s
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn all_queues_with_a_prefix_are_read_except_their_dead_letter_queues() {
-    let stage = Stage::new("prefix", 1).await;
+    let stage = SqsTestbed::new("prefix", 1).await;
     let (first, dead) = queue::create_with_dlq(&stage.client, "job-a", 1, 30).await;
     let second = queue::create(&stage.client, "job-b", &[]).await;
     let other = queue::create(&stage.client, "other", &[]).await;
@@ -287,7 +287,7 @@ async fn all_queues_with_a_prefix_are_read_except_their_dead_letter_queues() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
-    let stage = Stage::new("fifo", 1).await;
+    let stage = SqsTestbed::new("fifo", 1).await;
     let (jobs, _) = queue::create_with_dlq(&stage.client, "jobs.fifo", 3, 30).await;
     stage
         .send(
@@ -327,7 +327,7 @@ async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_node_that_stops_finishes_and_deletes_its_messages() {
-    let mut stage = Stage::new("stop", 1).await;
+    let mut stage = SqsTestbed::new("stop", 1).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
     stage.source("jobs", "ms=500", json!({"queue": "jobs"}));
     stage.send(&jobs, &["slow 1", "slow 2", "slow 3"]).await;
@@ -344,7 +344,7 @@ async fn a_node_that_stops_finishes_and_deletes_its_messages() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
-    let stage = Stage::new("long", 1).await;
+    let stage = SqsTestbed::new("long", 1).await;
     let (jobs, _) = queue::create_with_dlq(&stage.client, "jobs", 5, 10).await;
     // The request takes 16 s, longer than the visibility timeout of 10 s.
     stage.source(
@@ -376,7 +376,7 @@ async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_then() {
-    let stage = Stage::new("moved", 1).await;
+    let stage = SqsTestbed::new("moved", 1).await;
     let old = queue::create(&stage.client, "old", &[]).await;
     queue::create(&stage.client, "new", &[]).await;
     let proxy = fault::Proxy::start(stage.server.address);
@@ -416,7 +416,8 @@ async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_t
 async fn a_changed_source_continues_before_its_longest_request_has_ended() {
     // The request takes longer than the rest of the test, and the node need not wait for it at the
     // end.
-    let stage = Stage::with_flags(Kind::Fauxqs, "changed", 1, &["--drain-timeout", "1s"]).await;
+    let stage =
+        SqsTestbed::with_flags(Kind::Fauxqs, "changed", 1, &["--drain-timeout", "1s"]).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
     let source = |backoff: &str| {
         stage.source(
@@ -446,7 +447,7 @@ async fn a_changed_source_continues_before_its_longest_request_has_ended() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn failed_broken_and_late_calls_lose_no_message() {
-    let stage = Stage::new("faults", 1).await;
+    let stage = SqsTestbed::new("faults", 1).await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 20, 10).await;
     let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 20, 10).await;
     let proxy = fault::Proxy::start(stage.server.address);
@@ -536,7 +537,7 @@ const POLL: Duration = Duration::from_secs(2);
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_calls() {
-    let stage = Stage::new("calls", 3).await;
+    let stage = SqsTestbed::new("calls", 3).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
     let proxy = fault::Proxy::start(stage.server.address);
     stage.source_at(
@@ -595,7 +596,7 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(1_500);
-    let mut stage = Stage::new("big", 3).await;
+    let mut stage = SqsTestbed::new("big", 3).await;
     let (jobs, jobs_dead) = queue::create_with_dlq(&stage.client, "big", 5, 30).await;
     let (line, line_dead) = queue::create_with_dlq(&stage.client, "line.fifo", 5, 30).await;
     let poison = |n: usize| if n % 499 == 7 { " poison" } else { "" };
@@ -621,9 +622,9 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         json!({"queue": "line.fifo", "concurrency": 20, "backoff": "1s"}),
     );
     let done =
-        |stage: &Stage, percent: usize| count(&stage.notes(), "end ") * 100 > total * percent;
+        |stage: &SqsTestbed, percent: usize| count(&stage.notes(), "end ") * 100 > total * percent;
     let patience = Duration::from_secs(120 + total as u64 / 20);
-    let wait = |stage: &Stage, percent: usize| {
+    let wait = |stage: &SqsTestbed, percent: usize| {
         let until = std::time::Instant::now() + patience;
         while !done(stage, percent) {
             assert!(

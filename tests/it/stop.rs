@@ -15,7 +15,7 @@ fn lines(file: &Path) -> usize {
 }
 
 #[test]
-fn a_stopped_component_rests_until_it_is_started_also_after_a_deploy_and_a_restart() {
+fn stopped_component_stays_stopped_across_deploy_and_restart() {
     let daemon = Daemon::start("process");
     let ran = daemon.dir.join("ran");
     let hello = json!({
@@ -64,7 +64,7 @@ fn a_stopped_component_rests_until_it_is_started_also_after_a_deploy_and_a_resta
 }
 
 #[test]
-fn a_job_that_is_stopped_is_not_tried_again_and_one_of_an_old_revision_ends_with_its_component() {
+fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
     let daemon = Daemon::start("process");
     let (begun, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
     let script = format!(
@@ -102,7 +102,7 @@ fn a_job_that_is_stopped_is_not_tried_again_and_one_of_an_old_revision_ends_with
 }
 
 #[test]
-fn a_job_that_is_stopped_after_a_restart_of_its_daemon_is_not_tried_again_either() {
+fn job_stopped_after_daemon_restart_is_not_retried() {
     let daemon = Daemon::start("process");
     let begun = daemon.dir.join("begun");
     let script = format!("echo x >> {}; sleep 60", begun.display());

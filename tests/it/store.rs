@@ -12,8 +12,8 @@ use maelstrom::base::id::ClusterId;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Wall;
 use maelstrom::crdt::clock::Hlc;
-use maelstrom::crdt::{Change, Expect, Key, Kind, Registry, Row};
-use maelstrom::registry::store::{Loaded, SYNCED, Store, StoreError};
+use maelstrom::crdt::{Change, Key, Kind, Registry, Row, WritePrecondition};
+use maelstrom::registry::store::{LoadedState, SYNCED, Store, StoreError};
 use redb::{Database, ReadableTable as _, TableDefinition};
 
 use crate::support::disk::SmallDisk;
@@ -39,7 +39,9 @@ fn a_restart_finds_the_same_node_a_higher_epoch_and_every_row() {
     assert!(first.is_first_start && first.registers.is_empty());
     let mut registry = Registry::restore(first.node, first.hlc, first.registers);
     put(&mut store, &mut registry, "api", b"v1").expect("a put");
-    store.set_note("token", Some(b"secret")).expect("a note");
+    store
+        .set_metadata("token", Some(b"secret"))
+        .expect("a note");
     store.set_cluster(ClusterId(7)).expect("a cluster");
     drop(store);
 
@@ -50,7 +52,7 @@ fn a_restart_finds_the_same_node_a_higher_epoch_and_every_row() {
         (ClusterId(7), registry.hlc(), false)
     );
     assert_eq!(
-        store.note("token").expect("a note").as_deref(),
+        store.metadata("token").expect("a note").as_deref(),
         Some(&b"secret"[..])
     );
     assert_eq!(
@@ -104,7 +106,7 @@ fn a_data_dir_that_cannot_be_made_is_refused_with_its_path() {
 }
 
 #[test]
-fn a_data_dir_of_somebody_else_is_refused_with_what_to_do() {
+fn data_dir_of_another_user_is_rejected_with_a_hint() {
     use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().expect("a folder");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o500)).expect("our folder");
@@ -143,7 +145,7 @@ fn a_damaged_row_is_quarantined_the_others_load_and_it_does_not_count_as_deleted
     fill(dir.path(), 5);
     open(dir.path())
         .0
-        .set_note(SYNCED, Some(b"all of them"))
+        .set_metadata(SYNCED, Some(b"all of them"))
         .expect("a note");
     raw(dir.path(), |change| {
         let (place, _) = row_of(change, "c-00002");
@@ -154,7 +156,7 @@ fn a_damaged_row_is_quarantined_the_others_load_and_it_does_not_count_as_deleted
             .expect("an insert");
     });
     let (mut store, loaded) = open(dir.path());
-    assert_eq!(store.note(SYNCED).expect("readable"), None);
+    assert_eq!(store.metadata(SYNCED).expect("readable"), None);
     let [aside] = &loaded.quarantined[..] else {
         panic!("{:?}", loaded.quarantined)
     };
@@ -376,7 +378,7 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
     assert!(matches!(again, StoreError::Full { .. }), "{again}");
     // The sync watermark must not be stored without the rows that it covers.
     store
-        .set_note(SYNCED, Some(b"before"))
+        .set_metadata(SYNCED, Some(b"before"))
         .expect("a few bytes");
     let (mut changes, mut all) = (Vec::new(), Vec::new());
     for n in 0..40 {
@@ -390,7 +392,7 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
         "{refused:?}"
     );
     assert_eq!(
-        store.note(SYNCED).expect("readable").as_deref(),
+        store.metadata(SYNCED).expect("readable").as_deref(),
         Some(&b"before"[..])
     );
     all.into_iter()
@@ -446,7 +448,7 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
     assert_eq!(start(0).epoch, 7_001, "the clock was set back");
 }
 
-fn open(dir: &Path) -> (Store, Loaded) {
+fn open(dir: &Path) -> (Store, LoadedState) {
     Store::open(dir, 42, Wall(0)).unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -458,13 +460,19 @@ fn put_in_memory(
     registry: &mut Registry,
     name: &str,
     bytes: &[u8],
-) -> (Vec<Change>, maelstrom::crdt::Written) {
+) -> (Vec<Change>, maelstrom::crdt::WriteReceipt) {
     let row = Row {
         format: 1,
         bytes: bytes.to_vec().into(),
     };
     let written = registry
-        .put(Kind::COMPONENT, name, row, Expect::Any, Wall(1_000_000))
+        .put(
+            Kind::COMPONENT,
+            name,
+            row,
+            WritePrecondition::Any,
+            Wall(1_000_000),
+        )
         .expect("a put");
     (written.changed.clone(), written)
 }
@@ -496,7 +504,7 @@ fn fill(dir: &Path, rows: usize) {
     }
 }
 
-fn names(loaded: &Loaded) -> BTreeSet<String> {
+fn names(loaded: &LoadedState) -> BTreeSet<String> {
     loaded
         .registers
         .iter()
@@ -523,7 +531,7 @@ fn row_of(change: &redb::WriteTransaction, name: &str) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn a_database_with_the_checksums_of_the_last_format_is_not_taken_for_a_damaged_one() {
+fn previous_checksum_format_is_not_treated_as_corruption() {
     let dir = tempfile::tempdir().expect("a directory");
     drop(Store::open(dir.path(), 1, Wall(1)).expect("a first start"));
     raw(dir.path(), |change| {

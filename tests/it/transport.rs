@@ -19,9 +19,10 @@ use bytes::Bytes;
 use maelstrom::base::id::{ClusterId, NodeId};
 use maelstrom::base::time::Wall;
 use maelstrom::transport::token::Secret;
-use maelstrom::transport::trust::Trust;
+use maelstrom::transport::trust::TlsIdentity;
 use maelstrom::transport::{
-    CallError, DialError, Ending, Hello, Incoming, Kind, MESSAGE_MAX, PushError, Transport,
+    CallError, CloseReason, ConnectionKind, DialError, Hello, MESSAGE_MAX, PushError, Transport,
+    TransportEvent,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc::Receiver;
@@ -30,7 +31,7 @@ use crate::support::daemon::{Ports, kill};
 use crate::support::relay::Relay;
 
 /// Long enough for a busy machine. Only a failing test waits this long.
-const SOON: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const DAY: u64 = 86_400_000;
 
 fn wall() -> Wall {
@@ -42,9 +43,9 @@ fn wall() -> Wall {
 
 /// Captured log output, where rejection reasons are reported.
 #[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<u8>>>);
+struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Lines {
+impl Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0
             .lock()
@@ -57,8 +58,8 @@ impl Write for Lines {
     }
 }
 
-static LOG: LazyLock<Lines> = LazyLock::new(|| {
-    let lines = Lines::default();
+static LOG: LazyLock<LogCapture> = LazyLock::new(|| {
+    let lines = LogCapture::default();
     let writer = lines.clone();
     let subscriber = tracing_subscriber::fmt()
         .with_ansi(false)
@@ -91,10 +92,10 @@ struct Node {
     id: NodeId,
     at: SocketAddr,
     transport: Transport,
-    incoming: Receiver<Incoming>,
+    incoming: Receiver<TransportEvent>,
 }
 
-struct Plan {
+struct NodeSpec {
     id: u64,
     called: u64,
     start: u64,
@@ -108,9 +109,9 @@ struct Plan {
     stall: Duration,
 }
 
-fn plan(id: u64) -> Plan {
+fn plan(id: u64) -> NodeSpec {
     let listen = "127.0.0.1:0".parse().expect("an address");
-    Plan {
+    NodeSpec {
         id,
         called: id,
         start: 1,
@@ -124,7 +125,7 @@ fn plan(id: u64) -> Plan {
     }
 }
 
-fn start(plan: Plan) -> Node {
+fn start(plan: NodeSpec) -> Node {
     LazyLock::force(&LOG);
     let clock = move || {
         let now = Wall(wall().0.saturating_add_signed(plan.clock_ahead));
@@ -132,7 +133,7 @@ fn start(plan: Plan) -> Node {
         now
     };
     let secret = Secret::from_bytes([plan.secret; 32]);
-    let trust = Trust::new(ClusterId(plan.cluster), &secret, NodeId(plan.id), clock());
+    let trust = TlsIdentity::new(ClusterId(plan.cluster), &secret, NodeId(plan.id), clock());
     let ended = Vec::from_iter(
         plan.ended
             .iter()
@@ -165,14 +166,14 @@ fn node(id: u64) -> Node {
 }
 
 impl Node {
-    async fn next(&mut self) -> Incoming {
+    async fn next(&mut self) -> TransportEvent {
         soon(self.incoming.recv())
             .await
             .expect("the transport lives")
     }
 
     /// Waits for the next report that `pick` accepts, and drops earlier ones.
-    async fn until<T>(&mut self, pick: impl Fn(Incoming) -> Option<T>) -> T {
+    async fn until<T>(&mut self, pick: impl Fn(TransportEvent) -> Option<T>) -> T {
         loop {
             if let Some(found) = pick(self.next().await) {
                 return found;
@@ -182,22 +183,25 @@ impl Node {
 
     async fn connected(&mut self) -> NodeId {
         self.until(|incoming| match incoming {
-            Incoming::Connected { peer } => Some(peer.node),
+            TransportEvent::Connected { peer } => Some(peer.node),
             _ => None,
         })
         .await
     }
 
-    async fn closed(&mut self) -> (NodeId, Ending) {
+    async fn closed(&mut self) -> (NodeId, CloseReason) {
         self.until(|incoming| match incoming {
-            Incoming::Closed { node, how, .. } => Some((node, how)),
+            TransportEvent::Closed { node, how, .. } => Some((node, how)),
             _ => None,
         })
         .await
     }
 
     async fn dial(&self, to: &Self) -> Result<NodeId, DialError> {
-        self.transport.dial(to.at, SOON).await.map(|peer| peer.node)
+        self.transport
+            .dial(to.at, TEST_TIMEOUT)
+            .await
+            .map(|peer| peer.node)
     }
 }
 
@@ -207,7 +211,9 @@ fn unused() -> SocketAddr {
 }
 
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, work).await.expect("in time")
+    tokio::time::timeout(TEST_TIMEOUT, work)
+        .await
+        .expect("in time")
 }
 
 /// Echoes calls and ignores everything else until the node is dropped.
@@ -215,7 +221,7 @@ fn serve(mut node: Node) -> Transport {
     let transport = node.transport.clone();
     tokio::spawn(async move {
         while let Some(incoming) = node.incoming.recv().await {
-            if let Incoming::Call { bytes, reply, .. } = incoming {
+            if let TransportEvent::Call { bytes, reply, .. } = incoming {
                 reply.send(bytes);
             }
         }
@@ -227,8 +233,8 @@ fn serve(mut node: Node) -> Transport {
 async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
     for listen in ["127.0.0.1:0", "[::1]:0"] {
         let listen: SocketAddr = listen.parse().expect("an address");
-        let mut one = start(Plan { listen, ..plan(1) });
-        let mut two = start(Plan { listen, ..plan(2) });
+        let mut one = start(NodeSpec { listen, ..plan(1) });
+        let mut two = start(NodeSpec { listen, ..plan(2) });
         assert!(
             one.transport
                 .send_datagram(two.id, two.at, Bytes::from_static(b"probe"))
@@ -236,7 +242,7 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
         assert_eq!(two.connected().await, one.id);
         assert_eq!(one.connected().await, two.id);
         match two.next().await {
-            Incoming::Datagram { from, bytes } => {
+            TransportEvent::Datagram { from, bytes } => {
                 assert_eq!((from, &*bytes), (one.id, &b"probe"[..]))
             }
             other => panic!("{other:?}"),
@@ -245,14 +251,16 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
             .push(one.id, one.at, Bytes::from_static(b"rows"))
             .expect("taken");
         match one.next().await {
-            Incoming::Push { from, bytes } => assert_eq!((from, &*bytes), (two.id, &b"rows"[..])),
+            TransportEvent::Push { from, bytes } => {
+                assert_eq!((from, &*bytes), (two.id, &b"rows"[..]))
+            }
             other => panic!("{other:?}"),
         }
         let one_transport = one.transport.clone();
-        let call = one_transport.call(two.id, two.at, Bytes::from_static(b"what?"), SOON);
+        let call = one_transport.call(two.id, two.at, Bytes::from_static(b"what?"), TEST_TIMEOUT);
         let answer = async {
             match two.next().await {
-                Incoming::Call { from, bytes, reply } => {
+                TransportEvent::Call { from, bytes, reply } => {
                     assert_eq!((from, &*bytes), (one.id, &b"what?"[..]));
                     reply.send(Bytes::from_static(b"that"));
                 }
@@ -266,7 +274,7 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
         let views = one.transport.connections();
         assert_eq!(
             (views.len(), views[0].node, views[0].kind),
-            (1, two.id, Kind::Control)
+            (1, two.id, ConnectionKind::Control)
         );
     }
 }
@@ -282,7 +290,7 @@ async fn the_largest_datagram_arrives_and_a_larger_one_is_refused() {
     );
     let got = two
         .until(|incoming| match incoming {
-            Incoming::Datagram { bytes, .. } => Some(bytes.len()),
+            TransportEvent::Datagram { bytes, .. } => Some(bytes.len()),
             _ => None,
         })
         .await;
@@ -294,14 +302,18 @@ async fn the_largest_datagram_arrives_and_a_larger_one_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_is_described_as_it_introduced_itself_with_the_offset_of_its_clock() {
+async fn peer_info_matches_its_hello_and_includes_clock_offset() {
     let one = node(1);
-    let two = start(Plan {
+    let two = start(NodeSpec {
         clock_ahead: 60_000,
         start: 9,
         ..plan(2)
     });
-    let peer = one.transport.dial(two.at, SOON).await.expect("connected");
+    let peer = one
+        .transport
+        .dial(two.at, TEST_TIMEOUT)
+        .await
+        .expect("connected");
     assert_eq!(
         (peer.node, peer.name.as_str(), peer.start),
         (two.id, "node-2", 9)
@@ -317,22 +329,26 @@ async fn a_peer_is_described_as_it_introduced_itself_with_the_offset_of_its_cloc
 #[tokio::test]
 async fn a_slow_handshake_is_not_clock_skew() {
     let [one, mut two] = [1, 2].map(|id| {
-        start(Plan {
+        start(NodeSpec {
             stall: Duration::from_millis(100),
             ..plan(id)
         })
     });
-    let dialled = one.transport.dial(two.at, SOON).await.expect("connected");
-    let Some(Incoming::Connected { peer: accepted }) = two.incoming.recv().await else {
+    let dialled = one
+        .transport
+        .dial(two.at, TEST_TIMEOUT)
+        .await
+        .expect("connected");
+    let Some(TransportEvent::Connected { peer: accepted }) = two.incoming.recv().await else {
         panic!("the connection is reported first");
     };
     assert_eq!((dialled.clock_offset_ms, accepted.clock_offset_ms), (0, 0));
 }
 
 #[tokio::test]
-async fn only_a_peer_that_had_the_secret_can_say_that_it_has_ended() {
+async fn only_a_peer_that_had_the_secret_can_report_it_expired() {
     let rotated = |id, ended| {
-        start(Plan {
+        start(NodeSpec {
             secret: 20,
             ended,
             ..plan(id)
@@ -344,10 +360,10 @@ async fn only_a_peer_that_had_the_secret_can_say_that_it_has_ended() {
         Err(DialError::OtherSecret)
     );
     assert_eq!(peer.dial(&late).await, Err(DialError::OtherSecret));
-    assert_eq!(late.dial(&peer).await, Err(DialError::SecretEnded));
+    assert_eq!(late.dial(&peer).await, Err(DialError::SecretExpired));
     let report = late.incoming.recv().await;
     assert!(
-        matches!(report, Some(Incoming::SecretEnded { by }) if by == peer.at),
+        matches!(report, Some(TransportEvent::SecretExpired { by }) if by == peer.at),
         "{report:?}"
     );
     assert_eq!(rotated(4, vec![1]).dial(&peer).await, Ok(peer.id));
@@ -356,7 +372,7 @@ async fn only_a_peer_that_had_the_secret_can_say_that_it_has_ended() {
 #[tokio::test]
 async fn another_secret_is_refused_and_explained_on_both_sides() {
     let one = node(1);
-    let two = start(Plan {
+    let two = start(NodeSpec {
         secret: 2,
         ..plan(2)
     });
@@ -373,7 +389,7 @@ async fn another_secret_is_refused_and_explained_on_both_sides() {
 #[tokio::test]
 async fn another_cluster_is_refused_and_explained_on_both_sides() {
     let one = node(1);
-    let two = start(Plan {
+    let two = start(NodeSpec {
         cluster: 2,
         ..plan(2)
     });
@@ -392,11 +408,11 @@ async fn clocks_that_differ_by_months_are_named_as_the_cause_on_both_sides() {
     let days = i64::try_from(DAY).expect("fits");
     for clock_ahead in [-90 * days, 90 * days] {
         let one = node(1);
-        let two = start(Plan {
+        let two = start(NodeSpec {
             clock_ahead,
             ..plan(2)
         });
-        assert_eq!(one.dial(&two).await, Err(DialError::Clocks));
+        assert_eq!(one.dial(&two).await, Err(DialError::ClockSkew));
         until_logged(&["cannot connect to", &two.at.to_string(), "set the time"]).await;
         until_logged(&[
             "refused a connection from",
@@ -414,7 +430,7 @@ async fn an_expired_certificate_is_renewed() {
     two.transport
         .renew(Wall(wall().0 - 60 * DAY))
         .expect("renewed");
-    assert_eq!(one.dial(&two).await, Err(DialError::Clocks));
+    assert_eq!(one.dial(&two).await, Err(DialError::ClockSkew));
     two.transport.renew(wall()).expect("renewed");
     assert_eq!(one.dial(&two).await, Ok(two.id));
 }
@@ -422,7 +438,7 @@ async fn an_expired_certificate_is_renewed() {
 #[tokio::test]
 async fn a_node_whose_id_differs_from_its_certificate_is_refused() {
     let mut one = node(1);
-    let forger = start(Plan {
+    let forger = start(NodeSpec {
         called: 3,
         ..plan(2)
     });
@@ -451,7 +467,7 @@ async fn another_node_at_the_address_of_a_known_one_is_not_mistaken_for_it() {
     let (one, two) = (node(1), node(2));
     let error = one
         .transport
-        .call(NodeId(7), two.at, Bytes::new(), SOON)
+        .call(NodeId(7), two.at, Bytes::new(), TEST_TIMEOUT)
         .await
         .expect_err("refused");
     assert_eq!(
@@ -464,7 +480,7 @@ async fn another_node_at_the_address_of_a_known_one_is_not_mistaken_for_it() {
     // After the failure the address is not dialled again at once.
     let error = one
         .transport
-        .call(NodeId(7), two.at, Bytes::new(), SOON)
+        .call(NodeId(7), two.at, Bytes::new(), TEST_TIMEOUT)
         .await
         .expect_err("refused");
     assert_eq!(error, CallError::Dial(DialError::Backoff));
@@ -478,14 +494,14 @@ async fn a_banned_node_learns_of_it_and_may_come_back_when_the_list_is_cleared()
     one.transport.ban(two.id);
     let (_, how) = two.closed().await;
     assert!(
-        matches!(&how, Ending::Failed(why) if why.contains("was removed from the cluster")),
+        matches!(&how, CloseReason::Failed(why) if why.contains("was removed from the cluster")),
         "{how}"
     );
     assert_eq!(one.closed().await.0, two.id);
-    assert_eq!(two.dial(&one).await, Err(DialError::BannedHere));
+    assert_eq!(two.dial(&one).await, Err(DialError::BannedLocally));
     assert_eq!(
         one.transport.push(two.id, two.at, Bytes::new()),
-        Err(PushError::Dial(DialError::BannedThere(two.id)))
+        Err(PushError::Dial(DialError::BannedByPeer(two.id)))
     );
     until_logged(&["cannot connect to", &one.at.to_string(), "node rm"]).await;
     one.transport.set_banned(BTreeSet::new());
@@ -495,12 +511,12 @@ async fn a_banned_node_learns_of_it_and_may_come_back_when_the_list_is_cleared()
 #[tokio::test]
 async fn the_own_address_and_a_copied_data_directory_give_different_errors() {
     let one = node(1);
-    assert_eq!(one.dial(&one).await, Err(DialError::Myself));
-    let copy = start(Plan {
+    assert_eq!(one.dial(&one).await, Err(DialError::SelfConnection));
+    let copy = start(NodeSpec {
         start: 2,
         ..plan(1)
     });
-    assert_eq!(copy.dial(&one).await, Err(DialError::Copied));
+    assert_eq!(copy.dial(&one).await, Err(DialError::DuplicateNodeId));
     until_logged(&[
         "refused a connection from",
         &copy.at.to_string(),
@@ -510,7 +526,7 @@ async fn the_own_address_and_a_copied_data_directory_give_different_errors() {
 }
 
 #[tokio::test]
-async fn a_copy_is_refused_while_the_original_answers_and_let_in_when_that_one_is_gone() {
+async fn clone_is_rejected_until_the_original_is_gone() {
     let (one, far) = (node(1), node(3));
     let original = node(2);
     original.dial(&one).await.expect("connected");
@@ -518,30 +534,30 @@ async fn a_copy_is_refused_while_the_original_answers_and_let_in_when_that_one_i
     let member = (1, original.at);
     far.transport.set_members([(original.id, member)].into());
     let original = serve(original);
-    let mut copy = start(Plan {
+    let mut copy = start(NodeSpec {
         start: 2,
         ..plan(2)
     });
     for peer in [&one, &far] {
-        let asked = copy.transport.introduce(peer.at, SOON).await;
-        assert_eq!(asked, Err(DialError::Copied));
-        assert_eq!(copy.dial(peer).await, Err(DialError::Copied));
+        let asked = copy.transport.introduce(peer.at, TEST_TIMEOUT).await;
+        assert_eq!(asked, Err(DialError::DuplicateNodeId));
+        assert_eq!(copy.dial(peer).await, Err(DialError::DuplicateNodeId));
         for _ in 0..2 {
             let by = copy.until(|incoming| match incoming {
-                Incoming::Copied { by } => Some(by),
+                TransportEvent::DuplicateNodeId { by } => Some(by),
                 _ => None,
             });
             assert_eq!(by.await, peer.at);
         }
     }
-    original.goodbye(SOON).await;
+    original.goodbye(TEST_TIMEOUT).await;
     original.release_port().expect("another port");
     assert_eq!(copy.dial(&one).await, Ok(one.id));
     assert_eq!(copy.dial(&far).await, Ok(far.id));
 }
 
 #[tokio::test]
-async fn when_both_dial_one_connection_stays_and_no_message_is_lost() {
+async fn simultaneous_dial_keeps_one_connection_and_loses_no_message() {
     let (one, mut two) = (node(1), node(2));
     for round in 0..20 {
         one.transport
@@ -557,8 +573,8 @@ async fn when_both_dial_one_connection_stays_and_no_message_is_lost() {
     while rounds.len() < 20 {
         rounds.insert(
             two.until(|incoming| match incoming {
-                Incoming::Push { bytes, .. } => Some(bytes),
-                Incoming::Closed { how, .. } => panic!("closed: {how}"),
+                TransportEvent::Push { bytes, .. } => Some(bytes),
+                TransportEvent::Closed { how, .. } => panic!("closed: {how}"),
                 _ => None,
             })
             .await,
@@ -571,7 +587,7 @@ async fn when_both_dial_one_connection_stays_and_no_message_is_lost() {
     .await;
     while let Ok(incoming) = two.incoming.try_recv() {
         assert!(
-            !matches!(incoming, Incoming::Closed { .. }),
+            !matches!(incoming, TransportEvent::Closed { .. }),
             "the spare connections end unseen"
         );
     }
@@ -589,7 +605,7 @@ async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
         .expect("taken");
     let got = two
         .until(|incoming| match incoming {
-            Incoming::Push { bytes, .. } => Some(bytes),
+            TransportEvent::Push { bytes, .. } => Some(bytes),
             _ => None,
         })
         .await;
@@ -600,12 +616,15 @@ async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
         one.transport.push(two.id, two.at, longer.clone()),
         Err(PushError::TooLong(MESSAGE_MAX + 1))
     );
-    let refused = one.transport.call(two.id, two.at, longer, SOON).await;
+    let refused = one
+        .transport
+        .call(two.id, two.at, longer, TEST_TIMEOUT)
+        .await;
     assert_eq!(refused, Err(CallError::TooLong(MESSAGE_MAX + 1)));
     let two = serve(two);
     assert_eq!(
         one.transport
-            .call(NodeId(2), two.local_addr(), long.clone(), SOON)
+            .call(NodeId(2), two.local_addr(), long.clone(), TEST_TIMEOUT)
             .await,
         Ok(long)
     );
@@ -622,14 +641,17 @@ async fn a_call_without_an_answer_ends_by_its_deadline_or_when_the_reply_is_drop
     };
     let first = call(b"first", Duration::from_millis(300)).await;
     assert_eq!(first, Err(CallError::Deadline));
-    let second = call(b"second", SOON);
+    let second = call(b"second", TEST_TIMEOUT);
     // The first call may never have arrived.
     let drops = two.until(|incoming| match incoming {
-        Incoming::Call { bytes, .. } => (&*bytes == b"second").then_some(()),
+        TransportEvent::Call { bytes, .. } => (&*bytes == b"second").then_some(()),
         _ => None,
     });
     let (second, ()) = tokio::join!(second, drops);
-    assert!(matches!(second, Err(CallError::NoAnswer(_))), "{second:?}");
+    assert!(
+        matches!(second, Err(CallError::NoResponse(_))),
+        "{second:?}"
+    );
 }
 
 #[tokio::test]
@@ -648,7 +670,7 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
                 .map(|view| view.bytes_out)
                 .sum::<u64>()
                 .max(sent);
-            if let Ok(Incoming::Closed { how, .. }) = one.incoming.try_recv() {
+            if let Ok(TransportEvent::Closed { how, .. }) = one.incoming.try_recv() {
                 return how;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -661,7 +683,7 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
         "{sent} bytes were taken from a peer whose messages nobody reads"
     );
     assert!(
-        matches!(&how, Ending::Failed(why) if why.contains("took nothing")),
+        matches!(&how, CloseReason::Failed(why) if why.contains("took nothing")),
         "{how}"
     );
     until_logged(&[
@@ -720,7 +742,7 @@ async fn random_and_truncated_packets_disturb_no_connection() {
             NodeId(2),
             two.local_addr(),
             Bytes::from_static(b"well?"),
-            SOON,
+            TEST_TIMEOUT,
         )
         .await;
     assert_eq!(answer.as_deref(), Ok(&b"well?"[..]));
@@ -729,7 +751,7 @@ async fn random_and_truncated_packets_disturb_no_connection() {
 #[tokio::test]
 async fn data_streams_have_a_connection_of_their_own_and_work_in_both_directions() {
     let (one, two) = (node(1), node(2));
-    let out = one.transport.open_data(two.id, two.at, SOON).await;
+    let out = one.transport.open_data(two.id, two.at, TEST_TIMEOUT).await;
     let (mut answer, mut out) = out.expect("a stream").into_halves();
     out.write_all(b"request").await.expect("written");
     out.shutdown().await.expect("ended");
@@ -745,24 +767,27 @@ async fn data_streams_have_a_connection_of_their_own_and_work_in_both_directions
     answer.read_to_string(&mut text).await.expect("read");
     assert_eq!(text, "response");
     // The other side opens a stream on the same connection.
-    let back = two.transport.open_data(one.id, one.at, SOON).await;
+    let back = two.transport.open_data(one.id, one.at, TEST_TIMEOUT).await;
     let (_answer, mut back) = back.expect("a stream").into_halves();
     back.write_all(b"!").await.expect("written");
     let (from, _stream) = soon(one.transport.accept_data()).await.expect("a stream");
     assert_eq!(from, two.id);
-    let kinds: Vec<Kind> = one
+    let kinds: Vec<ConnectionKind> = one
         .transport
         .connections()
         .iter()
         .map(|view| view.kind)
         .collect();
-    assert_eq!(kinds, [Kind::Data]);
+    assert_eq!(kinds, [ConnectionKind::Data]);
     one.transport.ban(two.id);
     let ended = || one.transport.connections().is_empty() && two.transport.connections().is_empty();
     eventually("the data connection of a banned node ends", ended).await;
     assert_eq!(
-        two.transport.open_data(one.id, one.at, SOON).await.err(),
-        Some(DialError::BannedHere)
+        two.transport
+            .open_data(one.id, one.at, TEST_TIMEOUT)
+            .await
+            .err(),
+        Some(DialError::BannedLocally)
     );
 }
 
@@ -771,21 +796,29 @@ async fn opening_a_stream_to_an_unreachable_node_fails_at_once_until_it_is_reach
     let one = node(1);
     let free = unused();
     one.transport
-        .call(NodeId(2), free, Bytes::new(), SOON)
+        .call(NodeId(2), free, Bytes::new(), TEST_TIMEOUT)
         .await
         .expect_err("nobody is there");
     for _ in 0..3 {
         assert_eq!(
-            one.transport.open_data(NodeId(2), free, SOON).await.err(),
+            one.transport
+                .open_data(NodeId(2), free, TEST_TIMEOUT)
+                .await
+                .err(),
             Some(DialError::Backoff)
         );
     }
-    let _two = start(Plan {
+    let _two = start(NodeSpec {
         listen: free,
         ..plan(2)
     });
     for _ in 0..1_000 {
-        if one.transport.open_data(NodeId(2), free, SOON).await.is_ok() {
+        if one
+            .transport
+            .open_data(NodeId(2), free, TEST_TIMEOUT)
+            .await
+            .is_ok()
+        {
             return;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -801,7 +834,10 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     // If the machine is so busy that a round trip takes half a second, the connection ends before
     // it counts as silent. In that case try again.
     let (_stream, _there, mut silence) = loop {
-        let stream = one.transport.open_data(two.id, relay.address, SOON).await;
+        let stream = one
+            .transport
+            .open_data(two.id, relay.address, TEST_TIMEOUT)
+            .await;
         let stream = stream.expect("a stream");
         let mut silence = stream.silence();
         let (receive, mut stream) = stream.into_halves();
@@ -826,7 +862,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     };
     assert_eq!(
         one.transport
-            .open_data(two.id, relay.address, SOON)
+            .open_data(two.id, relay.address, TEST_TIMEOUT)
             .await
             .err(),
         Some(DialError::Silent)
@@ -836,7 +872,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
         .await
         .expect("it is still open");
     one.transport
-        .open_data(two.id, relay.address, SOON)
+        .open_data(two.id, relay.address, TEST_TIMEOUT)
         .await
         .expect("a stream");
 
@@ -844,7 +880,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     // once.
     weather.set_loss(1000);
     eventually("it ends", || one.transport.connections().is_empty()).await;
-    let again = || one.transport.open_data(two.id, relay.address, SOON);
+    let again = || one.transport.open_data(two.id, relay.address, TEST_TIMEOUT);
     let mut error = again().await.err();
     if error == Some(DialError::TimedOut) {
         // On a busy machine the connection may have ended before it counted as silent.
@@ -855,7 +891,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     for _ in 0..1_000 {
         if one
             .transport
-            .open_data(two.id, relay.address, SOON)
+            .open_data(two.id, relay.address, TEST_TIMEOUT)
             .await
             .is_ok()
         {
@@ -872,7 +908,10 @@ async fn streams_fail_fast_after_a_handshake_timeout() {
     let black_hole = UdpSocket::bind("127.0.0.1:0").expect("loopback");
     let address = black_hole.local_addr().expect("bound");
     for expected in [DialError::TimedOut, DialError::Backoff] {
-        let opened = one.transport.open_data(NodeId(2), address, SOON).await;
+        let opened = one
+            .transport
+            .open_data(NodeId(2), address, TEST_TIMEOUT)
+            .await;
         assert_eq!(opened.err(), Some(expected));
     }
 }
@@ -880,7 +919,7 @@ async fn streams_fail_fast_after_a_handshake_timeout() {
 #[tokio::test]
 async fn a_stream_that_is_idle_for_long_stays_open() {
     let (one, two) = (node(1), node(2));
-    let out = one.transport.open_data(two.id, two.at, SOON).await;
+    let out = one.transport.open_data(two.id, two.at, TEST_TIMEOUT).await;
     let (mut answer, mut out) = out.expect("a stream").into_halves();
     out.write_all(b"slow?").await.expect("written");
     out.shutdown().await.expect("ended");
@@ -896,13 +935,13 @@ async fn a_stream_that_is_idle_for_long_stays_open() {
 }
 
 #[tokio::test]
-async fn a_goodbye_reaches_all_peers_and_no_connection_is_accepted_afterwards() {
+async fn graceful_close_reaches_all_peers_and_stops_accepting() {
     let (one, mut two, mut three) = (node(1), node(2), node(3));
     one.dial(&two).await.expect("connected");
     three.dial(&one).await.expect("connected");
-    one.transport.goodbye(SOON).await;
-    assert_eq!(two.closed().await, (one.id, Ending::Goodbye));
-    assert_eq!(three.closed().await, (one.id, Ending::Goodbye));
+    one.transport.goodbye(TEST_TIMEOUT).await;
+    assert_eq!(two.closed().await, (one.id, CloseReason::Goodbye));
+    assert_eq!(three.closed().await, (one.id, CloseReason::Goodbye));
     assert!(!one.transport.send_datagram(two.id, two.at, Bytes::new()));
     assert_eq!(one.dial(&two).await, Err(DialError::Stopping));
     assert!(
@@ -914,7 +953,7 @@ async fn a_goodbye_reaches_all_peers_and_no_connection_is_accepted_afterwards() 
 }
 
 #[tokio::test]
-async fn messages_sent_before_a_goodbye_arrive() {
+async fn messages_sent_before_graceful_close_arrive() {
     let (one, mut two) = (node(1), node(2));
     for _ in 0..5 {
         one.transport
@@ -926,13 +965,13 @@ async fn messages_sent_before_a_goodbye_arrive() {
         one.transport
             .send_datagram(two.id, two.at, Bytes::from_static(b"I leave"))
     );
-    one.transport.goodbye(SOON).await;
+    one.transport.goodbye(TEST_TIMEOUT).await;
     let (mut pushes, mut datagrams) = (0, 0);
     loop {
         match two.next().await {
-            Incoming::Push { .. } => pushes += 1,
-            Incoming::Datagram { .. } => datagrams += 1,
-            Incoming::Closed { how, .. } => break assert_eq!(how, Ending::Goodbye),
+            TransportEvent::Push { .. } => pushes += 1,
+            TransportEvent::Datagram { .. } => datagrams += 1,
+            TransportEvent::Closed { how, .. } => break assert_eq!(how, CloseReason::Goodbye),
             _ => {}
         }
     }
@@ -944,14 +983,17 @@ async fn a_closed_port_is_detected_before_the_deadline() {
     let one = node(1);
     let gone = unused();
     assert_eq!(
-        one.transport.dial(gone, SOON).await.map(|peer| peer.node),
-        Err(DialError::NobodyThere)
+        one.transport
+            .dial(gone, TEST_TIMEOUT)
+            .await
+            .map(|peer| peer.node),
+        Err(DialError::PortClosed)
     );
     assert!(one.transport.push(NodeId(9), gone, Bytes::new()).is_ok());
     let mut one = one;
     assert!(matches!(
         one.next().await,
-        Incoming::PushFailed { node: NodeId(9) }
+        TransportEvent::PushFailed { node: NodeId(9) }
     ));
 }
 
@@ -960,17 +1002,20 @@ async fn an_address_of_the_other_family_is_refused_with_an_explanation() {
     let one = node(1);
     let error = one
         .transport
-        .dial("[::1]:9".parse().expect("an address"), SOON)
+        .dial("[::1]:9".parse().expect("an address"), TEST_TIMEOUT)
         .await
         .expect_err("refused");
     assert!(matches!(error, DialError::Address { .. }), "{error}");
-    let both = start(Plan {
+    let both = start(NodeSpec {
         listen: "[::]:0".parse().expect("an address"),
         ..plan(2)
     });
     let at = SocketAddr::new("127.0.0.1".parse().expect("an address"), both.at.port());
     assert_eq!(
-        one.transport.dial(at, SOON).await.map(|peer| peer.seen),
+        one.transport
+            .dial(at, TEST_TIMEOUT)
+            .await
+            .map(|peer| peer.seen),
         Ok(at)
     );
 }
@@ -986,7 +1031,7 @@ async fn run_child(arguments: &str) {
     // The kernel completes the handshakes, so no accept loop is needed.
     let http = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let http_port = http.local_addr().expect("bound").port();
-    let child = start(Plan {
+    let child = start(NodeSpec {
         listen,
         http: http_port,
         start: number.parse().expect("a number"),
@@ -1095,32 +1140,41 @@ async fn a_killed_process_is_detected_by_the_next_packet_to_it() {
     }
     let mut child = Child::new();
     let mut one = node(1);
-    one.transport.dial(child.at, SOON).await.expect("connected");
+    one.transport
+        .dial(child.at, TEST_TIMEOUT)
+        .await
+        .expect("connected");
     until_quiescent(&one).await;
     child.kill();
     assert!(
         one.transport
             .send_datagram(NodeId(2), child.at, Bytes::from_static(b"probe"))
     );
-    assert_eq!(one.closed().await, (NodeId(2), Ending::Reset));
+    assert_eq!(one.closed().await, (NodeId(2), CloseReason::Reset));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_end_of_a_watched_process_is_detected_without_any_packet() {
     let mut child = Child::new();
     let mut one = node(1);
-    one.transport.dial(child.at, SOON).await.expect("connected");
+    one.transport
+        .dial(child.at, TEST_TIMEOUT)
+        .await
+        .expect("connected");
     one.transport.watch(&[NodeId(2)].into());
     until_quiescent(&one).await;
     child.kill();
-    assert_eq!(one.closed().await, (NodeId(2), Ending::Reset));
+    assert_eq!(one.closed().await, (NodeId(2), CloseReason::Reset));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_process_is_not_reported_as_crashed() {
     let child = Child::new();
     let mut one = node(1);
-    one.transport.dial(child.at, SOON).await.expect("connected");
+    one.transport
+        .dial(child.at, TEST_TIMEOUT)
+        .await
+        .expect("connected");
     assert_eq!(one.connected().await, NodeId(2));
     child.signal("STOP");
     // Several port checks fit into this window.
@@ -1134,7 +1188,10 @@ async fn a_paused_process_is_not_reported_as_crashed() {
 async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
     let mut child = Child::new();
     let mut one = node(1);
-    one.transport.dial(child.at, SOON).await.expect("connected");
+    one.transport
+        .dial(child.at, TEST_TIMEOUT)
+        .await
+        .expect("connected");
     until_quiescent(&one).await;
     child.kill();
     let child = Child::at(child.at.port(), 2);
@@ -1144,16 +1201,21 @@ async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
         one.transport
             .send_datagram(NodeId(2), child.at, vec![0; 100].into())
     );
-    assert_eq!(one.closed().await, (NodeId(2), Ending::Reset));
+    assert_eq!(one.closed().await, (NodeId(2), CloseReason::Reset));
     println!("reset after {:?}", before.elapsed().unwrap_or_default());
     let answer = one
         .transport
-        .call(NodeId(2), child.at, Bytes::from_static(b"again"), SOON)
+        .call(
+            NodeId(2),
+            child.at,
+            Bytes::from_static(b"again"),
+            TEST_TIMEOUT,
+        )
         .await;
     assert_eq!(answer.as_deref(), Ok(&b"again"[..]));
     let peer = one
         .until(|incoming| match incoming {
-            Incoming::Connected { peer } => Some(peer),
+            TransportEvent::Connected { peer } => Some(peer),
             _ => None,
         })
         .await;
@@ -1166,12 +1228,12 @@ async fn a_new_process_that_dials_first_replaces_the_connection_of_the_old_one()
     let old = node(2);
     old.dial(&one).await.expect("connected");
     assert_eq!(one.connected().await, old.id);
-    let new = start(Plan {
+    let new = start(NodeSpec {
         start: 2,
         ..plan(2)
     });
     new.dial(&one).await.expect("connected");
-    assert_eq!(one.closed().await, (old.id, Ending::Reset));
+    assert_eq!(one.closed().await, (old.id, CloseReason::Reset));
     assert_eq!(one.connected().await, new.id);
     assert_eq!(one.transport.connections().len(), 1);
     assert_eq!(one.transport.connections()[0].address, new.at);

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, free_port};
 use crate::support::sample;
-use crate::support::successor::Successor;
-use crate::support::visitors::{all_served, under_load};
+use crate::support::successor::SuccessorProcess;
 
 fn put(daemon: &Daemon) {
     let component = json!({"command": [sample::testapp()], "concurrency": 100});
@@ -37,8 +37,8 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
         let mut successor = None;
         let answers = under_load(&[daemon.http; 4], "/", || {
             daemon.signal("USR2");
-            successor = Some(Successor::of(&daemon));
-            daemon.until("it answers", || daemon.answers());
+            successor = Some(SuccessorProcess::of(&daemon));
+            daemon.until("it answers", || daemon.is_responsive());
         });
         let after = daemon.instances();
         assert_eq!(
@@ -100,8 +100,8 @@ fn jobs_run_once_although_their_daemon_is_replaced_and_then_killed() {
     };
     daemon.until("the jobs run", || have_said("begin\n"));
     daemon.signal("USR2");
-    let successor = Successor::of(&daemon);
-    daemon.until("it answers", || daemon.answers());
+    let successor = SuccessorProcess::of(&daemon);
+    daemon.until("it answers", || daemon.is_responsive());
     successor.signal("KILL");
     daemon.until("it is gone", || !successor.lives());
     let mut before = daemon;
@@ -132,8 +132,8 @@ fn a_cluster_whose_daemons_are_replaced_in_turn_answers_every_request_at_every_n
     let answers = under_load(&entrances, "/", || {
         for node in &cluster.nodes {
             node.signal("USR2");
-            successors.push(Successor::of(node));
-            node.until("it answers", || node.answers());
+            successors.push(SuccessorProcess::of(node));
+            node.until("it answers", || node.is_responsive());
             cluster.all_alive();
         }
     });
@@ -167,7 +167,7 @@ fn no_port_of_a_daemon_is_free_for_others_while_it_is_replaced() {
         assert!(UnixStream::connect(&socket).is_ok(), "the unix socket");
         daemon.log().matches("serving node=").count() == 2
     });
-    let successor = Successor::of(&daemon);
+    let successor = SuccessorProcess::of(&daemon);
     assert_eq!(daemon.api("GET", "/v1/nodes", "").0, 200);
     successor.signal("TERM");
     daemon.until("it has ended", || !successor.lives());
@@ -175,7 +175,7 @@ fn no_port_of_a_daemon_is_free_for_others_while_it_is_replaced() {
 }
 
 #[test]
-fn a_port_opens_on_fewer_addresses_and_on_more_when_the_daemon_is_replaced() {
+fn upgrade_can_narrow_and_widen_a_bind_address() {
     let port = free_port();
     let dir = std::env::temp_dir().join(format!("maelstrom-addresses-{port}"));
     std::fs::create_dir_all(&dir).expect("a directory");
@@ -191,7 +191,7 @@ fn a_port_opens_on_fewer_addresses_and_on_more_when_the_daemon_is_replaced() {
     assert!(accepts(1) && accepts(2));
     listen_on("127.0.0.1");
     daemon.signal("USR2");
-    let first = Successor::of(&daemon);
+    let first = SuccessorProcess::of(&daemon);
     daemon.until("one address is left", || accepts(1) && !accepts(2));
     listen_on("0.0.0.0");
     first.signal("USR2");
@@ -199,7 +199,7 @@ fn a_port_opens_on_fewer_addresses_and_on_more_when_the_daemon_is_replaced() {
     // The second successor is only logged after the first exits, and would otherwise outlive the
     // test.
     daemon.until("the first successor has ended", || !first.lives());
-    drop(Successor::of(&daemon));
+    drop(SuccessorProcess::of(&daemon));
 }
 
 /// Runs a daemon in this process, with an extra listener that fails in the mode read from stdin.
@@ -275,7 +275,7 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
     use std::os::unix::net::UnixDatagram;
     use std::process::Command;
 
-    use crate::support::daemon::{CLOUD, PATIENCE};
+    use crate::support::daemon::{AWS_TEST_ENV, TEST_TIMEOUT};
 
     let sockets = tempfile::tempdir().expect("a directory");
     let path = sockets.path().join("notify");
@@ -289,7 +289,7 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
         }
     });
     let wait_for = |text: &str| {
-        let mut all = std::iter::from_fn(|| notifications.recv_timeout(PATIENCE).ok());
+        let mut all = std::iter::from_fn(|| notifications.recv_timeout(TEST_TIMEOUT).ok());
         assert!(all.any(|one| one.starts_with(text.as_bytes())), "no {text}");
     };
     let dir = crate::support::cluster::dir("watchdog");
@@ -299,7 +299,7 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
             .args(["-c", "export WATCHDOG_PID=$$; exec \"$@\"", "sh"])
             .arg(command.get_program())
             .args(command.get_args())
-            .envs(CLOUD)
+            .envs(AWS_TEST_ENV)
             .envs([("MAEL_RUN_AS", "root"), ("WATCHDOG_USEC", "400000")])
             .env("NOTIFY_SOCKET", &path)
             .stdin(std::process::Stdio::null())
@@ -316,7 +316,7 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
     );
 
     daemon.signal("USR2");
-    let successor = Successor::of(&daemon);
+    let successor = SuccessorProcess::of(&daemon);
     assert_eq!(daemon.wait(), Some(0));
 
     let mut request = TcpStream::connect(daemon.http).expect("it accepts");

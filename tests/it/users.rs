@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::support::assert_root;
 use crate::support::cluster::dir;
 use crate::support::daemon::Daemon;
-use crate::support::laptop::assert_has;
 use crate::support::maelctl::{code_and_text, expect};
+use crate::support::workstation::assert_has;
 
 /// A node with the default rule for users.
 pub(crate) fn node(test: &str) -> Daemon {
@@ -32,7 +32,7 @@ fn run(node: &Daemon, name: &str, script: &str, more: &serde_json::Value) -> Str
 
 #[test]
 #[ignore = "requires root"]
-fn a_program_reads_nothing_of_its_node_or_of_another_program_and_the_api_refuses_it() {
+fn process_is_isolated_from_node_other_processes_and_api() {
     assert_root();
     let node = node("users");
     expect(0, &node, "cfg put OWN=mine --secret");
@@ -75,7 +75,7 @@ fn a_program_reads_nothing_of_its_node_or_of_another_program_and_the_api_refuses
 
 #[test]
 #[ignore = "requires root"]
-fn a_program_that_writes_in_a_folder_of_root_is_warned_at_the_put_and_its_failure_names_the_file() {
+fn root_owned_directory_warns_on_put_and_failure_names_the_file() {
     assert_root();
     let node = node("read-only");
     let folder = tempfile::tempdir().expect("a folder");
@@ -109,7 +109,7 @@ fn a_program_that_writes_in_a_folder_of_root_is_warned_at_the_put_and_its_failur
 
 #[test]
 #[ignore = "requires root"]
-fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_cannot_read() {
+fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
     assert_root();
     let node = node("named-users");
     let folder = tempfile::tempdir().expect("a folder");
@@ -160,7 +160,7 @@ fn the_user_is_the_named_one_or_the_owner_of_the_folder_and_a_put_names_what_it_
 
 #[test]
 #[ignore = "requires root"]
-fn no_variable_of_a_component_acts_while_its_process_is_still_root() {
+fn component_env_has_no_effect_before_privileges_are_dropped() {
     assert_root();
     let node = node("preload");
     let folder = tempfile::tempdir().expect("a folder");

@@ -10,9 +10,9 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, binary};
 use crate::support::disk::SmallDisk;
 use crate::support::engine::{Engine, IMAGE};
-use crate::support::laptop::{Laptop, assert_has};
 use crate::support::machines::Machines;
 use crate::support::maelctl::{self, code_and_text};
+use crate::support::workstation::{Workstation, assert_has};
 
 fn put(node: &Daemon, name: &str, more: &Value) {
     let mut document = json!({
@@ -40,7 +40,7 @@ fn together(cluster: &Cluster, count: usize) -> usize {
     name.trim_start_matches('n').parse().expect("a number")
 }
 
-fn folder(machines: &Machines, node: usize, volume: &str) -> PathBuf {
+fn volume_dir(machines: &Machines, node: usize, volume: &str) -> PathBuf {
     machines.engines[node].volumes().join(volume).join("_data")
 }
 
@@ -88,8 +88,8 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     let to = 1 - from;
     let (source, target) = (format!("n{from}"), format!("n{to}"));
     let (old, new) = (
-        folder(&machines, from, "files"),
-        folder(&machines, to, "files"),
+        volume_dir(&machines, from, "files"),
+        volume_dir(&machines, to, "files"),
     );
     fill(&old);
     let move_it = ["volume", "move", "data", &target];
@@ -146,7 +146,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     assert!(moving.wait().expect("it has ended").success());
     assert_eq!(together(&cluster, 3), to);
     assert_same(&old, &new);
-    let lines = |node| std::fs::read(folder(&machines, node, "data").join("lines"));
+    let lines = |node| std::fs::read(volume_dir(&machines, node, "data").join("lines"));
     let [before, after] = [from, to].map(|node| lines(node).expect("a file"));
     assert!(!before.is_empty() && after.starts_with(&before));
 
@@ -188,7 +188,7 @@ fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
     check(node, &["volume", "rm", "data"], 0, "removed");
 
     assert_eq!(node.instances(), [Value::Null; 0]);
-    assert!(!folder(&machines, 0, "data").exists());
+    assert!(!volume_dir(&machines, 0, "data").exists());
 }
 
 fn wait_for_event(node: &Daemon, text: &str) {
@@ -220,7 +220,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
             .1
             .contains("volume data is missing")
     });
-    assert!(!folder(&machines, home, "data").exists());
+    assert!(!volume_dir(&machines, home, "data").exists());
 
     check(node, &["volume", "rm", "data"], 0, "removed");
     check(node, &["restart", "db"], 0, "");
@@ -232,7 +232,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     machines.engines[other].call("DELETE", "/volumes/data", None);
     check(node, &["start", "db"], 0, "");
     wait_for_event(node, &format!("volume data is missing on node n{other}"));
-    assert!(!folder(&machines, other, "data").exists());
+    assert!(!volume_dir(&machines, other, "data").exists());
 
     let remove_old_copy = ["volume", "rm", "data", "--on", &format!("n{home}")];
     check(node, &remove_old_copy, 6, "the only one left");
@@ -243,7 +243,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
         6,
         "the state of its copy is unknown",
     );
-    assert!(folder(&machines, home, "data").exists());
+    assert!(volume_dir(&machines, home, "data").exists());
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
     let node = &cluster.nodes[0];
 
     // `apply` refuses before it changes anything, whichever node has the container.
-    let laptop = Laptop::new();
+    let laptop = Workstation::new();
     let service = json!({"image": IMAGE, "pull_policy": "never", "volumes": ["data:/data"]});
     let project = json!({"name": "shop", "services": {"db": service}, "volumes": {"data": {}}});
     laptop.write("compose.yaml", &project.to_string());
@@ -349,7 +349,7 @@ fn follow_remedy(node: &Daemon, reason: &str) {
 fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
     let mut machines = Machines::start("recreated", 1);
     let mut cluster = machines.cluster();
-    let data = folder(&machines, 0, "data");
+    let data = volume_dir(&machines, 0, "data");
     let engine = &mut machines.engines[0];
     put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
     together(&cluster, 1);

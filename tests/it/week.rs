@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::{Cluster, components, dir};
 use crate::support::daemon::{Daemon, Ports, binary, consistently, free_port, try_exchange};
 use crate::support::maelctl::code_and_text;
-use crate::support::successor::Successor;
+use crate::support::successor::SuccessorProcess;
 
 /// The shop writes each order into the database before it answers.
 const SHOP: &str = r#"
@@ -96,7 +96,7 @@ impl Database {
     }
 
     /// Runs a query and returns its rows. Fails while the database is down.
-    fn try_ask(&self, query: &str) -> Result<Vec<String>, String> {
+    fn try_query(&self, query: &str) -> Result<Vec<String>, String> {
         let command = format!("{} -Atqc \"{query}\"", self.client("psql"));
         let output = Command::new("sh").args(["-c", &command]).output();
         let output = output.map_err(|error| error.to_string())?;
@@ -109,7 +109,7 @@ impl Database {
     }
 
     fn ask(&self, query: &str) -> Vec<String> {
-        self.try_ask(query).expect("the database answers")
+        self.try_query(query).expect("the database answers")
     }
 }
 
@@ -123,7 +123,7 @@ impl Drop for Database {
 const AS_POSTGRES: &str = "setpriv --reuid=postgres --regid=postgres --clear-groups";
 
 /// Load generator that places orders round-robin across the nodes.
-struct Customers<'a> {
+struct CustomerLoad<'a> {
     entrances: &'a [SocketAddr],
     /// The orders that the shop has accepted.
     accepted: Mutex<BTreeSet<String>>,
@@ -131,15 +131,15 @@ struct Customers<'a> {
 }
 
 /// Stops the customers on drop, even if the test fails.
-struct Open<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for Open<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl<'a> Customers<'a> {
+impl<'a> CustomerLoad<'a> {
     fn new(entrances: &'a [SocketAddr]) -> Self {
         Self {
             entrances,
@@ -149,9 +149,9 @@ impl<'a> Customers<'a> {
     }
 
     /// Places orders until the returned guard is dropped.
-    fn open<'scope>(&'scope self, scope: &'scope thread::Scope<'scope, '_>) -> Open<'scope> {
+    fn open<'scope>(&'scope self, scope: &'scope thread::Scope<'scope, '_>) -> StopGuard<'scope> {
         scope.spawn(|| self.order());
-        Open(&self.is_over)
+        StopGuard(&self.is_over)
     }
 
     fn order(&self) {
@@ -202,7 +202,7 @@ fn deploy(cluster: &Cluster, database: &Database) {
         }),
     );
     cluster.until("the database answers", || {
-        database.try_ask("select 1").is_ok()
+        database.try_query("select 1").is_ok()
     });
     database.ask(TABLES);
     put(
@@ -312,12 +312,12 @@ fn drain_machine(cluster: &Cluster) {
 
 #[test]
 #[ignore = "requires root and the Debian applications"]
-fn whatever_a_team_does_with_its_machines_no_order_is_lost_and_no_work_is_done_twice() {
+fn maintenance_loses_no_order_and_duplicates_no_work() {
     let database = Database::create();
     let mut cluster = Cluster::start_with("week", 3, &["--drain-timeout", "4s"]);
     deploy(&cluster, &database);
     let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
-    let customers = Customers::new(&entrances);
+    let customers = CustomerLoad::new(&entrances);
     let mut successors = Vec::new();
     thread::scope(|scope| {
         let _shop_closes = customers.open(scope);
@@ -350,8 +350,8 @@ fn whatever_a_team_does_with_its_machines_no_order_is_lost_and_no_work_is_done_t
         cluster.until("the backup begins", || runs("the backup begins") > 0);
         for node in &cluster.nodes {
             node.signal("USR2");
-            successors.push(Successor::of(node));
-            node.until("it answers", || node.answers());
+            successors.push(SuccessorProcess::of(node));
+            node.until("it answers", || node.is_responsive());
             cluster.all_alive();
         }
         // Wait out the drain timeout.

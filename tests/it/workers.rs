@@ -38,7 +38,7 @@ fn a_worker_always_runs_and_gets_no_events() {
 }
 
 #[test]
-fn a_program_that_opens_no_port_is_taken_for_a_worker_and_goes_on() {
+fn process_without_a_port_is_detected_as_a_worker() {
     let daemon = Daemon::start("process");
     let file = daemon.dir.join("begins");
     let words = [
@@ -85,7 +85,7 @@ fn a_server_that_opens_no_port_is_no_worker() {
 }
 
 #[test]
-fn a_worker_finishes_what_its_processes_have_begun() {
+fn worker_processes_finish_in_flight_work() {
     let daemon = Daemon::start("process");
     let (begun, done) = (daemon.dir.join("begun"), daemon.dir.join("done"));
     let task = format!(

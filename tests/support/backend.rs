@@ -28,7 +28,7 @@ use maelstrom::base::telemetry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-const ANSWER: &[u8] =
+const RESPONSE: &[u8] =
     b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 13\r\n\r\nHello, world\n";
 
 /// Large enough for a request head. Bodies are read and written in parts of this size.
@@ -156,8 +156,8 @@ async fn serve(backend: &Backend, mut stream: TcpStream) -> std::io::Result<()> 
             }
         }
         match target.as_str() {
-            "/" => stream.write_all(ANSWER).await?,
-            _ => backend.answer(&target, length, &mut stream).await?,
+            "/" => stream.write_all(RESPONSE).await?,
+            _ => backend.handle_request(&target, length, &mut stream).await?,
         }
         if head.contains("connection: close") {
             return Ok(());
@@ -166,7 +166,7 @@ async fn serve(backend: &Backend, mut stream: TcpStream) -> std::io::Result<()> 
 }
 
 impl Backend {
-    async fn answer(
+    async fn handle_request(
         &self,
         target: &str,
         length: usize,

@@ -52,9 +52,9 @@ pub fn median(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Machine-readable `name=value` lines at the end of a report.
 #[derive(Debug, Default)]
-pub struct Lines(Vec<String>);
+pub struct MetricLines(Vec<String>);
 
-impl Lines {
+impl MetricLines {
     pub fn put(&mut self, name: &str, value: f64, digits: usize) {
         self.0.push(format!("{name}={value:.digits$}"));
     }
@@ -162,16 +162,16 @@ pub fn rss_mib(pid: u32) -> f64 {
 }
 
 /// Anonymous resident memory, in MiB.
-pub fn own_mib(pid: u32) -> f64 {
+pub fn anon_rss_mib(pid: u32) -> f64 {
     memory(pid, "RssAnon:")
 }
 
-/// The highest resident memory since [`forget_peak`], in MiB.
+/// The highest resident memory since [`reset_peak`], in MiB.
 pub fn peak_mib(pid: u32) -> f64 {
     memory(pid, "VmHWM:")
 }
 
-pub fn forget_peak(pid: u32) {
+pub fn reset_peak(pid: u32) {
     // The value 5 resets the peak, see "clear_refs" in proc(5).
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
@@ -215,7 +215,7 @@ pub fn start_backend(host: &str) -> anyhow::Result<(Process, SocketAddr)> {
         .arg("--backend")
         .env("PORT", address.port().to_string());
     let process = Process::start(command)?;
-    wait_for_answer(address, host)?;
+    wait_for_response(address, host)?;
     Ok((process, address))
 }
 
@@ -243,7 +243,7 @@ pub fn put(api: SocketAddr, path: &str, body: &serde_json::Value) -> anyhow::Res
     Ok(())
 }
 
-pub fn wait_for_answer(address: SocketAddr, host: &str) -> anyhow::Result<()> {
+pub fn wait_for_response(address: SocketAddr, host: &str) -> anyhow::Result<()> {
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     let end = Instant::now() + START;
     loop {
@@ -265,11 +265,11 @@ pub fn free_address() -> anyhow::Result<SocketAddr> {
 }
 
 /// Retries until the attempt succeeds or the timeout expires.
-pub fn until<T>(patience: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let end = Instant::now() + patience;
+pub fn until<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let end = Instant::now() + timeout;
     loop {
         match attempt() {
-            Err(_) if Instant::now() < end => std::thread::sleep(patience / 400),
+            Err(_) if Instant::now() < end => std::thread::sleep(timeout / 400),
             result => return result,
         }
     }
@@ -281,7 +281,7 @@ pub fn start_caller(
     api: SocketAddr,
     folder: &Path,
     callee: &str,
-    patience: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<SocketAddr> {
     let file = folder.join("callee");
     let script = format!(
@@ -292,7 +292,5 @@ pub fn start_caller(
         "kind": "worker", "command": ["sh", "-c", script], "uses": [format!("callee={callee}")],
     });
     put(api, "/v1/components/caller", &caller)?;
-    until(patience, || {
-        Ok(fs::read_to_string(&file)?.trim().parse()?)
-    })
+    until(timeout, || Ok(fs::read_to_string(&file)?.trim().parse()?))
 }

@@ -1,4 +1,4 @@
-//! A cluster of real daemons: on loopback, behind fault-injecting relays, or on given [`Site`]s.
+//! A cluster of real daemons: on loopback, behind fault-injecting relays, or on given [`NetworkLocation`]s.
 
 #![allow(
     dead_code,
@@ -21,15 +21,15 @@ pub mod relay;
 #[path = "sample.rs"]
 pub mod sample;
 
-use daemon::{Daemon, PATIENCE, Ports, Site};
-use relay::{Relay, Weather};
+use daemon::{Daemon, NetworkLocation, Ports, TEST_TIMEOUT};
+use relay::{NetworkFaults, Relay};
 
 pub struct Cluster {
     pub nodes: Vec<Daemon>,
     pub token: String,
     /// One relay per node, if the test injects network faults.
     pub relays: Vec<Relay>,
-    pub weather: Arc<Weather>,
+    pub weather: Arc<NetworkFaults>,
     /// Additional flags for every node.
     pub flags: Vec<String>,
     /// Additional variables for every node.
@@ -84,8 +84,8 @@ impl Cluster {
 
     /// Starts nodes on loopback, each behind a relay. A node advertises its relay's address.
     pub fn start_behind_relays(test: &str, count: usize) -> Self {
-        let sites: Vec<Site> = (0..count).map(|_| Ports::free().into()).collect();
-        let weather = Arc::new(Weather::default());
+        let sites: Vec<NetworkLocation> = (0..count).map(|_| Ports::free().into()).collect();
+        let weather = Arc::new(NetworkFaults::default());
         let relays = sites
             .iter()
             .map(|site| Relay::start(site.ports.peer, &weather))
@@ -95,7 +95,7 @@ impl Cluster {
         cluster.join(test, sites)
     }
 
-    pub fn start_at(test: &str, sites: Vec<Site>) -> Self {
+    pub fn start_at(test: &str, sites: Vec<NetworkLocation>) -> Self {
         Self::empty().join(test, sites)
     }
 
@@ -106,7 +106,12 @@ impl Cluster {
     }
 
     /// Starts nodes with this runtime and additional flags, in which `{index}` is replaced.
-    pub fn start_on(test: &str, sites: Vec<Site>, runtime: &'static str, flags: &[&str]) -> Self {
+    pub fn start_on(
+        test: &str,
+        sites: Vec<NetworkLocation>,
+        runtime: &'static str,
+        flags: &[&str],
+    ) -> Self {
         let mut cluster = Self::empty();
         cluster.runtime = runtime;
         cluster.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
@@ -127,27 +132,27 @@ impl Cluster {
         }
     }
 
-    pub fn join(mut self, test: &str, sites: Vec<Site>) -> Self {
+    pub fn join(mut self, test: &str, sites: Vec<NetworkLocation>) -> Self {
         for (index, site) in sites.into_iter().enumerate() {
             let dir = dir(&format!("{test}-{index}"));
             self.dirs.0.push(dir.clone());
             let node = self.run(dir, index, site);
             if index == 0 {
-                node.until("the first answers", || node.answers());
+                node.until("the first answers", || node.is_responsive());
                 self.token = node.token();
             }
             self.nodes.push(node);
         }
         self.nodes
             .iter()
-            .for_each(|node| node.until("it answers", || node.answers()));
+            .for_each(|node| node.until("it answers", || node.is_responsive()));
         self.all_alive();
         self
     }
 
     /// Starts or restarts the node with this index without waiting for readiness. Node 0 is the
     /// seed.
-    fn run(&self, dir: PathBuf, index: usize, site: Site) -> Daemon {
+    fn run(&self, dir: PathBuf, index: usize, site: NetworkLocation) -> Daemon {
         let name = format!("n{index}");
         let mut more = vec!["--name".to_owned(), name];
         if !self.flags.iter().any(|flag| flag == "--log") {
@@ -180,20 +185,20 @@ impl Cluster {
         })
     }
 
-    pub fn kill_9(&mut self, index: usize) -> (PathBuf, Site) {
+    pub fn kill_9(&mut self, index: usize) -> (PathBuf, NetworkLocation) {
         let node = self.nodes.remove(index);
         let site = node.site.clone();
         (node.kill_9(), site)
     }
 
-    pub fn start_again(&mut self, index: usize, (dir, site): (PathBuf, Site)) {
+    pub fn start_again(&mut self, index: usize, (dir, site): (PathBuf, NetworkLocation)) {
         let node = self.run(dir, index, site);
-        node.until("it answers", || node.answers());
+        node.until("it answers", || node.is_responsive());
         self.nodes.insert(index, node);
     }
 
     pub fn until(&self, what: &str, done: impl FnMut() -> bool) {
-        self.until_within(PATIENCE, what, done);
+        self.until_within(TEST_TIMEOUT, what, done);
     }
 
     pub fn until_within(&self, patience: Duration, what: &str, mut done: impl FnMut() -> bool) {
@@ -279,7 +284,7 @@ impl Cluster {
     }
 
     /// Asserts that no node ever declared a peer down.
-    pub fn nobody_was_given_up(&self) {
+    pub fn assert_no_false_downs(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
             let log = node.log();
             let lines: Vec<&str> = log
@@ -298,7 +303,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // Signal all nodes first; dropping each then waits for it.
-        self.nodes.iter().for_each(Daemon::ask_to_stop);
+        self.nodes.iter().for_each(Daemon::request_stop);
     }
 }
 

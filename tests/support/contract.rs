@@ -1,5 +1,5 @@
 //! Contract tests for [`Runtime`], which `contract_tests!` instantiates per implementation. All
-//! runtime-specific code lives behind [`Bench`].
+//! runtime-specific code lives behind [`RuntimeFixture`].
 //!
 //! The sample component is `tests/support/testapp.rs`.
 
@@ -14,27 +14,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use maelstrom::base::id::{ClusterId, InstanceId, NodeId};
-use maelstrom::model::cfg::{Delivery, SettingValue};
+use maelstrom::model::cfg::{InjectionMode, SettingValue};
 use maelstrom::model::component::{Component, Workload};
 use maelstrom::runtime::{
-    BoxFuture, Exit, InstanceSpec, LogBook, OnProgress, Owner, Runtime, RuntimeEvent, Started,
+    BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, LogStore, ProgressCallback,
+    RunningInstance, Runtime, RuntimeEvent,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 /// Generous, because the machine may be busy with other builds.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runtime-specific hooks for the contract tests.
-pub trait Bench: Send + Sync + 'static {
+pub trait RuntimeFixture: Send + Sync + 'static {
     /// Opens a runtime on a data directory. Reopening the same directory simulates a restart after
     /// a crash.
     fn open<'a>(
         &'a self,
         data_dir: &'a Path,
-        owner: Owner,
-        logs: Arc<LogBook>,
+        owner: InstanceOwner,
+        logs: Arc<LogStore>,
         events: mpsc::Sender<RuntimeEvent>,
     ) -> BoxFuture<'a, Arc<dyn Runtime>>;
 
@@ -64,11 +65,11 @@ pub trait Bench: Send + Sync + 'static {
     fn remains<'a>(&'a self, data_dir: &'a Path, id: &'a InstanceId) -> BoxFuture<'a, Vec<String>>;
 
     /// Kills the instance without the runtime, as an administrator or the kernel would.
-    fn kill<'a>(&'a self, started: &'a Started) -> BoxFuture<'a, ()>;
+    fn kill<'a>(&'a self, started: &'a RunningInstance) -> BoxFuture<'a, ()>;
 }
 
 /// Defines one test per guarantee of the trait. `$bench` is an expression that builds the
-/// [`Bench`].
+/// [`RuntimeFixture`].
 #[macro_export]
 macro_rules! contract_tests {
     (@test [$(#[$attribute:meta])*] $bench:expr, $name:ident) => {
@@ -111,7 +112,7 @@ macro_rules! contract_tests {
     };
 }
 
-pub async fn an_instance_starts_and_answers(bench: impl Bench) {
+pub async fn an_instance_starts_and_answers(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("answers", &[]).await;
     let body = get(started.address, "/").await;
@@ -119,7 +120,7 @@ pub async fn an_instance_starts_and_answers(bench: impl Bench) {
     node.end(&spec.id).await;
 }
 
-pub async fn an_instance_gets_its_identity_in_its_environment(bench: impl Bench) {
+pub async fn an_instance_gets_its_identity_in_its_environment(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("told", &[("GREETING", "hello there")]).await;
     let env = get(started.address, "/env").await;
@@ -145,7 +146,7 @@ pub async fn an_instance_gets_its_identity_in_its_environment(bench: impl Bench)
     node.end(id).await;
 }
 
-pub async fn an_instance_has_a_port_of_its_own(bench: impl Bench) {
+pub async fn an_instance_has_a_port_of_its_own(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (one, at_one) = node.start("twice", &[]).await;
     let (two, at_two) = node.start("twice", &[]).await;
@@ -156,7 +157,7 @@ pub async fn an_instance_has_a_port_of_its_own(bench: impl Bench) {
     node.end(&two.id).await;
 }
 
-pub async fn both_streams_are_logged_and_kept_after_the_end(bench: impl Bench) {
+pub async fn both_streams_are_logged_and_kept_after_the_end(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("writes", &[]).await;
     get(started.address, "/log?lines=100&text=hi").await;
@@ -190,7 +191,7 @@ pub async fn both_streams_are_logged_and_kept_after_the_end(bench: impl Bench) {
     );
 }
 
-pub async fn a_follower_sees_lines_as_they_come(bench: impl Bench) {
+pub async fn a_follower_sees_lines_as_they_come(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("followed", &[]).await;
     let (_, mut follow) = node.logs.follow(&spec.component.name, 0, None);
@@ -204,33 +205,40 @@ pub async fn a_follower_sees_lines_as_they_come(bench: impl Bench) {
         false
     };
     assert!(
-        tokio::time::timeout(PATIENCE, seen)
+        tokio::time::timeout(TEST_TIMEOUT, seen)
             .await
             .expect("the line comes")
     );
     node.end(&spec.id).await;
 }
 
-pub async fn a_frozen_instance_does_not_answer_and_resumes_where_it_was(bench: impl Bench) {
+pub async fn a_frozen_instance_does_not_answer_and_resumes_where_it_was(
+    bench: impl RuntimeFixture,
+) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("frozen", &[]).await;
     let mut connection = TcpStream::connect(started.address)
         .await
         .expect("a connection");
-    assert!(!ask(&mut connection, "/count").await.trim().is_empty());
+    assert!(
+        !send_request(&mut connection, "/count")
+            .await
+            .trim()
+            .is_empty()
+    );
     node.runtime.freeze(&spec.id).await.expect("frozen");
     send(&mut connection, "/count").await;
     let silent = tokio::time::timeout(Duration::from_millis(300), receive(&mut connection)).await;
     assert!(silent.is_err(), "a frozen instance answered: {silent:?}");
     node.runtime.thaw(&spec.id).await.expect("thawed");
-    let body = tokio::time::timeout(PATIENCE, receive(&mut connection))
+    let body = tokio::time::timeout(TEST_TIMEOUT, receive(&mut connection))
         .await
         .expect("an answer after the thaw");
     assert!(body.trim().parse::<u64>().is_ok(), "{body}");
     node.end(&spec.id).await;
 }
 
-pub async fn freezing_and_thawing_twice_is_no_error(bench: impl Bench) {
+pub async fn freezing_and_thawing_twice_is_no_error(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("again", &[]).await;
     for _ in 0..2 {
@@ -243,25 +251,25 @@ pub async fn freezing_and_thawing_twice_is_no_error(bench: impl Bench) {
     node.end(&spec.id).await;
 }
 
-pub async fn a_stopped_instance_gets_the_signal_first(bench: impl Bench) {
+pub async fn a_stopped_instance_gets_the_signal_first(bench: impl RuntimeFixture) {
     let expected = bench.code_of_sigterm();
     let mut node = Node::new(bench).await;
     let (spec, _) = node.start("asked", &[]).await;
     node.runtime
-        .stop(&spec.id, "SIGTERM", PATIENCE)
+        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("stopped");
     assert_eq!(node.exit_of(&spec.id).await.code, Some(expected));
     node.nothing_remains(&spec.id).await;
 }
 
-pub async fn a_frozen_instance_can_be_stopped(bench: impl Bench) {
+pub async fn a_frozen_instance_can_be_stopped(bench: impl RuntimeFixture) {
     let expected = bench.code_of_sigterm();
     let mut node = Node::new(bench).await;
     let (spec, _) = node.start("cold", &[]).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
     node.runtime
-        .stop(&spec.id, "SIGTERM", PATIENCE)
+        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("stopped");
     assert_eq!(node.exit_of(&spec.id).await.code, Some(expected));
@@ -269,7 +277,7 @@ pub async fn a_frozen_instance_can_be_stopped(bench: impl Bench) {
 }
 
 pub async fn an_instance_that_ignores_the_signal_is_killed_after_the_grace_period(
-    bench: impl Bench,
+    bench: impl RuntimeFixture,
 ) {
     let env = bench.stubborn_env();
     let env: Vec<(&str, &str)> = env
@@ -286,18 +294,18 @@ pub async fn an_instance_that_ignores_the_signal_is_killed_after_the_grace_perio
     node.nothing_remains(&spec.id).await;
 }
 
-pub async fn stopping_an_instance_that_is_gone_is_no_error(bench: impl Bench) {
+pub async fn stopping_an_instance_that_is_gone_is_no_error(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, _) = node.start("gone", &[]).await;
     node.end(&spec.id).await;
     node.runtime
-        .stop(&spec.id, "SIGTERM", PATIENCE)
+        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("gone already");
     assert!(node.no_more_events().await);
 }
 
-pub async fn freezing_an_instance_that_is_gone_is_an_error(bench: impl Bench) {
+pub async fn freezing_an_instance_that_is_gone_is_an_error(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, _) = node.start("nothing", &[]).await;
     node.end(&spec.id).await;
@@ -305,7 +313,7 @@ pub async fn freezing_an_instance_that_is_gone_is_an_error(bench: impl Bench) {
     assert!(node.runtime.thaw(&spec.id).await.is_err());
 }
 
-pub async fn children_of_an_instance_end_with_it(bench: impl Bench) {
+pub async fn children_of_an_instance_end_with_it(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("parent", &[]).await;
     for _ in 0..3 {
@@ -325,7 +333,7 @@ pub async fn children_of_an_instance_end_with_it(bench: impl Bench) {
     node.nothing_remains(&spec.id).await;
 }
 
-pub async fn children_end_when_the_instance_ends_by_itself(bench: impl Bench) {
+pub async fn children_end_when_the_instance_ends_by_itself(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("orphans", &[]).await;
     assert!(
@@ -338,28 +346,28 @@ pub async fn children_end_when_the_instance_ends_by_itself(bench: impl Bench) {
     try_get(started.address, "/exit?code=3").await;
     assert_eq!(node.exit_of(&spec.id).await.code, Some(3));
     node.runtime
-        .stop(&spec.id, "SIGTERM", PATIENCE)
+        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("nothing to stop");
     // Removal began before the stop, and Docker's container list lags behind.
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn an_exit_is_reported_exactly_once(bench: impl Bench) {
+pub async fn an_exit_is_reported_exactly_once(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("once", &[]).await;
     node.bench.kill(&started).await;
     let exit = node.exit_of(&spec.id).await;
     assert_eq!((exit.code, exit.out_of_memory), (Some(137), false));
     node.runtime
-        .stop(&spec.id, "SIGTERM", PATIENCE)
+        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("gone already");
     assert!(node.no_more_events().await);
 }
 
 pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines(
-    bench: impl Bench,
+    bench: impl RuntimeFixture,
 ) {
     let mut node = Node::new(bench).await;
     let spec = node.spec("fails", &[("EXIT_AT_ONCE", "42")]);
@@ -379,13 +387,13 @@ pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines
         "{lines:?}"
     );
     node.runtime
-        .stop(&spec.id, "SIGTERM", PATIENCE)
+        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("cleared away");
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn a_restarted_daemon_adopts_running_instances(bench: impl Bench) {
+pub async fn a_restarted_daemon_adopts_running_instances(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("adopted", &[]).await;
     let before: u64 = get(started.address, "/count")
@@ -418,7 +426,7 @@ pub async fn a_restarted_daemon_adopts_running_instances(bench: impl Bench) {
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn a_restarted_daemon_adopts_a_frozen_instance(bench: impl Bench) {
+pub async fn a_restarted_daemon_adopts_a_frozen_instance(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("ice", &[]).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
@@ -430,7 +438,7 @@ pub async fn a_restarted_daemon_adopts_a_frozen_instance(bench: impl Bench) {
     node.end(&spec.id).await;
 }
 
-pub async fn output_written_while_no_daemon_ran_is_logged(bench: impl Bench) {
+pub async fn output_written_while_no_daemon_ran_is_logged(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("alone", &[]).await;
     node.down();
@@ -446,7 +454,7 @@ pub async fn output_written_while_no_daemon_ran_is_logged(bench: impl Bench) {
     );
 }
 
-pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(bench: impl Bench) {
+pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("dead", &[]).await;
     assert!(
@@ -467,11 +475,11 @@ pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(bench: imp
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn an_instance_of_another_owner_is_not_touched(bench: impl Bench) {
+pub async fn an_instance_of_another_owner_is_not_touched(bench: impl RuntimeFixture) {
     let mut node = Node::new(bench).await;
     let (spec, started) = node.start("mine", &[]).await;
     let other = tempfile::tempdir().expect("a directory");
-    let logs = Arc::new(LogBook::open(other.path()).expect("a log book"));
+    let logs = Arc::new(LogStore::open(other.path()).expect("a log book"));
     let (events, mut ends) = mpsc::channel(16);
     let stranger = node
         .bench
@@ -484,7 +492,7 @@ pub async fn an_instance_of_another_owner_is_not_touched(bench: impl Bench) {
     node.end(&spec.id).await;
 }
 
-pub async fn a_start_that_fails_leaves_nothing(bench: impl Bench) {
+pub async fn a_start_that_fails_leaves_nothing(bench: impl RuntimeFixture) {
     let broken = bench.broken();
     let mut node = Node::new(bench).await;
     let mut spec = node.spec("broken", &[]);
@@ -502,28 +510,28 @@ pub async fn a_start_that_fails_leaves_nothing(bench: impl Bench) {
 
 /// A variable, a file, and a file whose path is in a variable.
 fn settings() -> Vec<SettingValue> {
-    let file = |path: &str, variable: Option<&str>| Delivery::File {
+    let file = |path: &str, variable: Option<&str>| InjectionMode::File {
         path: path.to_owned(),
         variable: variable.map(str::to_owned),
     };
     let given = |to, value: &str| SettingValue::new(to, value.as_bytes()).expect("a text");
     vec![
-        given(Delivery::Variable("TOKEN".into()), "of the token"),
-        given(Delivery::Variable("GREETING".into()), "of the setting"),
+        given(InjectionMode::Variable("TOKEN".into()), "of the token"),
+        given(InjectionMode::Variable("GREETING".into()), "of the setting"),
         given(file("plain.txt", None), "of the file\n"),
         given(file("tls.key", Some("TLS_KEY_FILE")), "of the key\n"),
     ]
 }
 
 /// The directory on this machine with the instance's setting files.
-fn files_of<B: Bench>(node: &Node<B>, id: &InstanceId) -> PathBuf {
+fn files_of<B: RuntimeFixture>(node: &Node<B>, id: &InstanceId) -> PathBuf {
     Path::new("/dev/shm")
         .join(format!("maelstrom-{}", node.owner.node))
         .join(id.as_str())
 }
 
 pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_their_instance(
-    bench: impl Bench,
+    bench: impl RuntimeFixture,
 ) {
     let mut node = Node::new(bench).await;
     let mut spec = node.spec("told", &[("GREETING", "of the definition")]);
@@ -574,7 +582,9 @@ pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_th
     );
 }
 
-pub async fn settings_survive_a_daemon_crash_and_orphaned_ones_are_removed(bench: impl Bench) {
+pub async fn settings_survive_a_daemon_crash_and_orphaned_ones_are_removed(
+    bench: impl RuntimeFixture,
+) {
     let mut node = Node::new(bench).await;
     let mut spec = node.spec("kept", &[]);
     spec.cfg = settings();
@@ -600,20 +610,20 @@ pub async fn settings_survive_a_daemon_crash_and_orphaned_ones_are_removed(bench
 }
 
 /// One runtime with its data directory, logs and events.
-struct Node<B: Bench> {
+struct Node<B: RuntimeFixture> {
     bench: B,
     dir: tempfile::TempDir,
-    owner: Owner,
-    logs: Arc<LogBook>,
+    owner: InstanceOwner,
+    logs: Arc<LogStore>,
     runtime: Arc<dyn Runtime>,
     events: mpsc::Receiver<RuntimeEvent>,
 }
 
-impl<B: Bench> Node<B> {
+impl<B: RuntimeFixture> Node<B> {
     async fn new(bench: B) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let owner = new_owner();
-        let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
         let (sender, events) = mpsc::channel(64);
         let runtime = bench
             .open(dir.path(), owner, Arc::clone(&logs), sender)
@@ -645,12 +655,15 @@ impl<B: Bench> Node<B> {
         }
     }
 
-    async fn start(&mut self, name: &str, env: &[(&str, &str)]) -> (InstanceSpec, Started) {
+    async fn start(&mut self, name: &str, env: &[(&str, &str)]) -> (InstanceSpec, RunningInstance) {
         loop {
             let spec = self.spec(name, env);
             let started = self.runtime.start(&spec, quiet()).await.expect("started");
             let answer = get(started.address, "/");
-            if tokio::time::timeout(ANSWER, answer).await.is_ok() {
+            if tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, answer)
+                .await
+                .is_ok()
+            {
                 return (spec, started);
             }
             // Another test took the port first, so the instance exited. Retry, as the daemon would.
@@ -659,14 +672,16 @@ impl<B: Bench> Node<B> {
         }
     }
 
-    async fn exit_of(&mut self, id: &InstanceId) -> Exit {
-        let event = tokio::time::timeout(PATIENCE, self.events.recv())
+    async fn exit_of(&mut self, id: &InstanceId) -> InstanceExit {
+        let event = tokio::time::timeout(TEST_TIMEOUT, self.events.recv())
             .await
             .expect("an exit event")
             .expect("open");
         match event {
             RuntimeEvent::Exited(ended, exit) if ended == *id => exit,
-            RuntimeEvent::Exited(..) | RuntimeEvent::Lost(_) | RuntimeEvent::Back => {
+            RuntimeEvent::Exited(..)
+            | RuntimeEvent::Disconnected(_)
+            | RuntimeEvent::Reconnected => {
                 panic!("unexpected: {event:?}")
             }
         }
@@ -704,7 +719,7 @@ impl<B: Bench> Node<B> {
 
     /// Simulates a dead daemon: until [`Node::up`], every call of the runtime panics.
     fn down(&mut self) {
-        self.runtime = Arc::new(Down);
+        self.runtime = Arc::new(DeadRuntime);
         // Events that the dead daemon still sends are lost.
         self.events = mpsc::channel(1).1;
     }
@@ -712,7 +727,7 @@ impl<B: Bench> Node<B> {
     async fn up(&mut self) {
         let (sender, events) = mpsc::channel(64);
         self.events = events;
-        self.logs = Arc::new(LogBook::open(self.dir.path()).expect("a log book"));
+        self.logs = Arc::new(LogStore::open(self.dir.path()).expect("a log book"));
         self.runtime = self
             .bench
             .open(self.dir.path(), self.owner, Arc::clone(&self.logs), sender)
@@ -727,9 +742,9 @@ impl<B: Bench> Node<B> {
 
 /// The runtime of a daemon that is down.
 #[derive(Debug)]
-struct Down;
+struct DeadRuntime;
 
-impl Runtime for Down {
+impl Runtime for DeadRuntime {
     fn name(&self) -> &'static str {
         "down"
     }
@@ -737,8 +752,8 @@ impl Runtime for Down {
     fn start<'a>(
         &'a self,
         _: &'a InstanceSpec,
-        _: OnProgress,
-    ) -> BoxFuture<'a, Result<Started, maelstrom::runtime::RuntimeError>> {
+        _: ProgressCallback,
+    ) -> BoxFuture<'a, Result<RunningInstance, maelstrom::runtime::RuntimeError>> {
         panic!("the daemon is down")
     }
     fn freeze<'a>(
@@ -763,8 +778,10 @@ impl Runtime for Down {
     }
     fn adopt(
         &self,
-    ) -> BoxFuture<'_, Result<Vec<maelstrom::runtime::Found>, maelstrom::runtime::RuntimeError>>
-    {
+    ) -> BoxFuture<
+        '_,
+        Result<Vec<maelstrom::runtime::AdoptedInstance>, maelstrom::runtime::RuntimeError>,
+    > {
         panic!("the daemon is down")
     }
 }
@@ -779,7 +796,7 @@ pub fn component(name: &str, workload: Workload, port: Option<NonZeroU16>) -> Co
 }
 
 /// Ignores the progress of a start.
-pub fn quiet() -> OnProgress {
+pub fn quiet() -> ProgressCallback {
     Arc::new(|_| {})
 }
 
@@ -795,8 +812,8 @@ pub fn unique() -> u64 {
         .wrapping_add(NEXT.fetch_add(0x1_0001, Ordering::Relaxed))
 }
 
-pub fn new_owner() -> Owner {
-    Owner {
+pub fn new_owner() -> InstanceOwner {
+    InstanceOwner {
         node: NodeId(unique()),
         cluster: ClusterId(unique()),
     }
@@ -808,17 +825,17 @@ pub async fn eventually<F: Future<Output = bool>>(what: &str, done: impl Fn() ->
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    if tokio::time::timeout(PATIENCE, wait).await.is_err() {
-        panic!("not within {PATIENCE:?}: {what}");
+    if tokio::time::timeout(TEST_TIMEOUT, wait).await.is_err() {
+        panic!("not within {TEST_TIMEOUT:?}: {what}");
     }
 }
 
 /// Timeout for an instance's first response on a busy machine.
-const ANSWER: Duration = Duration::from_secs(20);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a GET on a new connection and returns the response body.
 pub async fn get(address: SocketAddr, path: &str) -> String {
-    let answer = tokio::time::timeout(PATIENCE, async {
+    let answer = tokio::time::timeout(TEST_TIMEOUT, async {
         // A published port accepts and closes connections before the process listens, so an open
         // port may not respond yet.
         loop {
@@ -844,7 +861,7 @@ pub async fn try_get(address: SocketAddr, path: &str) -> Option<String> {
 }
 
 /// Sends one request on a connection that stays open.
-pub async fn ask(connection: &mut TcpStream, path: &str) -> String {
+pub async fn send_request(connection: &mut TcpStream, path: &str) -> String {
     send(connection, path).await;
     receive(connection).await
 }

@@ -25,11 +25,11 @@ mod ports;
 pub use ports::free_port;
 
 /// Timeout for any wait in these tests.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Credentials for the servers that stand in for SQS. Without the last entry the SDK would ask for
 /// cloud metadata, which takes seconds outside a cloud.
-pub const CLOUD: [(&str, &str); 4] = [
+pub const AWS_TEST_ENV: [(&str, &str); 4] = [
     ("AWS_ACCESS_KEY_ID", "test"),
     ("AWS_SECRET_ACCESS_KEY", "test"),
     ("AWS_REGION", "us-east-1"),
@@ -91,7 +91,7 @@ impl Ports {
 
 /// Network location of a daemon: ports, address and namespace.
 #[derive(Debug, Clone)]
-pub struct Site {
+pub struct NetworkLocation {
     pub ports: Ports,
     /// The address at which peers reach this node over UDP and HTTP.
     pub host: IpAddr,
@@ -99,7 +99,7 @@ pub struct Site {
     pub netns: Option<String>,
 }
 
-impl From<Ports> for Site {
+impl From<Ports> for NetworkLocation {
     fn from(ports: Ports) -> Self {
         Self {
             ports,
@@ -122,8 +122,14 @@ pub fn binary() -> PathBuf {
 }
 
 /// The command that starts a daemon.
-pub fn command(binary: &Path, dir: &Path, log: &Path, runtime: &str, site: Site) -> Command {
-    let Site { ports, host, netns } = site;
+pub fn command(
+    binary: &Path,
+    dir: &Path,
+    log: &Path,
+    runtime: &str,
+    site: NetworkLocation,
+) -> Command {
+    let NetworkLocation { ports, host, netns } = site;
     let log = std::fs::OpenOptions::new()
         .append(true)
         .create(true)
@@ -147,7 +153,7 @@ pub fn command(binary: &Path, dir: &Path, log: &Path, runtime: &str, site: Site)
         command.args([flag, &address.to_string()]);
     }
     command
-        .envs(CLOUD)
+        .envs(AWS_TEST_ENV)
         // Most test workloads use root-owned files. `tests/it/users.rs` covers the default.
         .env("MAEL_RUN_AS", "root")
         .stdin(Stdio::null())
@@ -168,7 +174,7 @@ pub struct Daemon {
     pub http: SocketAddr,
     pub api: SocketAddr,
     pub dir: PathBuf,
-    pub site: Site,
+    pub site: NetworkLocation,
 }
 
 impl Daemon {
@@ -185,35 +191,45 @@ impl Daemon {
         Self::start_at(dir, runtime, Ports::free(), more)
     }
 
-    pub fn start_at(dir: PathBuf, runtime: &str, site: impl Into<Site>, more: &[&str]) -> Self {
+    pub fn start_at(
+        dir: PathBuf,
+        runtime: &str,
+        site: impl Into<NetworkLocation>,
+        more: &[&str],
+    ) -> Self {
         let daemon = Self::spawn(dir, runtime, site, more);
-        daemon.until("the daemon answers", || daemon.answers());
+        daemon.until("the daemon answers", || daemon.is_responsive());
         daemon
     }
 
     /// Starts a daemon after `change` has modified its command, such as its environment.
     pub fn start_changed(dir: PathBuf, runtime: &str, change: impl FnOnce(&mut Command)) -> Self {
         let daemon = Self::launch(dir, runtime, Ports::free().into(), change);
-        daemon.until("the daemon answers", || daemon.answers());
+        daemon.until("the daemon answers", || daemon.is_responsive());
         daemon
     }
 
     /// Starts a daemon without waiting for readiness.
-    pub fn spawn(dir: PathBuf, runtime: &str, site: impl Into<Site>, more: &[&str]) -> Self {
+    pub fn spawn(
+        dir: PathBuf,
+        runtime: &str,
+        site: impl Into<NetworkLocation>,
+        more: &[&str],
+    ) -> Self {
         Self::launch(dir, runtime, site.into(), |command| _ = command.args(more))
     }
 
     pub fn launch(
         dir: PathBuf,
         runtime: &str,
-        site: Site,
+        site: NetworkLocation,
         change: impl FnOnce(&mut Command),
     ) -> Self {
         std::fs::create_dir_all(&dir).expect("a data directory");
         let mut command = Self::command(&dir, runtime, site.clone());
         change(&mut command);
         let child = command.spawn().expect("maelstromd starts");
-        let Site { ports, host, .. } = site;
+        let NetworkLocation { ports, host, .. } = site;
         let api = (Ipv4Addr::LOCALHOST, ports.api).into();
         let (http, peer) = ((host, ports.http).into(), (host, ports.peer).into());
         Self {
@@ -228,7 +244,7 @@ impl Daemon {
         }
     }
 
-    pub fn answers(&self) -> bool {
+    pub fn is_responsive(&self) -> bool {
         match self.site.netns {
             Some(_) => UnixStream::connect(self.socket()).is_ok(),
             None => TcpStream::connect(self.api).is_ok() && TcpStream::connect(self.http).is_ok(),
@@ -239,7 +255,7 @@ impl Daemon {
         self.dir.join("maelstrom.sock")
     }
 
-    pub fn command(dir: &Path, runtime: &str, site: impl Into<Site>) -> Command {
+    pub fn command(dir: &Path, runtime: &str, site: impl Into<NetworkLocation>) -> Command {
         command(
             &binary(),
             dir,
@@ -310,17 +326,17 @@ impl Daemon {
     /// Waits for the daemon to exit and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         let start = Instant::now();
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < TEST_TIMEOUT {
             if let Some(status) = self.child.try_wait().expect("it is our child") {
                 return status.code();
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        panic!("it did not end within {PATIENCE:?}");
+        panic!("it did not end within {TEST_TIMEOUT:?}");
     }
 
     /// Sends SIGTERM unless that was done before, and does not wait.
-    pub fn ask_to_stop(&self) {
+    pub fn request_stop(&self) {
         if !self.asked.swap(true, std::sync::atomic::Ordering::Relaxed) {
             let _ = kill(self.pid(), "TERM");
         }
@@ -378,7 +394,7 @@ impl Daemon {
         };
         for _ in 0..100 {
             let lines = self
-                .answers()
+                .is_responsive()
                 .then(|| self.api("GET", &format!("/v1/logs?grep={id}"), "").1);
             match lines {
                 Some(lines) if lines.contains(id) => return body + &lines,
@@ -405,9 +421,9 @@ impl Daemon {
     pub fn until(&self, what: &str, mut done: impl FnMut() -> bool) {
         let start = Instant::now();
         while !done() {
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > TEST_TIMEOUT {
                 let log = std::fs::read_to_string(self.dir.join("daemon.log")).unwrap_or_default();
-                panic!("{what}: not within {PATIENCE:?}\n{log}");
+                panic!("{what}: not within {TEST_TIMEOUT:?}\n{log}");
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -424,7 +440,7 @@ impl Drop for Daemon {
         }
         // Stop gracefully, so that no instance is orphaned. An SQS receive may take 20 s and is
         // never aborted.
-        self.ask_to_stop();
+        self.request_stop();
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(40) {
             if matches!(self.child.try_wait(), Ok(Some(_))) {
@@ -504,7 +520,7 @@ fn unchunk(mut body: &str) -> String {
 /// Polls every 0.5 ms until a request returns 200.
 pub fn first_200(address: SocketAddr) {
     let start = Instant::now();
-    while start.elapsed() < PATIENCE {
+    while start.elapsed() < TEST_TIMEOUT {
         if let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_millis(100)) {
             let _ = stream.set_read_timeout(Some(Duration::from_secs(1)));
             let mut answer = [0; 256];
@@ -529,7 +545,7 @@ pub const SOCKET: &str = "/var/run/docker.sock";
 pub const IMAGE: &str = "maelstrom-bench:latest";
 
 impl Docker {
-    pub fn answers() -> bool {
+    pub fn is_responsive() -> bool {
         UnixStream::connect(SOCKET).is_ok()
     }
 

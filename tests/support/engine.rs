@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::image;
 
 /// Start and stop timeout. An engine starts in half a second on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The image of the sample component.
 pub const IMAGE: &str = "maelstrom-chaos:1";
@@ -176,11 +176,11 @@ impl Drop for Engine {
     }
 }
 
-/// Waits until `done`. Returns false after [`PATIENCE`].
+/// Waits until `done`. Returns false after [`ENGINE_TIMEOUT`].
 fn until(mut done: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     while !done() {
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > ENGINE_TIMEOUT {
             return false;
         }
         std::thread::sleep(Duration::from_millis(50));

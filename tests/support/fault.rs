@@ -19,10 +19,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Upstream response timeout. Must exceed the longest poll.
-const ANSWER: Duration = Duration::from_secs(40);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Request bodies retained per action. Tests inspect only early calls.
-const KEPT: usize = 1000;
+const BODIES_MAX: usize = 1000;
 
 /// A fault to inject into a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Fault {
     /// Rejected for missing permissions.
     Denied,
     /// Responds with this body without calling the server.
-    Instead(&'static str),
+    Stub(&'static str),
     /// The server handles the call, but its response is truncated.
     Cut,
     /// The server handles the call, but its response is delayed.
@@ -55,7 +55,7 @@ struct Rule {
 
 /// The counters of one action.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct ActionCounters {
     pub calls: u64,
     /// Calls that a fault affected.
     pub faults: u64,
@@ -72,7 +72,7 @@ pub struct Count {
 #[derive(Debug, Default)]
 struct State {
     rules: Mutex<Vec<Rule>>,
-    counts: Mutex<BTreeMap<String, Count>>,
+    counts: Mutex<BTreeMap<String, ActionCounters>>,
     random_state: AtomicU64,
     stop: AtomicBool,
     /// The bodies of the first calls of each action.
@@ -121,11 +121,11 @@ impl Proxy {
     }
 
     /// The counters since the start or the last [`Self::forget`], by action.
-    pub fn counts(&self) -> BTreeMap<String, Count> {
+    pub fn counts(&self) -> BTreeMap<String, ActionCounters> {
         self.state.counts.lock().expect("not poisoned").clone()
     }
 
-    pub fn count(&self, action: &str) -> Count {
+    pub fn count(&self, action: &str) -> ActionCounters {
         self.counts().get(action).copied().unwrap_or_default()
     }
 
@@ -185,7 +185,7 @@ impl State {
     fn keep(&self, action: &str, body: &[u8]) {
         let mut bodies = self.bodies.lock().expect("not poisoned");
         let kept = bodies.entry(action.to_owned()).or_default();
-        if kept.len() < KEPT {
+        if kept.len() < BODIES_MAX {
             kept.push(String::from_utf8_lossy(body).into_owned());
         }
     }
@@ -200,7 +200,7 @@ impl State {
         z ^ (z >> 31)
     }
 
-    fn note(&self, action: &str, change: impl FnOnce(&mut Count)) {
+    fn note(&self, action: &str, change: impl FnOnce(&mut ActionCounters)) {
         change(
             self.counts
                 .lock()
@@ -246,11 +246,11 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &State) -> io::Result<()
             count.calls += 1;
             count.faults += u64::from(fault.is_some());
         });
-        if let Some(refusal) = fault.and_then(refusal) {
+        if let Some(refusal) = fault.and_then(fault_response) {
             (&*client).write_all(refusal.as_bytes())?;
             continue;
         }
-        let answer = ask(&mut upstream, server, &call)?;
+        let answer = forward_call(&mut upstream, server, &call)?;
         if let Some(Fault::Slow(time)) = fault {
             std::thread::sleep(time);
         }
@@ -286,7 +286,7 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &State) -> io::Result<()
 }
 
 /// Sends a call over the existing connection, or over a new one if the server has closed it.
-fn ask(
+fn forward_call(
     upstream: &mut Option<BufReader<TcpStream>>,
     server: SocketAddr,
     call: &Message,
@@ -300,7 +300,7 @@ fn ask(
             None => {
                 let stream = TcpStream::connect(server)?;
                 stream.set_nodelay(true)?;
-                stream.set_read_timeout(Some(ANSWER))?;
+                stream.set_read_timeout(Some(UPSTREAM_TIMEOUT))?;
                 BufReader::new(stream)
             }
         };
@@ -363,14 +363,14 @@ fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Option<Message>> {
 }
 
 /// Builds the response that SQS would send for this fault.
-fn refusal(fault: Fault) -> Option<String> {
+fn fault_response(fault: Fault) -> Option<String> {
     let (status, kind, code, text) = match fault {
         Fault::Unavailable => {
             return Some(
                 "HTTP/1.1 503 Slow Down\r\ncontent-type: text/html\r\ncontent-length: 4\r\n\r\n503\n".to_owned(),
             );
         }
-        Fault::Instead(body) => {
+        Fault::Stub(body) => {
             let head = "HTTP/1.1 200 OK\r\ncontent-type: application/x-amz-json-1.0";
             return Some(format!(
                 "{head}\r\ncontent-length: {}\r\n\r\n{body}",

@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// Per-request timeout.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum failure messages retained. All failures are counted.
 const SHOWN: usize = 20;
@@ -31,7 +31,7 @@ pub struct Connection {
     read: Vec<u8>,
 }
 
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub body: String,
     /// Whether the server closes the connection after this response.
@@ -49,15 +49,15 @@ impl Connection {
     }
 
     /// Sends a request and awaits the complete response.
-    pub async fn exchange(&mut self, request: &[u8]) -> Result<Answer, String> {
+    pub async fn exchange(&mut self, request: &[u8]) -> Result<HttpResponse, String> {
         let answered = async {
             self.stream
                 .write_all(request)
                 .await
                 .map_err(|error| format!("sending: {error}"))?;
-            self.answer().await
+            self.read_response().await
         };
-        tokio::time::timeout(PATIENCE, answered)
+        tokio::time::timeout(REQUEST_TIMEOUT, answered)
             .await
             .unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
@@ -96,7 +96,7 @@ impl Connection {
         }
     }
 
-    async fn answer(&mut self) -> Result<Answer, String> {
+    async fn read_response(&mut self) -> Result<HttpResponse, String> {
         let head = self.head().await?;
         let length = head
             .split("content-length: ")
@@ -115,7 +115,7 @@ impl Connection {
             .nth(1)
             .and_then(|code| code.parse().ok())
             .unwrap_or(0);
-        Ok(Answer {
+        Ok(HttpResponse {
             status,
             body,
             closes: head.contains("connection: close"),
@@ -143,7 +143,7 @@ pub fn get(host: &str, path: &str) -> Vec<u8> {
 
 /// Result of a closed-loop run.
 #[derive(Debug, Default)]
-pub struct Closed {
+pub struct ClosedLoopResult {
     pub asked: u64,
     pub failed: u64,
     /// The first failure messages.
@@ -159,8 +159,8 @@ pub async fn closed(
     connections: usize,
     total: u64,
     request: &[u8],
-    is_right: fn(&Answer) -> bool,
-) -> Closed {
+    is_right: fn(&HttpResponse) -> bool,
+) -> ClosedLoopResult {
     let begun = Instant::now();
     let mut tasks = Vec::new();
     for (place, &entrance) in entrances.iter().enumerate() {
@@ -175,7 +175,7 @@ pub async fn closed(
             ));
         }
     }
-    let mut whole = Closed::default();
+    let mut whole = ClosedLoopResult::default();
     for task in tasks {
         let Ok(part) = task.await else { continue };
         whole.asked += part.asked;
@@ -192,9 +192,9 @@ async fn run(
     entrance: SocketAddr,
     left: Arc<AtomicU64>,
     request: Vec<u8>,
-    is_right: fn(&Answer) -> bool,
-) -> Closed {
-    let mut part = Closed::default();
+    is_right: fn(&HttpResponse) -> bool,
+) -> ClosedLoopResult {
+    let mut part = ClosedLoopResult::default();
     let mut connection = None;
     while left
         .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
@@ -234,24 +234,24 @@ async fn run(
     part
 }
 
-fn shown(answer: &Answer) -> String {
+fn shown(answer: &HttpResponse) -> String {
     format!("{} {}", answer.status, answer.body.trim())
 }
 
 // ---- open-loop load ----
 
 /// Load balancer pool. Addresses that refuse a connection are ejected.
-pub struct Entrances(Mutex<Vec<Entrance>>);
+pub struct IngressPool(Mutex<Vec<IngressTarget>>);
 
-struct Entrance {
+struct IngressTarget {
     address: SocketAddr,
     is_used: bool,
     idle: Vec<Connection>,
 }
 
-impl Entrances {
+impl IngressPool {
     pub fn new(addresses: &[SocketAddr]) -> Arc<Self> {
-        let entrance = |&address| Entrance {
+        let entrance = |&address| IngressTarget {
             address,
             is_used: true,
             idle: Vec::new(),
@@ -259,7 +259,7 @@ impl Entrances {
         Arc::new(Self(Mutex::new(addresses.iter().map(entrance).collect())))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Entrance>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<IngressTarget>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -332,14 +332,14 @@ pub type Request = fn(u64) -> Vec<u8>;
 
 /// Open-loop load on a dedicated thread. Runs until [`Self::end`], which awaits outstanding
 /// responses.
-pub struct Open {
+pub struct OpenLoop {
     end: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<Vec<RequestResult>>,
 }
 
-impl Open {
+impl OpenLoop {
     /// Sends `rate` requests per second. Ids count up from `first`.
-    pub fn start(entrances: &Arc<Entrances>, rate: u32, first: u64, request: Request) -> Self {
+    pub fn start(entrances: &Arc<IngressPool>, rate: u32, first: u64, request: Request) -> Self {
         let end = Arc::new(AtomicBool::new(false));
         let (entrances, ended) = (Arc::clone(entrances), Arc::clone(&end));
         let thread = std::thread::spawn(move || {
@@ -347,7 +347,7 @@ impl Open {
                 .enable_all()
                 .build()
                 .expect("a runtime");
-            runtime.block_on(shoot(entrances, rate, first, request, ended))
+            runtime.block_on(run_open_loop(entrances, rate, first, request, ended))
         });
         Self { end, thread }
     }
@@ -358,8 +358,8 @@ impl Open {
     }
 }
 
-async fn shoot(
-    entrances: Arc<Entrances>,
+async fn run_open_loop(
+    entrances: Arc<IngressPool>,
     rate: u32,
     first: u64,
     request: Request,
@@ -394,7 +394,7 @@ async fn shoot(
 }
 
 async fn one(
-    entrances: &Entrances,
+    entrances: &IngressPool,
     id: u64,
     request: &[u8],
 ) -> (Option<usize>, Result<String, String>) {

@@ -1,20 +1,20 @@
 //! Shared test helpers. Benchmarks and `chaos real` include individual files by path.
 
+pub mod background_clients;
 pub mod cluster;
 pub mod contract;
 pub mod disk;
 pub mod engine;
 pub mod fault;
 pub mod full_disk;
+pub mod heartbeat_log;
 pub mod image;
-pub mod laptop;
 pub mod machines;
 pub mod maelctl;
 pub mod netns;
 pub mod queue;
 pub mod successor;
-pub mod visitors;
-pub mod witness;
+pub mod workstation;
 
 pub use cluster::{daemon, relay, sample};
 

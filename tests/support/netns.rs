@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::cluster::daemon::{Ports, Site};
+use super::cluster::daemon::{NetworkLocation, Ports};
 
 /// The prefix of the namespaces of these tests. The process id of the test run follows.
 const PREFIX: &str = "maelstrom";
@@ -129,20 +129,20 @@ impl Hosts {
 
     /// Returns a daemon's location on this host. Hosts have separate networks, so all use the same
     /// ports.
-    pub fn site(&self, index: usize) -> Site {
+    pub fn site(&self, index: usize) -> NetworkLocation {
         let ports = Ports {
             http: 8080,
             api: 7401,
             peer: 7400,
         };
-        Site {
+        NetworkLocation {
             ports,
             host: address(index),
             netns: Some(self.hosts[index].clone()),
         }
     }
 
-    pub fn sites(&self) -> Vec<Site> {
+    pub fn sites(&self) -> Vec<NetworkLocation> {
         (0..self.hosts.len())
             .map(|index| self.site(index))
             .collect()

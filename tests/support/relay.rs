@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Active network faults: cut links (by real port), packet loss and delay.
 #[derive(Debug, Default)]
-pub struct Weather {
+pub struct NetworkFaults {
     cut: Mutex<BTreeSet<(u16, u16)>>,
     /// Packet loss, per mille.
     loss: AtomicU64,
@@ -29,7 +29,7 @@ pub struct Weather {
     random_state: AtomicU64,
 }
 
-impl Weather {
+impl NetworkFaults {
     /// Drops all packets between the two groups, in both directions.
     pub fn split(&self, one: &[u16], other: &[u16]) {
         let mut cut = self.cut.lock().expect("not poisoned");
@@ -103,7 +103,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn start(node: u16, weather: &Arc<Weather>) -> Self {
+    pub fn start(node: u16, weather: &Arc<NetworkFaults>) -> Self {
         Self::start_at(
             (Ipv4Addr::LOCALHOST, 0).into(),
             (Ipv4Addr::LOCALHOST, node).into(),
@@ -113,7 +113,7 @@ impl Relay {
 
     /// Listens at `front` for a node at an address of the same machine, in the network namespace of
     /// the calling thread.
-    pub fn start_at(front: SocketAddr, node: SocketAddr, weather: &Arc<Weather>) -> Self {
+    pub fn start_at(front: SocketAddr, node: SocketAddr, weather: &Arc<NetworkFaults>) -> Self {
         let front = UdpSocket::bind(front).expect("a relay");
         let address = front.local_addr().expect("its address");
         let stop = Arc::new(AtomicBool::new(false));
@@ -129,7 +129,12 @@ impl Drop for Relay {
     }
 }
 
-fn serve(front: &UdpSocket, node: SocketAddr, weather: &Arc<Weather>, stop: &Arc<AtomicBool>) {
+fn serve(
+    front: &UdpSocket,
+    node: SocketAddr,
+    weather: &Arc<NetworkFaults>,
+    stop: &Arc<AtomicBool>,
+) {
     let mut flows: BTreeMap<SocketAddr, Arc<UdpSocket>> = BTreeMap::new();
     front
         .set_read_timeout(Some(Duration::from_millis(100)))

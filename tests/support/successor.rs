@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::daemon::{Daemon, kill};
 
 /// A successor is not a child of the test, so it is stopped by its process id.
-pub struct Successor(u32);
+pub struct SuccessorProcess(u32);
 
-impl Successor {
+impl SuccessorProcess {
     /// Waits until the daemon logs the start of its successor. Returns the last one.
     pub fn of(daemon: &Daemon) -> Self {
         let mut pid = None;
@@ -43,7 +43,7 @@ impl Successor {
     }
 }
 
-impl Drop for Successor {
+impl Drop for SuccessorProcess {
     fn drop(&mut self) {
         self.signal("TERM");
         for _ in 0..4000 {

@@ -177,7 +177,7 @@ fn serve(stream: TcpStream) -> io::Result<()> {
     while let Some(request) = read_head(&mut reader)? {
         REQUESTS.fetch_add(1, Ordering::Relaxed);
         let keep = !request.header("connection").eq_ignore_ascii_case("close");
-        answer(&request, &mut reader, &mut writer)?;
+        handle_request(&request, &mut reader, &mut writer)?;
         if !keep {
             break;
         }
@@ -241,7 +241,11 @@ fn read_head(reader: &mut impl BufRead) -> io::Result<Option<Request>> {
     }))
 }
 
-fn answer(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) -> io::Result<()> {
+fn handle_request(
+    request: &Request,
+    reader: &mut impl BufRead,
+    writer: &mut impl Write,
+) -> io::Result<()> {
     if request.path == "/echo" {
         return echo(request, reader, writer);
     }
@@ -272,7 +276,7 @@ fn answer(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write)
         return job(request, reader, writer);
     }
     if request.path == "/note" {
-        return note(request, reader, writer);
+        return record_event(request, reader, writer);
     }
     // Skip the rest of the body. Otherwise it would be parsed as the next request.
     let length: u64 = request.header("content-length").parse().unwrap_or(0);
@@ -370,7 +374,7 @@ fn answer(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write)
 
 /// An event, for the file in `LEDGER`.
 #[derive(Default)]
-struct Note<'a> {
+struct EventRecord<'a> {
     method: &'a str,
     query: &'a str,
     /// The receive count of a message.
@@ -381,7 +385,7 @@ struct Note<'a> {
     body: &'a str,
 }
 
-impl Note<'_> {
+impl EventRecord<'_> {
     /// Appends a line about the event to `LEDGER`, with tabs between the fields: milliseconds since
     /// 1970, version, instance, status of the answer, and the fields of this type. Returns the
     /// status.
@@ -420,13 +424,13 @@ fn note_job() -> ! {
     let env = |name: &str| std::env::var(name).unwrap_or_default();
     let mut body = String::new();
     io::stdin().read_to_string(&mut body).expect("the event");
-    let note = Note {
+    let note = EventRecord {
         method: "RUN",
         count: &env("MAELSTROM_RECEIVE_COUNT"),
         source: &env("MAELSTROM_CRON_SOURCE"),
         planned: &env("MAELSTROM_PLANNED_AT"),
         body: &body,
-        ..Note::default()
+        ..EventRecord::default()
     };
     let status = note.write().expect("a ledger");
     exit(i32::from(status != 200));
@@ -462,7 +466,7 @@ fn note_events() -> ! {
         };
         let (_, rule) = event.split_once(":rule/").unwrap_or_default();
         let query = field("rawQueryString");
-        let note = Note {
+        let note = EventRecord {
             method: if query.is_empty() {
                 "EVENT"
             } else {
@@ -488,7 +492,11 @@ fn note_events() -> ! {
 }
 
 /// Appends a line about the event to the file in `LEDGER`.
-fn note(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) -> io::Result<()> {
+fn record_event(
+    request: &Request,
+    reader: &mut impl BufRead,
+    writer: &mut impl Write,
+) -> io::Result<()> {
     let mut body = vec![0; request.header("content-length").parse().unwrap_or(0)];
     reader.read_exact(&mut body)?;
     let body = String::from_utf8_lossy(&body);
@@ -498,7 +506,7 @@ fn note(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) -
         head.next().unwrap_or_default(),
         head.next().unwrap_or_default(),
     );
-    let note = Note {
+    let note = EventRecord {
         method,
         query: target.split_once('?').map_or("", |(_, query)| query),
         count: request.header("maelstrom-receive-count"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use maelstrom::admin::api::{AlertSpec, AlertView, Code, Expect};
+use maelstrom::admin::api::{AlertSpec, AlertView, ErrorCode, VersionPrecondition};
 use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::AlertName;
 use maelstrom::model::alert::{self, AlertFormat, ProblemKind};
@@ -52,10 +52,10 @@ pub(crate) enum Alert {
         alias = "delete",
         before_help = "Examples:\n  maelctl alert rm slack\n"
     )]
-    Rm(Names),
+    Rm(AlertNames),
     /// Send a test message, and say whether the receiver took it
     #[command(before_help = "Examples:\n  maelctl alert test slack\n")]
-    Test(Names),
+    Test(AlertNames),
 }
 
 #[derive(Debug, clap::Args)]
@@ -81,7 +81,7 @@ pub(crate) struct Put {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Names {
+pub(crate) struct AlertNames {
     /// Names of the alerts
     #[arg(required = true, value_name = "NAME", add = names::alerts())]
     names: Vec<AlertName>,
@@ -91,14 +91,14 @@ pub(crate) async fn run(command: Alert, context: &Context) -> Result<(), Failure
     match command {
         Alert::Put(args) => put(args, context).await,
         Alert::Ls => ls(context).await,
-        Alert::Rm(Names { names }) => {
+        Alert::Rm(AlertNames { names }) => {
             let remove = async |name: &AlertName| {
                 let removed = context.client.delete_alert(name.as_str()).await?;
                 context.show(&removed, name, format!("alert {name} removed"))
             };
             context.each(&names, remove).await
         }
-        Alert::Test(Names { names }) => {
+        Alert::Test(AlertNames { names }) => {
             let test = async |name: &AlertName| {
                 let tested = context.client.test_alert(name.as_str()).await?;
                 let text = format!(
@@ -122,8 +122,8 @@ async fn put(args: Put, context: &Context) -> Result<(), Failure> {
     let format = args.format.unwrap_or_else(|| AlertFormat::of(&url));
     // An unnamed receiver must not overwrite an existing one.
     let (name, expect) = match args.name {
-        Some(name) => (name, Expect::Any),
-        None => (format.to_string(), Expect::Absent),
+        Some(name) => (name, VersionPrecondition::Any),
+        None => (format.to_string(), VersionPrecondition::Absent),
     };
     // Validated here because clap would echo a URL passed in place of the name.
     cli::name(&name).map_err(|problem| {
@@ -138,7 +138,7 @@ async fn put(args: Put, context: &Context) -> Result<(), Failure> {
         quiet_ms: args.quiet.map(millis),
     };
     let answer = context.client.put_alert(&name, &spec, &expect).await;
-    if matches!(&answer, Err(ClientError::Refused(error)) if error.code == Code::Conflict) {
+    if matches!(&answer, Err(ClientError::Api(error)) if error.code == ErrorCode::Conflict) {
         return Err(
             Failure::new(Exit::Conflict, format!("alert {name} exists already")).hint(format!(
                 "`maelctl alert put {name} URL` replaces it; another name adds a second alert"
@@ -194,7 +194,11 @@ fn state(view: &AlertView) -> &'static str {
 fn kinds(view: &AlertView) -> String {
     if view.on.len() == ProblemKind::VARIANTS.len() {
         "all".to_owned()
-    } else if view.on.iter().eq(&alert::Alert::usual(view.format).on) {
+    } else if view
+        .on
+        .iter()
+        .eq(&alert::Alert::with_defaults(view.format).on)
+    {
         "all but slow".to_owned()
     } else {
         Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")

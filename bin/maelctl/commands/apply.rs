@@ -6,19 +6,19 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use maelstrom::admin::Code;
+use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
 use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{Docker, Files, Notes, Options};
+use maelstrom::compose::{ComposeFiles, Diagnostics, Docker, Options};
 
-use super::project::{self, Confirm};
+use super::project::{self, ConfirmArgs};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::wait::WaitOptions;
 
-mod bring;
+mod upload;
 
-use bring::Brought;
+use upload::LocalArtifacts;
 
 const APPLY: &str = "\
 Examples:
@@ -36,7 +36,7 @@ const AFTER: &str = "\
 
 /// Which project is meant.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Which {
+pub(crate) struct ComposeArgs {
     /// The compose file; further ones are merged into it [default: the one that docker compose takes]
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -58,7 +58,7 @@ pub(crate) struct Which {
 )]
 pub(crate) struct Diff {
     #[command(flatten)]
-    which: Which,
+    which: ComposeArgs,
     /// Host name of the project; it is remembered [default: PROJECT.localhost]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
@@ -76,7 +76,7 @@ pub(crate) struct Apply {
     #[command(flatten)]
     what: Diff,
     #[command(flatten)]
-    confirm: Confirm,
+    confirm: ConfirmArgs,
     /// End when the release has begun
     #[arg(short, long)]
     detach: bool,
@@ -91,17 +91,21 @@ pub(crate) struct Apply {
 )]
 pub(crate) struct Delete {
     #[command(flatten)]
-    which: Which,
+    which: ComposeArgs,
     #[command(flatten)]
-    confirm: Confirm,
+    confirm: ConfirmArgs,
 }
 
 /// Prints the diagnostics. Fails if `result` is `None`.
-pub(super) fn told<T>(result: Option<T>, notes: &Notes, context: &Context) -> Result<T, Failure> {
+pub(super) fn report_diagnostics<T>(
+    result: Option<T>,
+    notes: &Diagnostics,
+    context: &Context,
+) -> Result<T, Failure> {
     notes
         .take()
         .iter()
-        .for_each(|note| context.say(&note.to_string()));
+        .for_each(|note| context.print_status(&note.to_string()));
     result.ok_or_else(|| {
         Failure::new(
             Exit::Failure,
@@ -110,8 +114,8 @@ pub(super) fn told<T>(result: Option<T>, notes: &Notes, context: &Context) -> Re
     })
 }
 
-impl Which {
-    fn open(self, notes: &Notes, context: &Context) -> Result<Files, Failure> {
+impl ComposeArgs {
+    fn open(self, notes: &Diagnostics, context: &Context) -> Result<ComposeFiles, Failure> {
         let failed = |error| {
             Failure::new(
                 Exit::Failure,
@@ -126,7 +130,8 @@ impl Which {
             environment: crate::input::environment(),
             working_dir: std::env::current_dir().map_err(failed)?,
         };
-        Files::open(&options, notes).map_or_else(|| told(None, notes, context), Ok)
+        ComposeFiles::open(&options, notes)
+            .map_or_else(|| report_diagnostics(None, notes, context), Ok)
     }
 }
 
@@ -135,19 +140,19 @@ impl Diff {
     async fn plan(
         self,
         context: &Context,
-    ) -> Result<(Brought, ReleaseQuery, ProjectPlan), Failure> {
-        let notes = Notes::default();
+    ) -> Result<(LocalArtifacts, ReleaseQuery, ProjectPlan), Failure> {
+        let notes = Diagnostics::default();
         let files = self.which.open(&notes, context)?;
         let (name, client) = (&files.name, &context.client);
         let before = match client.project(name).await {
-            Err(ClientError::Refused(error)) if error.code == Code::NotFound => Ok(None),
+            Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
             view => view.map(|view| view.host),
         };
         let host = self
             .host
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.clone());
-        let project = told(
+        let project = report_diagnostics(
             files.translate(host.as_deref(), !self.no_build, &notes),
             &notes,
             context,
@@ -155,26 +160,26 @@ impl Diff {
         // Fail only after printing the diagnostics, which are useful even without a node.
         before?;
         let docker = Docker {
-            cache: crate::contexts::folder("XDG_CACHE_HOME", ".cache")
+            cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache")
                 .map(|dir| dir.join("images")),
             is_verbose: std::io::stderr().is_terminal(),
         };
-        let mut brought = Brought::new(project, docker, !self.no_build, context).await?;
+        let mut artifacts = LocalArtifacts::new(project, docker, !self.no_build, context).await?;
         let query = ReleaseQuery {
             dry_run: true,
             prune: self.prune,
             commit: git_commit(&files.dir),
             ..ReleaseQuery::default()
         };
-        let mut plan = client.release(name, Some(&brought.spec), &query).await?;
-        if brought.add_unresolved(&plan.unresolved, context).await? {
-            plan = client.release(name, Some(&brought.spec), &query).await?;
+        let mut plan = client.release(name, Some(&artifacts.spec), &query).await?;
+        if artifacts.add_unresolved(&plan.unresolved, context).await? {
+            plan = client.release(name, Some(&artifacts.spec), &query).await?;
         }
         let unknown = plan.unresolved.iter().map(|image| {
             format!("neither a registry nor this machine has image {image}; it starts only on nodes that have it")
         });
         plan.warnings.extend(Vec::from_iter(unknown));
-        Ok((brought, query, plan))
+        Ok((artifacts, query, plan))
     }
 }
 
@@ -211,10 +216,10 @@ pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {
 }
 
 pub(crate) async fn apply(args: Apply, context: &Context) -> Result<(), Failure> {
-    let (mut brought, query, plan) = args.what.plan(context).await?;
+    let (mut artifacts, query, plan) = args.what.plan(context).await?;
     let is_changed = args.confirm.plan(&plan, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
-    brought.send(is_changed, context).await?;
+    artifacts.send(is_changed, context).await?;
     if !is_changed {
         return project::unchanged(&plan, context).await;
     }
@@ -225,12 +230,12 @@ pub(crate) async fn apply(args: Apply, context: &Context) -> Result<(), Failure>
     };
     let begun = context
         .client
-        .release(&plan.name, Some(&brought.spec), &query)
+        .release(&plan.name, Some(&artifacts.spec), &query)
         .await?;
     project::begun(&plan, &begun, (!args.detach).then_some(args.time), context).await
 }
 
 pub(crate) async fn delete(args: Delete, context: &Context) -> Result<(), Failure> {
-    let files = args.which.open(&Notes::default(), context)?;
+    let files = args.which.open(&Diagnostics::default(), context)?;
     project::remove(&files.name, args.confirm, context).await
 }

@@ -58,7 +58,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             volumes.join(", ")
         )
     };
-    context.say(&format!(
+    context.print_status(&format!(
         "saved components ({}), event sources, settings and secrets{without}",
         components.items.len()
     ));

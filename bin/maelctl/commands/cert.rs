@@ -40,7 +40,7 @@ pub(crate) enum Cert {
         alias = "delete",
         before_help = "Examples:\n  maelctl cert rm shop.example.com\n"
     )]
-    Rm(Names),
+    Rm(CertNames),
 }
 
 #[derive(Debug, clap::Args)]
@@ -58,7 +58,7 @@ pub(crate) struct Put {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Names {
+pub(crate) struct CertNames {
     /// Names of the certificates
     #[arg(required = true, value_name = "NAME", add = names::certificates())]
     names: Vec<String>,
@@ -80,7 +80,7 @@ pub(crate) async fn run(command: Cert, context: &Context) -> Result<(), Failure>
             context.put("certificate", answer, false)
         }
         Cert::Ls => ls(context).await,
-        Cert::Rm(Names { names }) => {
+        Cert::Rm(CertNames { names }) => {
             let remove = async |name: &String| {
                 let removed = context.client.delete_certificate(name).await?;
                 context.show(&removed, name, format!("certificate {name} removed"))

@@ -24,7 +24,7 @@ const AFTER: &str = "\
     after_help = AFTER,
     disable_help_subcommand = true
 )]
-pub(crate) enum Cfg {
+pub(crate) enum SettingCommand {
     /// Create or replace a setting
     Put(put::Args),
     /// List settings
@@ -38,24 +38,24 @@ pub(crate) enum Cfg {
     Rm(rm::Args),
 }
 
-pub(crate) async fn run(command: Cfg, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Cfg::Put(args) => put::run(args, context).await,
-        Cfg::Ls(args) => ls::run(&args, context).await,
-        Cfg::Show(args) => show::run(args, context).await,
-        Cfg::Rm(args) => rm::run(&args, context).await,
+        SettingCommand::Put(args) => put::run(args, context).await,
+        SettingCommand::Ls(args) => ls::run(&args, context).await,
+        SettingCommand::Show(args) => show::run(args, context).await,
+        SettingCommand::Rm(args) => rm::run(&args, context).await,
     }
 }
 
 /// The component that a setting belongs to.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Whose {
+pub(crate) struct ScopeArgs {
     /// For this component only; overrides the shared value
     #[arg(short, long, value_name = "COMPONENT", add = names::components())]
     component: Option<ComponentName>,
 }
 
-impl Whose {
+impl ScopeArgs {
     fn key(&self, name: &CfgName) -> CfgKey {
         CfgKey {
             component: self.component.clone(),

@@ -10,8 +10,8 @@ use crate::context::Context;
 use crate::exit::Failure;
 
 /// Poll interval while waiting for reachable nodes to adopt the new secret.
-const PAUSE: Duration = Duration::from_millis(250);
-const PAUSES: u32 = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLLS_MAX: u32 = 16;
 
 const ROTATE_AFTER: &str = "\
     No request fails and no instance restarts. Join tokens and copies of data directories of before then let nobody in, \
@@ -42,13 +42,13 @@ pub(crate) async fn run(command: Cluster, context: &Context) -> Result<(), Failu
         Cluster::Rotate { grace } => {
             let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
             let mut view = context.client.rotate(&RotationSpec { grace_ms }).await?;
-            for _ in 0..PAUSES {
+            for _ in 0..POLLS_MAX {
                 if view.deadline.is_some() {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                     view = context.client.rotation().await?;
                 }
             }
-            context.say("note: make a new backup, and create the tokens of `maelctl token ls` again: both rest on the old secret");
+            context.print_status("note: make a new backup, and create the tokens of `maelctl token ls` again: both rest on the old secret");
             view
         }
     };

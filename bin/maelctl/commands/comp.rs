@@ -20,7 +20,7 @@ mod show;
     before_help = "Examples:\n  maelctl comp put hello --image nginx:1 --port 80\n  maelctl comp ls\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Comp {
+pub(crate) enum ComponentCommand {
     /// Create or replace a component
     Put(Box<put::Args>),
     /// Change some values of a component and keep the rest
@@ -43,13 +43,13 @@ pub(crate) enum Comp {
     Rollout(rollout::Rollout),
 }
 
-pub(crate) async fn run(command: Comp, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: ComponentCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Comp::Put(args) => put::run(*args, context).await,
-        Comp::Set(args) => put::set(*args, context).await,
-        Comp::Ls => ls::run(context).await,
-        Comp::Show(args) => show::run(&args, context).await,
-        Comp::Rm(args) => rm::run(&args, context).await,
-        Comp::Rollout(command) => rollout::run(command, context).await,
+        ComponentCommand::Put(args) => put::run(*args, context).await,
+        ComponentCommand::Set(args) => put::set(*args, context).await,
+        ComponentCommand::Ls => ls::run(context).await,
+        ComponentCommand::Show(args) => show::run(&args, context).await,
+        ComponentCommand::Rm(args) => rm::run(&args, context).await,
+        ComponentCommand::Rollout(command) => rollout::run(command, context).await,
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::cli;
 use crate::context::Context;
-use crate::contexts::{Access, Contexts, DEFAULT, local_nodes};
+use crate::contexts::{ClientConfig, Contexts, DEFAULT, local_nodes};
 use crate::exit::Failure;
 
 #[derive(Debug, Subcommand)]
@@ -98,7 +98,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
                     "a context needs the URL of a node, or a token in MAEL_TOKEN",
                 ));
             }
-            let Access { nodes, .. } = Access::choose(None, &nodes, context.token.as_deref())?;
+            let ClientConfig { nodes, .. } =
+                ClientConfig::choose(None, &nodes, context.token.as_deref())?;
             check(&nodes, context).await?;
             all.tokens.remove(&name);
             all.tokens
@@ -114,7 +115,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
             all.nodes(Some(&name))?;
             all.current = Some(name.clone()).filter(|name| name != DEFAULT);
             if std::env::var_os("MAEL_NODE").is_some() {
-                context.say("warning: MAEL_NODE is set, and wins over the current context");
+                context
+                    .print_status("warning: MAEL_NODE is set, and wins over the current context");
             }
             (name, "is in use".to_owned())
         }
@@ -151,7 +153,7 @@ async fn check(nodes: &[Target], context: &Context) -> Result<(), Failure> {
         .then(|| failures.pop())
         .flatten();
     for failure in failures {
-        context.say(&format!("warning: {}", failure.message()));
+        context.print_status(&format!("warning: {}", failure.message()));
     }
     last.map_or(Ok(()), Err)
 }

@@ -26,7 +26,7 @@ pub(crate) enum Cron {
     #[command(alias = "list", before_help = "Examples:\n  maelctl cron ls\n")]
     Ls,
     /// List the next planned times of a schedule
-    Next(Next),
+    Next(NextRunsArgs),
     /// List the past runs of a schedule, newest first
     History(History),
     /// Run a schedule now
@@ -43,7 +43,7 @@ pub(crate) enum Cron {
 #[command(
     before_help = "Examples:\n  maelctl cron next nightly\n  maelctl cron next nightly -n 20\n"
 )]
-pub(crate) struct Next {
+pub(crate) struct NextRunsArgs {
     /// Name of the schedule
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
@@ -78,7 +78,7 @@ pub(crate) async fn run(command: Cron, context: &Context) -> Result<(), Failure>
         Cron::Ls => list(context).await,
         Cron::Next(args) => next(&args, context).await,
         Cron::History(args) => history(&args, context).await,
-        Cron::Run(args) => ask(&args, context).await,
+        Cron::Run(args) => trigger_run(&args, context).await,
         Cron::Pause(args) => switch::run(&args, false, context).await,
         Cron::Resume(args) => switch::run(&args, true, context).await,
     }
@@ -113,16 +113,16 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.list(&schedules, &table, empty)
 }
 
-async fn next(args: &Next, context: &Context) -> Result<(), Failure> {
+async fn next(args: &NextRunsArgs, context: &Context) -> Result<(), Failure> {
     let view = context.client.next_runs(&args.name, args.count).await?;
     if !view.enabled {
-        context.say(&format!(
+        context.print_status(&format!(
             "schedule {} is paused; `maelctl cron resume {}` resumes it",
             args.name, args.name
         ));
     }
     if view.times.is_empty() && !context.format.is_for_scripts() {
-        context.say("this schedule has no more runs");
+        context.print_status("this schedule has no more runs");
         return Ok(());
     }
     let times = view.times.iter();
@@ -140,7 +140,7 @@ async fn history(args: &History, context: &Context) -> Result<(), Failure> {
         .column("ATTEMPT", |run| run.attempt)
         .column("CAUSE", |run| &run.cause)
         .wide("STARTED", |run| optional(run.started_at.as_ref()))
-        .column("TOOK", took)
+        .column("TOOK", run_duration)
         .column("NODE", |run| optional(run.node.as_ref()))
         .wide("INSTANCE", |run| optional(run.instance.as_ref()))
         .column("HTTP", |run| optional(run.http_status))
@@ -158,7 +158,7 @@ async fn history(args: &History, context: &Context) -> Result<(), Failure> {
 }
 
 /// The duration of a run.
-fn took(run: &RunView) -> String {
+fn run_duration(run: &RunView) -> String {
     let at = |moment: &Option<String>| moment.as_deref().and_then(Wall::parse);
     match (at(&run.started_at), at(&run.ended_at)) {
         (Some(started), Some(ended)) => {
@@ -168,8 +168,8 @@ fn took(run: &RunView) -> String {
     }
 }
 
-async fn ask(args: &Run, context: &Context) -> Result<(), Failure> {
-    let run = context.client.ask_run(&args.name).await?;
+async fn trigger_run(args: &Run, context: &Context) -> Result<(), Failure> {
+    let run = context.client.trigger_run(&args.name).await?;
     let text = format!(
         "run {} was requested; `maelctl cron history {}` shows its result",
         run.run, args.name

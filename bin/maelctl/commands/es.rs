@@ -16,7 +16,7 @@ pub(super) mod switch;
     before_help = "Examples:\n  maelctl es put hello --component hello --http-path /hello\n  maelctl es ls\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Es {
+pub(crate) enum EventSourceCommand {
     /// Create or replace an event source
     Put(Box<put::Args>),
     /// List event sources
@@ -47,15 +47,15 @@ pub(crate) enum Es {
     Resume(switch::Args),
 }
 
-pub(crate) async fn run(command: Es, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: EventSourceCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Es::Put(args) => put::run(*args, context).await,
-        Es::Ls => ls::run(context).await,
-        Es::Show(args) => show::run(&args, context).await,
-        Es::Rm(args) => rm::run(&args, context).await,
-        Es::Enable(args) => switch::run(&args, true, context).await,
-        Es::Disable(args) => switch::run(&args, false, context).await,
-        Es::Hold(args) => switch::hold(&args, true, context).await,
-        Es::Resume(args) => switch::hold(&args, false, context).await,
+        EventSourceCommand::Put(args) => put::run(*args, context).await,
+        EventSourceCommand::Ls => ls::run(context).await,
+        EventSourceCommand::Show(args) => show::run(&args, context).await,
+        EventSourceCommand::Rm(args) => rm::run(&args, context).await,
+        EventSourceCommand::Enable(args) => switch::run(&args, true, context).await,
+        EventSourceCommand::Disable(args) => switch::run(&args, false, context).await,
+        EventSourceCommand::Hold(args) => switch::hold(&args, true, context).await,
+        EventSourceCommand::Resume(args) => switch::hold(&args, false, context).await,
     }
 }

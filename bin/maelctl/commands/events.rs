@@ -7,8 +7,8 @@ use maelstrom::model::terminal::sanitized;
 use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::moment::{self, Moment};
 use crate::names;
+use crate::time_spec::{self, TimeSpec};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,10 +36,10 @@ pub(crate) struct Args {
     on: Option<NodeName>,
     /// Only entries from this time on: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or RFC 3339
     #[arg(long, value_name = "TIME")]
-    since: Option<Moment>,
+    since: Option<TimeSpec>,
     /// Only entries up to this time
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
-    until: Option<Moment>,
+    until: Option<TimeSpec>,
     /// Number of entries, the newest ones [default: 100; with --since all]
     #[arg(short = 'n', long, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(0..=i64::from(EVENTS_MAX)))]
     tail: Option<u32>,
@@ -63,7 +63,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 .hint("use -o json, which prints one object per line"),
         );
     }
-    let (since, until) = moment::range(since, until, context.now)?;
+    let (since, until) = time_spec::range(since, until, context.now)?;
     let tail = tail.or_else(|| since.is_none().then_some(TAIL));
     let query = EventQuery {
         component,
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let mut list = List::new(Vec::new());
         while let Some(event) = events.next().await? {
             match event.kind.as_str() {
-                "gap" => context.say(&sanitized(&event.text)),
+                "gap" => context.print_status(&sanitized(&event.text)),
                 _ => list.items.push(event),
             }
         }
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     while let Some(event) = events.next().await? {
         context.stream(&event, sanitized(&event.subject), line(&event))?;
     }
-    context.say("the node closed the connection");
+    context.print_status("the node closed the connection");
     Ok(())
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_one_line_that_cannot_move_the_cursor() {
+    fn entry_is_one_line_without_control_characters() {
         let event = EventView {
             at: "2026-01-01T00:00:00.000Z".into(),
             node: "n1".into(),

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use maelstrom::admin::client::Connection;
-use maelstrom::model::session::{CHUNK, Exec, Frame, HEARTBEAT, SILENCE, START_TIMEOUT, WINDOW};
+use maelstrom::model::session::{
+    CHUNK, Exec, Frame, HEARTBEAT, SESSION_IDLE_TIMEOUT, START_TIMEOUT, WINDOW,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc};
@@ -32,7 +34,7 @@ const AFTER: &str = "Ends with the exit code of the command, or with 125 if the 
                      maelctl ends, the command and all that it has started end too.";
 
 /// Timeout for the node's cleanup after the command. Removing a container takes under a second.
-const END_TIMEOUT: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exit codes for termination by SIGHUP and SIGPIPE.
 const HUNG_UP: u8 = 129;
@@ -76,9 +78,9 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
     let is_shell = args.command.is_empty();
     let has_input = args.interactive || is_shell;
-    let mut has_terminal = args.tty || (is_shell && context.can_ask());
+    let mut has_terminal = args.tty || (is_shell && context.is_interactive());
     if has_terminal && has_input && !io::stdin().is_terminal() {
-        context.say("standard input is not a terminal, so the command gets none");
+        context.print_status("standard input is not a terminal, so the command gets none");
         has_terminal = false;
     }
     // Subscribe before reading the size so that no resize is missed.
@@ -90,11 +92,11 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
         term: has_terminal.then(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned())),
     };
     let (receive, mut send) = tokio::io::split(context.client.exec(&args.name, &exec).await?);
-    let mut frames = Frames(receive, BytesMut::new());
-    match frames.next(START_TIMEOUT + SILENCE).await {
+    let mut frames = FrameReader(receive, BytesMut::new());
+    match frames.next(START_TIMEOUT + SESSION_IDLE_TIMEOUT).await {
         Some(Frame::Started) => {}
         Some(Frame::Failed(reason)) => return Err(Failure::new(Exit::Failure, reason)),
-        Some(_) | None => return Err(cut_off(&args.name)),
+        Some(_) | None => return Err(disconnected_error(&args.name)),
     }
 
     let signalled = signalled()?;
@@ -111,16 +113,16 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
         let _ = rustix::io::write(io::stdout(), RESET);
     }
     drop(raw_mode);
-    let code = code.ok_or_else(|| cut_off(&args.name))?;
+    let code = code.ok_or_else(|| disconnected_error(&args.name))?;
     let cleaned_up = async {
         let _ = send.shutdown().await;
-        while frames.next(END_TIMEOUT).await.is_some() {}
+        while frames.next(CLEANUP_TIMEOUT).await.is_some() {}
     };
-    let _ = timeout(END_TIMEOUT, cleaned_up).await;
+    let _ = timeout(CLEANUP_TIMEOUT, cleaned_up).await;
     Ok(code)
 }
 
-fn cut_off(name: &str) -> Failure {
+fn disconnected_error(name: &str) -> Failure {
     let message = format!("the session in {name} was cut off, and its command is ended");
     Failure::new(Exit::Failure, message).hint(
         "its instance has ended, or a node was stopped, upgraded or lost; `maelctl events` says which",
@@ -128,9 +130,9 @@ fn cut_off(name: &str) -> Failure {
 }
 
 /// Buffered reader of frames from the node.
-struct Frames(ReadHalf<Connection>, BytesMut);
+struct FrameReader(ReadHalf<Connection>, BytesMut);
 
-impl Frames {
+impl FrameReader {
     /// Returns the next frame, or `None` if the connection closed or was idle for `limit`.
     async fn next(&mut self, limit: Duration) -> Option<Frame> {
         loop {
@@ -146,8 +148,8 @@ impl Frames {
 
 /// Prints the output. Returns the exit code (`None` on disconnect) and whether the command itself
 /// exited.
-async fn print_output(frames: &mut Frames, window: &Semaphore) -> (Option<u8>, bool) {
-    while let Some(frame) = frames.next(SILENCE).await {
+async fn print_output(frames: &mut FrameReader, window: &Semaphore) -> (Option<u8>, bool) {
+    while let Some(frame) = frames.next(SESSION_IDLE_TIMEOUT).await {
         // Write on a blocking thread so that heartbeats continue while a pager is not reading.
         let written = if let Frame::Stdout(bytes) = frame {
             let write = move || {
@@ -161,7 +163,7 @@ async fn print_output(frames: &mut Frames, window: &Semaphore) -> (Option<u8>, b
         } else if let Frame::Exit(code) = frame {
             return (Some(code), true);
         } else {
-            window.add_permits(usize::from(frame == Frame::Taken));
+            window.add_permits(usize::from(frame == Frame::InputAck));
             continue;
         };
         match written {
@@ -208,7 +210,7 @@ async fn send_input(
         let frame = tokio::select! {
             Some(piece) = next => Frame::Input(piece),
             _ = resized.recv() => Frame::Resize(terminal::size()),
-            _ = heartbeat.tick() => Frame::Alive,
+            _ = heartbeat.tick() => Frame::Heartbeat,
         };
         if is_terminal && frame == Frame::Input(Bytes::new()) {
             return;

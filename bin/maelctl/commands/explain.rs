@@ -8,7 +8,7 @@ use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
-use crate::output::{Details, optional};
+use crate::output::{DetailView, optional};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -68,14 +68,14 @@ async fn error(id: &str, context: &Context) -> Result<(), Failure> {
     let mut lines = context.client.all_logs(&query).await?;
     while let Some(line) = lines.next().await? {
         if let Some(reason) = line.text.strip_prefix(&start) {
-            let mut details = Details::default();
+            let mut details = DetailView::default();
             details
                 .field("time", &line.at)
                 .field("node", &line.node)
                 .field("reason", sanitized(reason));
             return context.show(&line, id, details);
         } else if line.missing {
-            context.say(&line.text);
+            context.print_status(&line.text);
         }
     }
     Err(
@@ -87,7 +87,7 @@ async fn error(id: &str, context: &Context) -> Result<(), Failure> {
 
 async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
     let plan = context.client.explain(&args.name).await?;
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("component", &plan.component)
         .field("desired", format!("{}: {}", plan.wanted, plan.why));

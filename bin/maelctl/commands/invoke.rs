@@ -4,8 +4,8 @@
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use maelstrom::admin::api::{Expect, INVOKE_BODY_MAX, Invoke, Timing};
-use maelstrom::admin::client::{Answered, Kind};
+use maelstrom::admin::api::{INVOKE_BODY_MAX, InvokeRequest, Timing, VersionPrecondition};
+use maelstrom::admin::client::{DefinitionKind, InvokeResponse};
 use maelstrom::base::time::Wall;
 
 use crate::cli;
@@ -65,14 +65,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
     let body = args.data.as_deref().map(data).transpose()?;
     if args.at.is_some() || args.after.is_some() {
-        return later(args, body, context).await;
+        return schedule_once(args, body, context).await;
     }
     let default = if body.is_some() {
         Method::POST
     } else {
         Method::GET
     };
-    let event = Invoke {
+    let event = InvokeRequest {
         method: args.method.unwrap_or(default),
         path: args.path,
         headers: headers(&args.headers)?,
@@ -95,7 +95,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         }
     }
     if args.show_timing {
-        context.say(&shown(&timing));
+        context.print_status(&shown(&timing));
     }
     if status.is_client_error() || status.is_server_error() {
         return Err(Failure::new(
@@ -111,7 +111,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Schedules the request by creating a `once` event source.
-async fn later(args: Args, body: Option<Bytes>, context: &Context) -> Result<(), Failure> {
+async fn schedule_once(args: Args, body: Option<Bytes>, context: &Context) -> Result<(), Failure> {
     let at = match (args.at, args.after) {
         (Some(at), _) => Wall::parse(&at).ok_or_else(|| {
             Failure::usage(format!(
@@ -147,7 +147,13 @@ async fn later(args: Args, body: Option<Bytes>, context: &Context) -> Result<(),
     let document = serde_json::json!({"component": args.name, "once": once});
     let answer = context
         .client
-        .put(Kind::Source, &name, &document, &Expect::Absent, false)
+        .put(
+            DefinitionKind::Source,
+            &name,
+            &document,
+            &VersionPrecondition::Absent,
+            false,
+        )
         .await;
     context.put("event source", answer, false)
 }
@@ -176,8 +182,8 @@ fn headers(pairs: &[(String, String)]) -> Result<HeaderMap, Failure> {
 }
 
 /// Prints the whole response for scripts. Invalid UTF-8 in the body is replaced.
-async fn structured(answered: Answered, context: &Context) -> Result<(), Failure> {
-    let Answered {
+async fn structured(answered: InvokeResponse, context: &Context) -> Result<(), Failure> {
+    let InvokeResponse {
         status,
         headers,
         timing,

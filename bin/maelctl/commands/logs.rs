@@ -9,8 +9,8 @@ use maelstrom::model::terminal::sanitized;
 use crate::cli::{self, Format};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::moment::{self, Moment};
 use crate::names;
+use crate::time_spec::{self, TimeSpec};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,10 +35,10 @@ pub(crate) struct Args {
     follow: bool,
     /// Only lines from this time on: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or RFC 3339
     #[arg(long, value_name = "TIME")]
-    since: Option<Moment>,
+    since: Option<TimeSpec>,
     /// Only lines up to this time
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
-    until: Option<Moment>,
+    until: Option<TimeSpec>,
     /// Only lines that match this regular expression, each with its whole stack trace
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Option<String>,
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return Err(Failure::usage("this command does not support -o yaml")
             .hint("use -o json, which prints one object per line"));
     }
-    let (since, until) = moment::range(args.since, args.until, context.now)?;
+    let (since, until) = time_spec::range(args.since, args.until, context.now)?;
     let query = LogQuery {
         components: Some(args.names.join(",")),
         since,
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         partial |= line.missing;
         // Access logs are machine-parsed, so notices go to stderr.
         if line.missing || (line.stream == "system" && line.instance.is_empty()) {
-            context.say(&line.text);
+            context.print_status(&line.text);
             continue;
         }
         count += 1;
@@ -98,11 +98,11 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         context.stream(&line, &text, &text)?;
     }
     if args.follow {
-        context.say("the node closed the connection");
+        context.print_status("the node closed the connection");
     } else if count == 0 {
-        context.say(&nothing(&args.names, args.access));
+        context.print_status(&nothing(&args.names, args.access));
     } else if count == TAIL_MAX && args.tail.is_none() {
-        context.say(&format!(
+        context.print_status(&format!(
             "these are the last {TAIL_MAX} lines; --until shows earlier ones"
         ));
     }

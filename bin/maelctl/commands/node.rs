@@ -38,10 +38,10 @@ pub(crate) enum Node {
     Drain(mode::Drain),
     /// Start no new instances on nodes; running ones continue
     #[command(before_help = "Examples:\n  maelctl node cordon node2\n")]
-    Cordon(mode::Which),
+    Cordon(mode::NodeSelector),
     /// Put drained or cordoned nodes back into service
     #[command(before_help = "Examples:\n  maelctl node uncordon node2\n")]
-    Uncordon(mode::Which),
+    Uncordon(mode::NodeSelector),
 }
 
 pub(crate) async fn run(command: Node, context: &Context) -> Result<(), Failure> {

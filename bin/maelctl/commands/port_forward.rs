@@ -68,7 +68,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             Some(ended) = connections.join_next() => {
                 if let Ok(Err(error)) = ended {
-                    context.say(&format!("a connection failed: {}", Failure::from(error).message()));
+                    context.print_status(&format!("a connection failed: {}", Failure::from(error).message()));
                 }
             }
         }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_written_as_for_kubectl() {
+    fn ports_use_kubectl_syntax() {
         let read = |text| ports(text).ok().map(|(local, port)| (local, port.get()));
         assert_eq!(read("5432"), Some((5432, 5432)));
         assert_eq!(read("1:2"), Some((1, 2)));

@@ -13,12 +13,12 @@ use maelstrom::model::terminal::sanitized;
 use crate::cli::{self, Format};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
-use crate::output::{Details, optional};
+use crate::output::{DetailView, optional};
 use crate::wait::WaitOptions;
 use crate::{interrupt, names};
 
 /// Number of log lines printed for a failed component.
-const LAST_LINES: u32 = 15;
+const FAILURE_LOG_LINES: u32 = 15;
 
 /// A reason for waiting is printed once it was seen in this many polls, about two seconds.
 const WAITING_POLLS: u32 = 10;
@@ -42,7 +42,7 @@ pub(crate) enum Project {
     )]
     Show {
         #[command(flatten)]
-        which: Name,
+        which: ProjectNameArg,
         /// Wait until the release is done or has failed (then exit code 1)
         #[arg(long)]
         wait: bool,
@@ -51,7 +51,7 @@ pub(crate) enum Project {
     },
     /// List the last ten releases of a project
     #[command(before_help = "Examples:\n  maelctl project history shop\n")]
-    History(Name),
+    History(ProjectNameArg),
     /// Take back the last release, or end the one that is under way
     #[command(
         before_help = "Examples:\n  maelctl project undo shop\n  maelctl project undo shop --to 3\n",
@@ -60,12 +60,12 @@ pub(crate) enum Project {
     )]
     Undo {
         #[command(flatten)]
-        which: Name,
+        which: ProjectNameArg,
         /// The release to restore, as listed by `project history`
         #[arg(long, value_name = "RELEASE")]
         to: Option<u32>,
         #[command(flatten)]
-        confirm: Confirm,
+        confirm: ConfirmArgs,
         #[command(flatten)]
         time: WaitOptions,
     },
@@ -76,29 +76,32 @@ pub(crate) enum Project {
     )]
     Rm {
         #[command(flatten)]
-        which: Name,
+        which: ProjectNameArg,
         #[command(flatten)]
-        confirm: Confirm,
+        confirm: ConfirmArgs,
     },
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Name {
+pub(crate) struct ProjectNameArg {
     /// Name of the project
     #[arg(value_parser = cli::name, add = names::projects())]
     name: String,
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Confirm {
+pub(crate) struct ConfirmArgs {
     /// Do not ask; without a terminal nobody is asked either
     #[arg(short, long)]
     yes: bool,
 }
 
-impl Confirm {
-    fn ask(self, question: &str, context: &Context) -> Result<(), Failure> {
-        if self.yes || !context.can_ask() || context.ask(&format!("{question} [y/N] "))? {
+impl ConfirmArgs {
+    fn confirm(self, question: &str, context: &Context) -> Result<(), Failure> {
+        if self.yes
+            || !context.is_interactive()
+            || context.confirm(&format!("{question} [y/N] "))?
+        {
             Ok(())
         } else {
             Err(Failure::new(Exit::Failure, "nothing was changed"))
@@ -113,18 +116,18 @@ impl Confirm {
         }
         match context.format {
             Format::Table | Format::Wide => context.print(plan_text(plan))?,
-            Format::Json | Format::Yaml | Format::Name => {
-                plan_text(plan).lines().for_each(|line| context.say(line))
-            }
+            Format::Json | Format::Yaml | Format::Name => plan_text(plan)
+                .lines()
+                .for_each(|line| context.print_status(line)),
         }
-        self.ask("Carry this out?", context).map(|()| true)
+        self.confirm("Carry this out?", context).map(|()| true)
     }
 }
 
 pub(super) fn warn(plan: &ProjectPlan, context: &Context) {
     plan.warnings
         .iter()
-        .for_each(|warning| context.say(&format!("warning: {warning}")));
+        .for_each(|warning| context.print_status(&format!("warning: {warning}")));
 }
 
 pub(super) fn plan_text(plan: &ProjectPlan) -> String {
@@ -160,7 +163,7 @@ pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failu
         Project::Show { which, wait, time } => {
             let view = context.client.project(&which.name).await?;
             if wait {
-                ended(
+                report_outcome(
                     &follow(&view.name, &view.release, time, context).await?,
                     context,
                 )
@@ -220,7 +223,7 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         Vec::from_iter(all.iter().map(|(name, text)| format!("{name}: {text}"))).join("\n")
     };
     let undo = if view.undo { " (undo)" } else { "" };
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("name", &view.name)
         .field(
@@ -248,7 +251,7 @@ fn problem(view: &ProjectView) -> String {
 async fn undo(
     name: &str,
     to: Option<u32>,
-    confirm: Confirm,
+    confirm: ConfirmArgs,
     time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -264,7 +267,7 @@ async fn undo(
         ..query
     };
     if let Some(open) = &plan.release {
-        confirm.ask(
+        confirm.confirm(
             &format!("A release of {name} is under way. End it, and go back?"),
             context,
         )?;
@@ -288,10 +291,14 @@ async fn undo(
     .await
 }
 
-pub(super) async fn remove(name: &str, confirm: Confirm, context: &Context) -> Result<(), Failure> {
+pub(super) async fn remove(
+    name: &str,
+    confirm: ConfirmArgs,
+    context: &Context,
+) -> Result<(), Failure> {
     let view = context.client.project(name).await?;
     let components = Vec::from_iter(view.components.into_keys());
-    confirm.ask(
+    confirm.confirm(
         &format!("Remove project {name} with {}?", components.join(", ")),
         context,
     )?;
@@ -303,7 +310,7 @@ pub(super) async fn remove(name: &str, confirm: Confirm, context: &Context) -> R
     let volumes = Vec::from_iter(volumes.map(|volume| volume.name)).join(" ");
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
-        context.say(&format!(
+        context.print_status(&format!(
             "note: its volumes stay; when its instances have ended, `maelctl volume rm {volumes}` removes them"
         ));
     }
@@ -332,10 +339,12 @@ pub(super) async fn begun(
         .iter()
         .filter(|one| !shown.warnings.contains(one))
     {
-        context.say(&format!("warning: {warning}"));
+        context.print_status(&format!("warning: {warning}"));
     }
     match begun.release.as_ref().zip(time) {
-        Some((release, time)) => ended(&follow(name, release, time, context).await?, context).await,
+        Some((release, time)) => {
+            report_outcome(&follow(name, release, time, context).await?, context).await
+        }
         None => {
             let text = format!(
                 "project {name}: the release has begun; `maelctl project show {name} --wait` follows it"
@@ -363,11 +372,11 @@ async fn follow(
     let mut waiting = BTreeMap::<String, u32>::new();
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
-            Err(error @ ClientError::Refused(_)) => return Err(error.into()),
+            Err(error @ ClientError::Api(_)) => return Err(error.into()),
             // Transient, e.g. the client was suspended or the node is restarting.
             Err(error) => {
                 if !std::mem::replace(&mut is_lost, true) {
-                    context.say(&format!(
+                    context.print_status(&format!(
                         "{error}; the release goes on, and this command keeps asking"
                     ));
                 }
@@ -388,7 +397,7 @@ async fn follow(
         }
         if [ReleaseState::Done, ReleaseState::Failed].contains(&view.state) {
             for (component, reason) in &view.kept {
-                context.say(&format!("not rolled back: {component}: {reason}"));
+                context.print_status(&format!("not rolled back: {component}: {reason}"));
             }
             return Ok(Some(view));
         }
@@ -401,24 +410,24 @@ async fn follow(
                 .as_ref()
                 .and_then(|before| before.components.get(component));
             if before.is_some_and(|before| before != state) && state != "no instance" {
-                context.say(&format!("{component}: {state}"));
+                context.print_status(&format!("{component}: {state}"));
             }
         }
         for reason in &view.waiting {
             let polls = waiting.entry(reason.clone()).or_default();
             *polls += 1;
             if *polls == WAITING_POLLS {
-                context.say(&format!("waiting: {reason}"));
+                context.print_status(&format!("waiting: {reason}"));
             }
         }
         printed = Some(view);
         Ok(None)
     });
-    interrupt::watched(view, &hint).await
+    interrupt::detach_on_interrupt(view, &hint).await
 }
 
 /// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.
-async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
+async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
     if view.state == ReleaseState::Done {
         let urls = view
@@ -449,7 +458,7 @@ async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let mut hint = "`maelctl events` shows what happened".to_owned();
     if let Some(component) = &view.failed {
         let query = LogQuery {
-            tail: Some(LAST_LINES),
+            tail: Some(FAILURE_LOG_LINES),
             ..LogQuery::default()
         };
         if let Ok(mut lines) = context.client.logs(component, &query).await {
@@ -458,7 +467,7 @@ async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
                 if line.at.get(..19) < view.began_at.get(..19) {
                     continue;
                 }
-                context.say(&format!(
+                context.print_status(&format!(
                     "{} {} {}",
                     line.instance,
                     if line.stream == "system" { '*' } else { '|' },
@@ -479,7 +488,7 @@ async fn ended(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     Err(Failure::new(Exit::Failure, text).hint(hint))
 }
 
-pub(crate) async fn export(which: &Name, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn export(which: &ProjectNameArg, context: &Context) -> Result<(), Failure> {
     let file = maelstrom::compose::export(
         &which.name,
         &context.client.project_spec(&which.name).await?,

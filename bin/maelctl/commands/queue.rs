@@ -51,7 +51,7 @@ pub(crate) async fn run(command: Queue, context: &Context) -> Result<(), Failure
 
 /// The flags that select a queue.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Which {
+pub(crate) struct QueueSelector {
     /// Name of a queue that an event source reads
     #[arg(value_name = "QUEUE", add = names::queues())]
     queue: String,
@@ -71,7 +71,7 @@ fn confirm(question: &str, yes: bool, context: &Context) -> Result<(), Failure> 
                 .hint("nothing was changed; add --yes to confirm"),
         );
     }
-    if context.ask(&format!("{question} [y/N] "))? {
+    if context.confirm(&format!("{question} [y/N] "))? {
         Ok(())
     } else {
         Err(Failure::new(Exit::Failure, "nothing was changed"))

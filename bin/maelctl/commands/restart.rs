@@ -1,6 +1,6 @@
 //! `maelctl restart`: replaces the instances of components with new ones of the same definition.
 
-use maelstrom::admin::api::{Expect, PutQuery, rfc3339};
+use maelstrom::admin::api::{PutQuery, VersionPrecondition, rfc3339};
 use serde_json::json;
 
 use crate::cli;
@@ -34,7 +34,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             comp::change(
                 name,
                 &changes,
-                &Expect::Any,
+                &VersionPrecondition::Any,
                 &PutQuery::default(),
                 wait,
                 context,

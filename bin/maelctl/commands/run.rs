@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, header};
-use maelstrom::admin::Code;
-use maelstrom::admin::api::{Invoke, OUTPUTS};
+use maelstrom::admin::ErrorCode;
+use maelstrom::admin::api::{InvokeRequest, MULTIPLEXED_STREAM};
 use maelstrom::admin::client::ClientError;
 
 use crate::cli;
@@ -32,7 +32,7 @@ pub(super) const OWN_FAILURE: u8 = 125;
 
 /// Poll interval and failure limit for fetching the exit code after a disconnect. A job without a
 /// caller is terminated after 15 seconds.
-const RESULT_PAUSE: Duration = Duration::from_millis(500);
+const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESULT_TRIES: u32 = 40;
 
 #[derive(Debug, clap::Args)]
@@ -61,9 +61,9 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
     let body = args.data.as_deref().map(invoke::data).transpose()?;
     let mut headers = HeaderMap::new();
-    headers.insert(header::ACCEPT, HeaderValue::from_static(OUTPUTS));
+    headers.insert(header::ACCEPT, HeaderValue::from_static(MULTIPLEXED_STREAM));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    let event = Invoke {
+    let event = InvokeRequest {
         method: Method::POST,
         path: "/".to_owned(),
         headers,
@@ -73,11 +73,15 @@ async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
     };
     let run = print_outputs(&args.name, &event, context);
     let at_once = format!("job {} was not started", args.name);
-    interrupt::attended(run, &at_once, context).await?
+    interrupt::cancel_on_interrupt(run, &at_once, context).await?
 }
 
 /// Streams the job's stdout and stderr, and returns its exit code.
-async fn print_outputs(name: &str, event: &Invoke, context: &Context) -> Result<u8, Failure> {
+async fn print_outputs(
+    name: &str,
+    event: &InvokeRequest,
+    context: &Context,
+) -> Result<u8, Failure> {
     let mut outputs = match context.client.invoke(name, event).await {
         Ok(answered) => Some(answered.body),
         // The daemon exited before any output. The job may still be running.
@@ -105,7 +109,7 @@ async fn print_outputs(name: &str, event: &Invoke, context: &Context) -> Result<
         }
     }
     let hint = format!("`maelctl logs {name}` shows its output");
-    context.say(&format!(
+    context.print_status(&format!(
         "the connection to job {name} was lost; waiting for its exit code. {hint}"
     ));
     match exit_code(context).await {
@@ -125,15 +129,15 @@ async fn exit_code(context: &Context) -> Option<i32> {
         match context.client.call().await {
             Ok(call) if call.exit_code.is_some() => return call.exit_code,
             Ok(_) => failures = 0,
-            Err(ClientError::Refused(error)) if error.code == Code::NotFound => return None,
+            Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => return None,
             Err(_) => failures += 1,
         }
-        tokio::time::sleep(RESULT_PAUSE).await;
+        tokio::time::sleep(RESULT_POLL_INTERVAL).await;
     }
     None
 }
 
-/// Decodes the next complete frame (see [`OUTPUTS`]) into a stream number and payload.
+/// Decodes the next complete frame (see [`MULTIPLEXED_STREAM`]) into a stream number and payload.
 fn next_frame(received: &mut BytesMut) -> Option<(u8, Bytes)> {
     let (head, rest) = received.split_at_checked(8)?;
     let length = usize::try_from(u32::from_be_bytes(head.get(4..)?.try_into().ok()?)).ok()?;
@@ -150,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_once_they_are_complete() {
+    fn only_complete_frames_are_decoded() {
         let mut received = BytesMut::from(&b"\x01\0\0\0\0\0\0\x02hi\x03\0\0\0\0\0\0\x01"[..]);
         assert_eq!(
             next_frame(&mut received),

@@ -1,6 +1,6 @@
 //! `maelctl scale`: sets the number of instances of a component.
 
-use maelstrom::admin::api::{Expect, PutQuery};
+use maelstrom::admin::api::{PutQuery, VersionPrecondition};
 use serde_json::{Value, json};
 
 use crate::cli;
@@ -46,7 +46,15 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         end_instances: *changes == changes_to_none(),
         ..PutQuery::default()
     };
-    comp::change(name, changes, &Expect::Any, &query, None, context).await
+    comp::change(
+        name,
+        changes,
+        &VersionPrecondition::Any,
+        &query,
+        None,
+        context,
+    )
+    .await
 }
 
 #[cfg(test)]
@@ -54,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_minimum_and_maximum_and_a_range_both() {
+    fn count_or_range_sets_min_and_max() {
         let instances = |text| changes(text).expect("a change")["instances"].clone();
         assert_eq!(
             instances("3"),

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use maelstrom::admin::Code;
-use maelstrom::admin::api::{Change, InstanceView, PutAnswer};
+use maelstrom::admin::ErrorCode;
+use maelstrom::admin::api::{Change, InstanceView, PutResponse};
 use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::{InstanceId, NameError};
 
@@ -56,8 +56,8 @@ pub(super) fn name_or_instance(text: &str) -> Result<String, NameError> {
 }
 
 /// Response to a stop request.
-enum Ordered {
-    Component(PutAnswer),
+enum StopResponse {
+    Component(PutResponse),
     Instance(InstanceView),
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
     // Send all stop requests first, so that none waits for an earlier target's instances to exit.
     let mut answers = VecDeque::new();
     for name in &args.names {
-        let answer = order(name, context).await;
+        let answer = request_stop(name, context).await;
         let is_over = answer
             .as_ref()
             .is_err_and(|failure| failure.exit == Exit::Unreachable);
@@ -77,7 +77,7 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
     context
         .each(&args.names, async |name| {
             match answers.pop_front().transpose()? {
-                Some(Ordered::Component(answer)) => {
+                Some(StopResponse::Component(answer)) => {
                     if !args.no_wait {
                         until_empty(name, args.time, context).await?;
                     }
@@ -89,10 +89,10 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
                     };
                     context.show(&answer, name, text)
                 }
-                Some(Ordered::Instance(instance)) if args.no_wait => {
+                Some(StopResponse::Instance(instance)) if args.no_wait => {
                     context.show(&instance, name, format!("instance {name} is stopping"))
                 }
-                Some(Ordered::Instance(instance)) => {
+                Some(StopResponse::Instance(instance)) => {
                     until_gone(name, &instance.node, args.time, context).await?;
                     context.show(&instance, name, format!("instance {name} is stopped"))
                 }
@@ -102,14 +102,16 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
         .await
 }
 
-async fn order(name: &str, context: &Context) -> Result<Ordered, Failure> {
+async fn request_stop(name: &str, context: &Context) -> Result<StopResponse, Failure> {
     match context.client.set_stopped(name, true).await {
-        Err(ClientError::Refused(error))
-            if error.code == Code::NotFound && name.parse::<InstanceId>().is_ok() =>
+        Err(ClientError::Api(error))
+            if error.code == ErrorCode::NotFound && name.parse::<InstanceId>().is_ok() =>
         {
-            Ok(Ordered::Instance(context.client.stop_instance(name).await?))
+            Ok(StopResponse::Instance(
+                context.client.stop_instance(name).await?,
+            ))
         }
-        answer => Ok(Ordered::Component(answer?)),
+        answer => Ok(StopResponse::Component(answer?)),
     }
 }
 

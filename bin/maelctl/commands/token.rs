@@ -86,12 +86,12 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                 .await?;
             let token = view.token.clone().unwrap_or_default();
             if token.parse::<ApiToken>()?.addresses.is_empty() {
-                context.say(
+                context.print_status(
                     "warning: the token has no address, because no node serves the API to the network; start one with \
                      --api '[::]:8374' and use the token with --node, or revoke it and create it again",
                 );
             }
-            context.say(&format!(
+            context.print_status(&format!(
                 "token {name} is valid until {}, and is shown only now; use it as MAEL_TOKEN",
                 view.expires_at
             ));
@@ -128,7 +128,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                     format!("token {name} revoked{}", String::from_iter(others)),
                 )?;
                 if view.role == Role::Admin {
-                    context.say("note: an admin can have copied the secret of the cluster or created join tokens; `maelctl cluster rotate` ends both");
+                    context.print_status("note: an admin can have copied the secret of the cluster or created join tokens; `maelctl cluster rotate` ends both");
                 }
                 Ok(())
             };

@@ -33,7 +33,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Response time after which the display is marked stale. The node waits half a second for its
 /// peers.
-const SILENCE: Duration = Duration::from_secs(4);
+const STALE_AFTER: Duration = Duration::from_secs(4);
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
@@ -82,7 +82,7 @@ async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure>
             // Keep the request alive past the timeout: the client may be failing over to another
             // node.
             let mut asking = std::pin::pin!(context.client.overview());
-            let answer = match timeout(SILENCE, &mut asking).await {
+            let answer = match timeout(STALE_AFTER, &mut asking).await {
                 Ok(answer) => answer,
                 Err(_) => {
                     draw(&overview, Some("the node does not answer"), context)?;
@@ -98,9 +98,9 @@ async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure>
     }
 }
 
-fn draw(overview: &Overview, silence: Option<&str>, context: &Context) -> Result<(), Failure> {
+fn draw(overview: &Overview, stale_reason: Option<&str>, context: &Context) -> Result<(), Failure> {
     let mut screen = Screen::new(overview, context.style, columns(context));
-    screen.silence = silence;
+    screen.stale_reason = stale_reason;
     let lines = screen.lines(terminal::size().rows.into());
     // Each line is erased just before it is written, so nothing flickers.
     let text = lines.join("\r\n\x1b[K");

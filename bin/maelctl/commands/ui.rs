@@ -21,7 +21,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use maelstrom::admin::client::{Client, ClientError};
-use maelstrom::admin::{ApiError, Code};
+use maelstrom::admin::{ApiError, ErrorCode};
 use parking_lot::Mutex;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
@@ -87,12 +87,12 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let url = |key: &str| format!("http://{address}/{key}/#{}", args.path);
     context.print(url(&key))?;
     let is_opened = !args.no_open && open_browser(&url(&ticket));
-    context.say(if is_opened {
+    context.print_status(if is_opened {
         "opening this address in your browser; Ctrl-C ends the page"
     } else {
         "open this address in a browser; Ctrl-C ends the page"
     });
-    let gate = Arc::new(Gate {
+    let gate = Arc::new(DashboardProxy {
         client: context.client.clone(),
         key,
         ticket: Mutex::new(is_opened.then_some(ticket)),
@@ -133,11 +133,17 @@ fn open_browser(url: &str) -> bool {
     command.spawn().is_ok()
 }
 
-async fn serve(gate: Arc<Gate>, stream: TcpStream) {
+async fn serve(gate: Arc<DashboardProxy>, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     let service = service_fn(|request| {
         let gate = Arc::clone(&gate);
-        async move { Ok::<_, Infallible>(gate.answer(request).await.unwrap_or_else(refusal)) }
+        async move {
+            Ok::<_, Infallible>(
+                gate.handle_request(request)
+                    .await
+                    .unwrap_or_else(error_response),
+            )
+        }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
@@ -147,10 +153,10 @@ async fn serve(gate: Arc<Gate>, stream: TcpStream) {
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-type Answer = Response<Either<Incoming, Full<Bytes>>>;
+type ProxyResponse = Response<Either<Incoming, Full<Bytes>>>;
 
 /// Authenticates and filters requests before proxying them to the node.
-struct Gate {
+struct DashboardProxy {
     client: Client,
     key: String,
     /// Single-use token that redirects to the key. Passed on the browser's command line, which is
@@ -158,37 +164,40 @@ struct Gate {
     ticket: Mutex<Option<String>>,
 }
 
-impl Gate {
-    async fn answer(&self, request: Request<Incoming>) -> Result<Answer, ApiError> {
-        let denied = |message| Err(ApiError::new(Code::Unauthorized, message));
+impl DashboardProxy {
+    async fn handle_request(&self, request: Request<Incoming>) -> Result<ProxyResponse, ApiError> {
+        let denied = |message| Err(ApiError::new(ErrorCode::Unauthorized, message));
         let target = request.uri().path_and_query().map_or("", |it| it.as_str());
         let target = target.trim_start_matches('/');
         let (key, target) = target.split_at(target.find('/').unwrap_or(target.len()));
-        if self.takes_ticket(key) {
+        if self.redeem_ticket(key) {
             return Ok(self.redirect());
         }
-        if !is_same(key, &self.key) {
+        if !timing_safe_eq(key, &self.key) {
             return denied("the key is wrong; open the address that `maelctl ui` has printed");
         }
         if target.is_empty() {
             return Ok(self.redirect());
         }
-        if request.method() != Method::GET || !is_for_page(target) {
+        if request.method() != Method::GET || !is_dashboard_path(target) {
             return denied("`maelctl ui` passes on only what the page reads");
         }
         match self.client.page(target).await {
             Ok(answer) => Ok(answer.map(Either::Left)),
-            Err(ClientError::Refused(error)) => Err(error),
-            Err(error) => Err(ApiError::new(Code::Unavailable, error.to_string())),
+            Err(ClientError::Api(error)) => Err(error),
+            Err(error) => Err(ApiError::new(ErrorCode::Unavailable, error.to_string())),
         }
     }
 
-    fn takes_ticket(&self, key: &str) -> bool {
-        self.ticket.lock().take_if(|it| is_same(key, it)).is_some()
+    fn redeem_ticket(&self, key: &str) -> bool {
+        self.ticket
+            .lock()
+            .take_if(|it| timing_safe_eq(key, it))
+            .is_some()
     }
 
     /// Redirects to the keyed URL. The browser preserves the fragment, which selects the view.
-    fn redirect(&self) -> Answer {
+    fn redirect(&self) -> ProxyResponse {
         let mut answer = Response::new(Either::Right(Full::default()));
         *answer.status_mut() = StatusCode::SEE_OTHER;
         let location = HeaderValue::try_from(format!("/{}/", self.key));
@@ -199,12 +208,12 @@ impl Gate {
 }
 
 /// Compares digests to avoid leaking the key through timing.
-fn is_same(given: &str, key: &str) -> bool {
+fn timing_safe_eq(given: &str, key: &str) -> bool {
     digest(&SHA256, given.as_bytes()).as_ref() == digest(&SHA256, key.as_bytes()).as_ref()
 }
 
 /// Whether the path, ignoring any query, is on the dashboard's allowlist.
-fn is_for_page(target: &str) -> bool {
+fn is_dashboard_path(target: &str) -> bool {
     let path = target.split('?').next().unwrap_or_default();
     let is_name = |name| maelstrom::base::id::check_name(name).is_ok();
     match path.split('/').collect::<Vec<_>>()[..] {
@@ -222,7 +231,7 @@ fn is_for_page(target: &str) -> bool {
     }
 }
 
-fn refusal(error: ApiError) -> Answer {
+fn error_response(error: ApiError) -> ProxyResponse {
     let body = serde_json::to_vec(&error).unwrap_or_default();
     let mut answer = Response::new(Either::Right(Full::from(body)));
     *answer.status_mut() = error.code.status();

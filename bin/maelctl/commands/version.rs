@@ -19,14 +19,14 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     context.show(&value, &text, &text)?;
     match answer {
         Ok(node) if node.version != mine => {
-            context.say(&format!(
+            context.print_status(&format!(
                 "warning: maelctl has version {mine}, but the node has {}",
                 node.version
             ));
         }
         Ok(_) => {}
         // The version of maelctl was printed, so this is not a failure.
-        Err(error) => context.say(&format!("cannot get the version of the node: {error}")),
+        Err(error) => context.print_status(&format!("cannot get the version of the node: {error}")),
     }
     Ok(())
 }

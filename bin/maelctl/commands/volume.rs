@@ -28,7 +28,7 @@ pub(crate) enum Volume {
                       Once accepted, they use the volume as it is, or a new one if there is none. \
                       Nothing is deleted."
     )]
-    Accept(Selection),
+    Accept(VolumeSelector),
     /// Remove volumes with their data
     #[command(
         alias = "delete",
@@ -36,11 +36,11 @@ pub(crate) enum Volume {
         after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
                       that a move has left is. Removing a missing volume accepts its loss."
     )]
-    Rm(Selection),
+    Rm(VolumeSelector),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Selection {
+pub(crate) struct VolumeSelector {
     /// Names of the volumes
     #[arg(required = true, add = names::volumes())]
     names: Vec<String>,
@@ -80,7 +80,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.list(&list, &table, "no volumes")
 }
 
-async fn accept(args: &Selection, context: &Context) -> Result<(), Failure> {
+async fn accept(args: &VolumeSelector, context: &Context) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
             let volume = context
@@ -96,7 +96,7 @@ async fn accept(args: &Selection, context: &Context) -> Result<(), Failure> {
         .await
 }
 
-async fn remove(args: &Selection, context: &Context) -> Result<(), Failure> {
+async fn remove(args: &VolumeSelector, context: &Context) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
             let volume = context

@@ -7,9 +7,9 @@ use serde_json::Value;
 
 /// Fields with their labels, in the order in which they were added.
 #[derive(Debug, Default)]
-pub(crate) struct Details(Vec<(String, String)>);
+pub(crate) struct DetailView(Vec<(String, String)>);
 
-impl Details {
+impl DetailView {
     /// Adds a field; an empty one is left out.
     pub(crate) fn field(&mut self, label: &str, value: impl Display) -> &mut Self {
         let value = value.to_string();
@@ -54,7 +54,7 @@ impl Details {
     }
 }
 
-impl Display for Details {
+impl Display for DetailView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let widths = self.0.iter().map(|(label, _)| label.chars().count());
         let width = widths.max().unwrap_or(0);
@@ -76,9 +76,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_is_shown_in_dotted_paths_without_what_is_not_set() {
+    fn definition_is_flattened_and_omits_unset_fields() {
         let definition = serde_json::json!({"idle": {"stop": "5m"}, "cpu": null, "env": {}, "command": ["a", "b"]});
-        let mut details = Details::default();
+        let mut details = DetailView::default();
         details
             .field("name", "api")
             .field("problem", "")

@@ -12,7 +12,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::history::{Answer, Fault, History};
+use super::history::{ClientOutcome, Fault, History};
 
 /// Recovery deadline after a fault. An unresponsive host is detected within 2 s, a partition fails
 /// over within 3.5 s (`simulations/assignments.rs`), and an instance takes about a second to start
@@ -22,7 +22,7 @@ pub const RECOVERY_MS: u64 = 5_000;
 /// Maximum clock shift (`SHIFT_SECONDS` in `nemesis.rs`). For this long after the clock is
 /// corrected, its future timestamps still win over concurrent writes, and schedules it advanced
 /// stay paused.
-const AHEAD_MS: u64 = 20_000;
+const CLOCK_SKEW_MAX_MS: u64 = 20_000;
 
 /// One violation of a property.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,98 +46,98 @@ impl fmt::Display for Violation {
 pub struct Property {
     /// Statement of the property, without a trailing full stop.
     pub name: &'static str,
-    judge: fn(&History, &mut Verdict),
+    evaluate: fn(&History, &mut Verdict),
 }
 
 /// All properties. A new check needs a function and an entry here.
 pub const PROPERTIES: &[Property] = &[
     Property {
         name: "an acknowledged write is never lost",
-        judge: registry::acknowledged_writes_are_kept,
+        evaluate: registry::acknowledged_writes_are_kept,
     },
     Property {
         name: "what was deleted stays deleted",
-        judge: registry::deleted_stays_deleted,
+        evaluate: registry::deleted_stays_deleted,
     },
     Property {
         name: "all nodes hold the same in the end",
-        judge: registry::all_hold_the_same,
+        evaluate: registry::replicas_converge,
     },
     Property {
         name: "no request fails while nothing is broken",
-        judge: requests::none_fails_in_calm,
+        evaluate: requests::no_failures_without_faults,
     },
     Property {
         name: "a node that is stopped in order costs no request",
-        judge: requests::orderly_stops_cost_none,
+        evaluate: requests::graceful_stops_fail_no_requests,
     },
     Property {
         name: "a cut link between two nodes costs no request once there is another way",
-        judge: requests::cut_links_cost_none,
+        evaluate: requests::cut_links_fail_no_requests,
     },
     Property {
         name: "a request is answered well, or with 502, 503 or 504",
-        judge: requests::failures_are_of_gateways,
+        evaluate: requests::failures_are_gateway_errors,
     },
     Property {
         name: "what is answered with 2xx was handled",
-        judge: requests::answered_is_handled,
+        evaluate: requests::success_implies_handled,
     },
     Property {
         name: "a POST is handled once at most",
-        judge: requests::unsafe_ones_are_handled_once,
+        evaluate: requests::unsafe_methods_are_handled_once,
     },
     Property {
         name: "a GET is handled twice at most",
-        judge: requests::safe_ones_are_repeated_once,
+        evaluate: requests::safe_methods_are_retried_once,
     },
     Property {
         name: "no version answers long after it was replaced",
-        judge: requests::replaced_versions_are_silent,
+        evaluate: requests::replaced_versions_stop_serving,
     },
     Property {
         name: "an at-most-once schedule fires nothing twice",
-        judge: sources::at_most_once,
+        evaluate: sources::at_most_once,
     },
     Property {
         name: "an at-least-once schedule leaves nothing out",
-        judge: sources::at_least_once,
+        evaluate: sources::at_least_once,
     },
     Property {
         name: "a schedule fires exactly once while nothing is broken",
-        judge: sources::once_in_calm,
+        evaluate: sources::exactly_once_without_faults,
     },
     Property {
         name: "a message is handled well or is a dead letter",
-        judge: sources::no_message_is_lost,
+        evaluate: sources::no_message_is_lost,
     },
     Property {
         name: "a message is handled well only once while nothing is broken",
-        judge: sources::no_double_in_calm,
+        evaluate: sources::no_duplicates_without_faults,
     },
     Property {
         name: "messages of a FIFO group keep their order",
-        judge: sources::groups_keep_their_order,
+        evaluate: sources::groups_keep_their_order,
     },
     Property {
         name: "no node is seen dead long after the last fault",
-        judge: cluster::none_is_dead_in_calm,
+        evaluate: cluster::all_alive_without_faults,
     },
     Property {
         name: "a broken process makes no other node look dead",
-        judge: cluster::the_healthy_are_seen,
+        evaluate: cluster::no_false_failure_detection,
     },
     Property {
         name: "all nodes see all nodes in the end",
-        judge: cluster::all_see_all_in_the_end,
+        evaluate: cluster::membership_converges,
     },
     Property {
         name: "as many instances run in the end as are wanted",
-        judge: cluster::instances_are_as_wanted,
+        evaluate: cluster::instance_count_converges,
     },
     Property {
         name: "the harness noticed nothing else",
-        judge: cluster::nothing_else_was_found,
+        evaluate: cluster::no_harness_findings,
     },
 ];
 
@@ -145,7 +145,7 @@ pub const PROPERTIES: &[Property] = &[
 pub fn check(history: &History) -> Vec<Violation> {
     PROPERTIES
         .iter()
-        .flat_map(|property| property.judge(history).wrong)
+        .flat_map(|property| property.evaluate(history).wrong)
         .collect()
 }
 
@@ -153,16 +153,16 @@ impl Property {
     /// Counts the cases in the history to which this property applies. With none, the check is
     /// vacuous.
     pub fn cases(&self, history: &History) -> usize {
-        self.judge(history).cases
+        self.evaluate(history).cases
     }
 
-    fn judge(&self, history: &History) -> Verdict {
+    fn evaluate(&self, history: &History) -> Verdict {
         let mut verdict = Verdict {
             property: self.name,
             cases: 0,
             wrong: Vec::new(),
         };
-        (self.judge)(history, &mut verdict);
+        (self.evaluate)(history, &mut verdict);
         verdict
     }
 }
@@ -190,7 +190,7 @@ impl Verdict {
 }
 
 /// The faults that were active between two moments, or had ended less than `grace_ms` before.
-fn felt(
+fn active_faults(
     history: &History,
     from_ms: u64,
     to_ms: u64,
@@ -199,16 +199,18 @@ fn felt(
     history
         .faults
         .iter()
-        .filter(move |fault| is_felt(fault, from_ms, to_ms, grace_ms))
+        .filter(move |fault| overlaps_fault(fault, from_ms, to_ms, grace_ms))
 }
 
 /// Whether no fault was active between two moments, nor ended less than `grace_ms` before.
-fn is_calm(history: &History, from_ms: u64, to_ms: u64, grace_ms: u64) -> bool {
-    felt(history, from_ms, to_ms, grace_ms).next().is_none()
+fn is_fault_free(history: &History, from_ms: u64, to_ms: u64, grace_ms: u64) -> bool {
+    active_faults(history, from_ms, to_ms, grace_ms)
+        .next()
+        .is_none()
 }
 
 /// Whether a fault was active between two moments, or had ended less than `grace_ms` before.
-pub fn is_felt(fault: &Fault, from_ms: u64, to_ms: u64, grace_ms: u64) -> bool {
+pub fn overlaps_fault(fault: &Fault, from_ms: u64, to_ms: u64, grace_ms: u64) -> bool {
     fault.from_ms <= to_ms && from_ms <= fault.to_ms.saturating_add(grace_ms)
 }
 
@@ -222,12 +224,12 @@ fn is_clock_wrong(history: &History, node: Option<usize>, at_ms: u64) -> bool {
         .faults
         .iter()
         .filter(|fault| fault.kind.contains("clock") && is_of(fault));
-    clocks.any(|fault| is_felt(fault, at_ms, at_ms, AHEAD_MS))
+    clocks.any(|fault| overlaps_fault(fault, at_ms, at_ms, CLOCK_SKEW_MAX_MS))
 }
 
 /// Whether the response has a 2xx status.
-pub fn is_good(answer: &Answer) -> bool {
-    matches!(answer, Answer::Status(200..=299, _))
+pub fn is_good(answer: &ClientOutcome) -> bool {
+    matches!(answer, ClientOutcome::Status(200..=299, _))
 }
 
 /// Formats a moment of the run, such as `12.3 s`.
@@ -254,9 +256,9 @@ pub fn struck(history: &History, fault: &Fault) -> Vec<String> {
 }
 
 /// Describes a response briefly.
-fn outcome(answer: &Answer) -> String {
+fn outcome(answer: &ClientOutcome) -> String {
     match answer {
-        Answer::Status(status, _) => format!("was answered with {status}"),
-        Answer::Broken(why) => format!("got no answer: {why}"),
+        ClientOutcome::Status(status, _) => format!("was answered with {status}"),
+        ClientOutcome::Broken(why) => format!("got no answer: {why}"),
     }
 }

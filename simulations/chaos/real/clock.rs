@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Interval at which waiting threads check for interruption.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Start of the run on the monotonic and wall clocks.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +47,7 @@ impl Clock {
     }
 
     /// Prints a progress message to stderr.
-    pub fn say(&self, what: &str) {
+    pub fn print_status(&self, what: &str) {
         let ms = self.ms();
         eprintln!("{:>5}.{} {what}", ms / 1000, ms % 1000 / 100);
     }
@@ -64,24 +64,24 @@ fn wall() -> u64 {
 pub fn wait(time: Duration) {
     let end = Instant::now() + time;
     while !is_interrupted() && Instant::now() < end {
-        std::thread::sleep(LOOK.min(end.saturating_duration_since(Instant::now())));
+        std::thread::sleep(POLL_INTERVAL.min(end.saturating_duration_since(Instant::now())));
     }
 }
 
 /// Waits until `done`. Returns false on timeout or interruption.
-pub fn until(patience: Duration, mut done: impl FnMut() -> bool) -> bool {
+pub fn until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
     let mut is_done = false;
     let is_over = || {
         is_done = done();
         is_done || is_interrupted()
     };
-    until_whatever_happens(patience, is_over);
+    until_uninterruptible(timeout, is_over);
     is_done
 }
 
 /// Like [`until`], but ignores interruption. Used for cleanup.
-pub fn until_whatever_happens(patience: Duration, mut done: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + patience;
+pub fn until_uninterruptible(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
+    let end = Instant::now() + timeout;
     loop {
         if done() {
             return true;
@@ -89,7 +89,7 @@ pub fn until_whatever_happens(patience: Duration, mut done: impl FnMut() -> bool
         if Instant::now() > end {
             return false;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -98,7 +98,7 @@ pub fn is_interrupted() -> bool {
 }
 
 /// Makes Ctrl-C and SIGTERM abort the run gracefully.
-pub fn heed_signals() -> std::io::Result<()> {
+pub fn install_signal_handlers() -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

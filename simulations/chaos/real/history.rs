@@ -28,7 +28,7 @@ pub struct History {
     pub faults: Vec<Fault>,
     pub requests: Vec<Request>,
     pub writes: Vec<Write>,
-    pub fires: Vec<Fire>,
+    pub fires: Vec<CronFiring>,
     pub messages: Vec<Message>,
     pub samples: Vec<Sample>,
     /// Harness findings, e.g. an orphaned container, a node that did not restart or a logged
@@ -59,7 +59,7 @@ pub struct Fault {
 
 /// Outcome of a request as observed by the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ClientOutcome {
     /// Status code, and the component version from the response body.
     Status(u16, String),
     /// No response, with the reason.
@@ -79,7 +79,7 @@ pub struct Request {
     /// HTTP method. The cluster may retry a GET, but a POST only if nothing was sent.
     pub method: String,
     pub component: String,
-    pub answer: Answer,
+    pub answer: ClientOutcome,
     /// Number of times a component handled it.
     pub handled: u32,
 }
@@ -96,12 +96,12 @@ pub struct Write {
     pub value: Option<String>,
     /// The node's response. A rejected write had no effect; one without a response is
     /// indeterminate.
-    pub answer: Answer,
+    pub answer: ClientOutcome,
 }
 
 /// A scheduled run, as recorded by a component.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fire {
+pub struct CronFiring {
     pub source: String,
     pub at_most_once: bool,
     /// Scheduled time in Unix milliseconds.

@@ -8,49 +8,56 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::clock;
-use super::ledger::two_at_once;
-use super::nodes::{ANSWER, Node};
-use super::stage::{Stage, lock};
-use super::work::{BOX, SCALE, SCHEDULES};
+use super::event_records::two_at_once;
+use super::nodes::{API_TIMEOUT, Node};
+use super::testbed::{Testbed, lock};
+use super::workload::{BOX, SCALE, SCHEDULES};
 
 /// Timeout for a paused schedule's runs to finish: one request and a few retries.
-const RUNS: Duration = Duration::from_secs(40);
+const RUNS_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Timeout for instances to exit after all daemons have stopped.
-const END: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pauses all schedules and waits until none of their runs is in progress.
-pub fn pause_schedules(stage: &Stage) {
+pub fn pause_schedules(stage: &Testbed) {
     for (name, ..) in SCHEDULES {
         let disabled = || {
-            let answer =
-                |node: &Node| node.call("POST", &format!("/v1/sources/{name}/disable"), "", ANSWER);
+            let answer = |node: &Node| {
+                node.call(
+                    "POST",
+                    &format!("/v1/sources/{name}/disable"),
+                    "",
+                    API_TIMEOUT,
+                )
+            };
             stage
                 .nodes
                 .iter()
                 .any(|node| matches!(answer(node), Ok((200, _))))
         };
-        if !clock::until(RUNS, disabled) && !clock::is_interrupted() {
+        if !clock::until(RUNS_TIMEOUT, disabled) && !clock::is_interrupted() {
             stage.find(format!("the schedule {name} could not be paused"));
         }
     }
     let is_over = |run: &Value| run["status"] != "running" && run["status"] != "waiting";
     for (name, ..) in SCHEDULES {
-        let runs = || stage.nodes[0].list(&format!("/v1/sources/{name}/runs"), ANSWER);
-        if !clock::until(RUNS, || runs().is_some_and(|runs| runs.iter().all(is_over)))
-            && !clock::is_interrupted()
+        let runs = || stage.nodes[0].list(&format!("/v1/sources/{name}/runs"), API_TIMEOUT);
+        if !clock::until(RUNS_TIMEOUT, || {
+            runs().is_some_and(|runs| runs.iter().all(is_over))
+        }) && !clock::is_interrupted()
         {
             stage.find(format!(
-                "runs of the paused schedule {name} did not end within {RUNS:?}"
+                "runs of the paused schedule {name} did not end within {RUNS_TIMEOUT:?}"
             ));
         }
     }
 }
 
 /// Reads the value marker of each key from a node's registry.
-pub fn holds(node: &Node) -> Option<BTreeMap<String, String>> {
+pub fn registry_snapshot(node: &Node) -> Option<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
-    for item in node.list("/v1/components", ANSWER)? {
+    for item in node.list("/v1/components", API_TIMEOUT)? {
         let mark = item["definition"]["env"]["VERSION"]
             .as_str()
             .unwrap_or_default();
@@ -59,7 +66,7 @@ pub fn holds(node: &Node) -> Option<BTreeMap<String, String>> {
             mark.to_owned(),
         );
     }
-    for item in node.list("/v1/cfg", ANSWER)? {
+    for item in node.list("/v1/cfg", API_TIMEOUT)? {
         let value = item["value"].as_str().unwrap_or_default();
         all.insert(
             format!("setting {}", item["name"].as_str()?),
@@ -70,7 +77,7 @@ pub fn holds(node: &Node) -> Option<BTreeMap<String, String>> {
 }
 
 /// The smallest and largest number of instances when idle, including the strict singleton.
-pub fn wanted(stage: &Stage) -> (u32, u32) {
+pub fn wanted(stage: &Testbed) -> (u32, u32) {
     let scales = SCALE
         .into_iter()
         .filter(|(name, ..)| stage.has_docker() || *name != BOX);
@@ -80,7 +87,7 @@ pub fn wanted(stage: &Stage) -> (u32, u32) {
 }
 
 /// Reports orphaned processes, and listed instances that are not running.
-pub fn orphans(stage: &Stage) {
+pub fn orphans(stage: &Testbed) {
     // An instance that is starting or stopping may briefly be in only one of the two lists.
     let mut found = Vec::new();
     let is_clean = clock::until(Duration::from_secs(10), || {
@@ -92,10 +99,10 @@ pub fn orphans(stage: &Stage) {
     }
 }
 
-fn differences(stage: &Stage) -> Vec<String> {
+fn differences(stage: &Testbed) -> Vec<String> {
     let mut known = BTreeMap::new();
     for node in &stage.nodes {
-        for one in node.list("/v1/instances", ANSWER).unwrap_or_default() {
+        for one in node.list("/v1/instances", API_TIMEOUT).unwrap_or_default() {
             if let (Some(handle), Some(id)) = (one["handle"].as_str(), one["id"].as_str()) {
                 known.insert(handle.to_owned(), id.to_owned());
             }
@@ -119,7 +126,7 @@ fn differences(stage: &Stage) -> Vec<String> {
 }
 
 /// Stops all nodes gracefully and reports everything that still runs afterwards.
-pub fn end(stage: &Stage) {
+pub fn end(stage: &Testbed) {
     std::thread::scope(|scope| {
         for node in &stage.nodes {
             scope.spawn(move || {
@@ -134,7 +141,7 @@ pub fn end(stage: &Stage) {
     if clock::is_interrupted() {
         return;
     }
-    if !clock::until(END, || stage.processes().is_empty()) {
+    if !clock::until(EXIT_TIMEOUT, || stage.processes().is_empty()) {
         stage.find(format!(
             "processes {:?} run on after all nodes were stopped in order",
             stage.processes()

@@ -15,21 +15,21 @@ use anyhow::{Context as _, ensure};
 use maelstrom::base::rng::Rng;
 
 use super::clock::{self, wait};
-use super::nodes::{ANSWER, Node, send};
-use super::plan::{Episode, Kind, Strike};
-use super::stage::{Stage, faketime, lock};
+use super::nodes::{API_TIMEOUT, Node, send};
+use super::plan::{FaultEpisode, FaultKind, PlannedFault};
+use super::testbed::{Testbed, faketime, lock};
 
 /// Time for which writers avoid a node before its disk is wiped, so that its writes replicate.
-const SPREAD: Duration = Duration::from_secs(2);
+const REPLICATION_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval between instance kills.
-const CRASH_PAUSE: Duration = Duration::from_millis(300);
+const CRASH_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Delay between nodes in a rolling restart.
-const ROLL: Duration = Duration::from_secs(2);
+const RESTART_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for membership to converge before a rolling restart proceeds.
-const REJOIN: Duration = Duration::from_secs(30);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Grace period of a secret rotation for absent nodes.
 const GRACE: Duration = Duration::from_secs(20);
@@ -44,30 +44,30 @@ const LOSS: u64 = 250;
 const SHIFT_SECONDS: i64 = 20;
 
 /// Returns the fault kinds this run supports, each with its eligible nodes.
-pub fn able(stage: &Stage, only: &[Kind]) -> Vec<(Kind, Vec<usize>)> {
+pub fn supported_faults(stage: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind, Vec<usize>)> {
     use clap::ValueEnum as _;
-    let wanted = |kind: &&Kind| only.is_empty() || only.contains(kind);
+    let wanted = |kind: &&FaultKind| only.is_empty() || only.contains(kind);
     let all: Vec<usize> = (0..stage.nodes.len()).collect();
     let with_programs = Vec::from_iter(
         all.iter()
             .copied()
             .filter(|index| stage.engines[*index].is_none()),
     );
-    let places = |kind: Kind| match kind {
-        Kind::Delay => stage.ground.behind_relays(),
-        Kind::Disk => stage.disks.clone(),
+    let places = |kind: FaultKind| match kind {
+        FaultKind::Delay => stage.ground.behind_relays(),
+        FaultKind::Disk => stage.disks.clone(),
         // At least one process-runtime node must stay up.
-        Kind::Rotate if with_programs.len() < 3 => Vec::new(),
-        Kind::Crash | Kind::Rotate => with_programs.clone(),
-        Kind::Docker | Kind::Engine => all
+        FaultKind::Rotate if with_programs.len() < 3 => Vec::new(),
+        FaultKind::Crash | FaultKind::Rotate => with_programs.clone(),
+        FaultKind::Docker | FaultKind::Engine => all
             .iter()
             .copied()
             .filter(|index| stage.engines[*index].is_some())
             .collect(),
-        Kind::Clock if faketime().is_none() => Vec::new(),
+        FaultKind::Clock if faketime().is_none() => Vec::new(),
         _ => all.clone(),
     };
-    let kinds = Kind::value_variants().iter().filter(wanted);
+    let kinds = FaultKind::value_variants().iter().filter(wanted);
     kinds
         .map(|kind| (*kind, places(*kind)))
         .filter(|(_, places)| !places.is_empty())
@@ -75,104 +75,111 @@ pub fn able(stage: &Stage, only: &[Kind]) -> Vec<(Kind, Vec<usize>)> {
 }
 
 /// Injects an episode's faults concurrently and returns once all are healed.
-pub fn carry_out(stage: &Stage, episode: &Episode) {
+pub fn run_episode(stage: &Testbed, episode: &FaultEpisode) {
     std::thread::scope(|scope| {
         for strike in &episode.strikes {
-            scope.spawn(|| carry_out_one(stage, strike));
+            scope.spawn(|| run_fault(stage, strike));
         }
     });
 }
 
-fn carry_out_one(stage: &Stage, strike: &Strike) {
+fn run_fault(stage: &Testbed, strike: &PlannedFault) {
     let nodes: Vec<&Node> = strike
         .nodes
         .iter()
         .map(|index| &stage.nodes[*index])
         .collect();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-    stage.clock.say(&format!(
+    stage.clock.print_status(&format!(
         "{} of {} for {:.1} s",
         strike.kind.name(),
         names.join(", "),
         strike.lasts.as_secs_f64()
     ));
     let from_ms = stage.clock.ms();
-    if let Err(error) = strike_at(stage, strike, &nodes) {
+    if let Err(error) = inject(stage, strike, &nodes) {
         stage.find(format!(
             "{} of {}: {error:#}",
             strike.kind.name(),
             names.join(", ")
         ));
     }
-    if !matches!(strike.kind, Kind::Upgrade | Kind::Rotate) {
+    if !matches!(strike.kind, FaultKind::Upgrade | FaultKind::Rotate) {
         stage.fault(strike.kind.name(), &strike.nodes, from_ms);
     }
-    stage.clock.say(&format!(
+    stage.clock.print_status(&format!(
         "{} of {} is over",
         strike.kind.name(),
         names.join(", ")
     ));
 }
 
-fn strike_at(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()> {
+fn inject(stage: &Testbed, strike: &PlannedFault, nodes: &[&Node]) -> anyhow::Result<()> {
     let others: Vec<usize> = (0..stage.nodes.len())
         .filter(|index| !strike.nodes.contains(index))
         .collect();
     let ground = &stage.ground;
     match strike.kind {
-        Kind::Halves | Kind::Isolate => ground.split(&strike.nodes, &others),
-        Kind::Bridge => ground.split(&strike.nodes[1..], &others),
-        Kind::OneWay => {
+        FaultKind::Halves | FaultKind::Isolate => ground.split(&strike.nodes, &others),
+        FaultKind::Bridge => ground.split(&strike.nodes[1..], &others),
+        FaultKind::OneWay => {
             let [at, from] = strike.nodes[..] else {
                 return Ok(());
             };
             ground.cut(at, from);
         }
-        Kind::Link => ground.split(&strike.nodes[..1], &strike.nodes[1..]),
-        Kind::Loss => ground.lose(1 + strike.force * LOSS / 1000),
-        Kind::Delay => ground.delay(Duration::from_millis(1 + strike.force * DELAY_MS / 1000)),
-        Kind::Kill
-        | Kind::Crash
-        | Kind::Pause
-        | Kind::Restart
-        | Kind::Disk
-        | Kind::Docker
-        | Kind::Engine
-        | Kind::Wipe
-        | Kind::Rotate
-        | Kind::Clock => {
+        FaultKind::Link => ground.split(&strike.nodes[..1], &strike.nodes[1..]),
+        FaultKind::Loss => ground.lose(1 + strike.force * LOSS / 1000),
+        FaultKind::Delay => ground.delay(Duration::from_millis(1 + strike.force * DELAY_MS / 1000)),
+        FaultKind::Kill
+        | FaultKind::Crash
+        | FaultKind::Pause
+        | FaultKind::Restart
+        | FaultKind::Disk
+        | FaultKind::Docker
+        | FaultKind::Engine
+        | FaultKind::Wipe
+        | FaultKind::Rotate
+        | FaultKind::Clock => {
             // Lock all affected nodes, in the order of their indexes, so that no other thread
             // starts them meanwhile.
             let mut in_order = nodes.to_vec();
             in_order.sort_by_key(|node| node.index);
-            let _hands: Vec<_> = in_order.iter().map(|node| lock(&node.hands)).collect();
-            return strike_nodes(stage, strike, nodes);
+            let _hands: Vec<_> = in_order
+                .iter()
+                .map(|node| lock(&node.lifecycle_lock))
+                .collect();
+            return inject_node_fault(stage, strike, nodes);
         }
-        Kind::Upgrade => return roll(stage, strike.lasts),
+        FaultKind::Upgrade => return rolling_restart(stage, strike.lasts),
     }
     wait(strike.lasts);
     ground.heal();
     Ok(())
 }
 
-fn strike_nodes(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()> {
+fn inject_node_fault(
+    stage: &Testbed,
+    strike: &PlannedFault,
+    nodes: &[&Node],
+) -> anyhow::Result<()> {
     match strike.kind {
-        Kind::Kill => nodes.iter().for_each(|node| node.kill()),
-        Kind::Pause => nodes.iter().for_each(|node| node.signal("STOP")),
-        Kind::Restart => nodes.iter().for_each(|node| stop(stage, node)),
-        Kind::Rotate => return rotate(stage, strike, nodes),
+        FaultKind::Kill => nodes.iter().for_each(|node| node.kill()),
+        FaultKind::Pause => nodes.iter().for_each(|node| node.signal("STOP")),
+        FaultKind::Restart => nodes.iter().for_each(|node| stop(stage, node)),
+        FaultKind::Rotate => return rotate(stage, strike, nodes),
         _ => {}
     }
     for node in nodes {
         match strike.kind {
-            Kind::Crash => crash(stage, node, strike),
-            Kind::Disk => fill(node, strike.lasts)?,
-            Kind::Docker | Kind::Engine => {
+            FaultKind::Crash => crash(stage, node, strike),
+            FaultKind::Disk => fill(node, strike.lasts)?,
+            FaultKind::Docker | FaultKind::Engine => {
                 let engine = stage.engines[node.index]
                     .as_ref()
                     .context("a node without an engine")?;
                 let mut engine = lock(engine);
-                if strike.kind == Kind::Docker {
+                if strike.kind == FaultKind::Docker {
                     engine.stop();
                     wait(strike.lasts);
                     engine.begin()?;
@@ -182,42 +189,47 @@ fn strike_nodes(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Resu
                     engine.signal("CONT");
                 }
             }
-            Kind::Wipe => wipe(stage, node, strike.lasts)?,
-            Kind::Clock => shift(stage, node, strike)?,
+            FaultKind::Wipe => wipe(stage, node, strike.lasts)?,
+            FaultKind::Clock => shift(stage, node, strike)?,
             _ => {}
         }
     }
-    if matches!(strike.kind, Kind::Kill | Kind::Pause | Kind::Restart) {
+    if matches!(
+        strike.kind,
+        FaultKind::Kill | FaultKind::Pause | FaultKind::Restart
+    ) {
         wait(strike.lasts);
         nodes.iter().for_each(|node| node.signal("CONT"));
     }
-    nodes.iter().try_for_each(|node| revive(stage, node))
+    nodes
+        .iter()
+        .try_for_each(|node| ensure_running(stage, node))
 }
 
 /// Starts a node if it is not running. Reports an unexpected exit.
-pub fn revive(stage: &Stage, node: &Node) -> anyhow::Result<()> {
+pub fn ensure_running(stage: &Testbed, node: &Node) -> anyhow::Result<()> {
     if let Some(how) = node.has_ended() {
         stage.find(format!("{} ended by itself: {how}", node.name));
     }
     if node.is_gone() { node.start() } else { Ok(()) }
 }
 
-fn stop(stage: &Stage, node: &Node) {
+fn stop(stage: &Testbed, node: &Node) {
     if let Err(why) = node.stop() {
         stage.find(why);
     }
 }
 
 /// Repeatedly kills random instance processes on the node.
-fn crash(stage: &Stage, node: &Node, strike: &Strike) {
+fn crash(stage: &Testbed, node: &Node, strike: &PlannedFault) {
     let mut rng = Rng::from_seed(strike.force);
-    for _ in 0..=strike.lasts.as_millis() / CRASH_PAUSE.as_millis() {
+    for _ in 0..=strike.lasts.as_millis() / CRASH_INTERVAL.as_millis() {
         let processes = stage.processes_of(node);
         if !processes.is_empty() {
             let chosen = rng.below(processes.len() as u64) as usize;
             send(processes[chosen], "KILL");
         }
-        wait(CRASH_PAUSE);
+        wait(CRASH_INTERVAL);
     }
 }
 
@@ -236,13 +248,13 @@ fn fill(node: &Node, lasts: Duration) -> anyhow::Result<()> {
 
 /// Simulates a machine that is set up from scratch: nothing runs on it, and another node starts at
 /// its address. The old node is removed from the cluster.
-fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
+fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
     let id = node
         .get_json("/v1/version")
         .and_then(|view| Some(view["node_id"].as_str()?.to_owned()));
     let id = id.context("it does not say who it is")?;
     node.spared.store(true, Ordering::Relaxed);
-    wait(SPREAD);
+    wait(REPLICATION_DELAY);
     node.kill();
     stage.clear(node, &id);
     for entry in std::fs::read_dir(&node.dir)? {
@@ -257,11 +269,11 @@ fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
     let other = &stage.nodes[(node.index + 1) % stage.nodes.len()];
     let removed = || {
         matches!(
-            other.call("DELETE", &format!("/v1/nodes/{id}"), "", ANSWER),
+            other.call("DELETE", &format!("/v1/nodes/{id}"), "", API_TIMEOUT),
             Ok((200..=299, _))
         )
     };
-    let is_removed = clock::until(REJOIN, removed);
+    let is_removed = clock::until(REJOIN_TIMEOUT, removed);
     // Removing the node revoked the previous join token.
     node.state().token = Some(other.token()?);
     node.start()?;
@@ -276,7 +288,7 @@ fn wipe(stage: &Stage, node: &Node, lasts: Duration) -> anyhow::Result<()> {
 
 /// Rotates the secret. Only the restarts are recorded as faults, because rotation itself must cause
 /// no failures.
-fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()> {
+fn rotate(stage: &Testbed, strike: &PlannedFault, nodes: &[&Node]) -> anyhow::Result<()> {
     let other = stage
         .nodes
         .iter()
@@ -288,27 +300,27 @@ fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()>
     stop(stage, in_time);
     stop(stage, late);
     let spec = serde_json::json!({"grace_ms": GRACE.as_millis()}).to_string();
-    let answer = other.call("POST", "/v1/rotation", &spec, ANSWER);
+    let answer = other.call("POST", "/v1/rotation", &spec, API_TIMEOUT);
     wait(strike.lasts);
     in_time.start()?;
-    stage.fault(Kind::Restart.name(), &[in_time.index], from_ms);
+    stage.fault(FaultKind::Restart.name(), &[in_time.index], from_ms);
     let has_ended = |node: &Node| {
         node.get_json("/v1/rotation")
             .is_some_and(|view| view["deadline"].is_null())
     };
     let others = || stage.nodes.iter().filter(|node| node.index != late.index);
-    let is_complete = clock::until(GRACE + REJOIN, || others().all(has_ended));
+    let is_complete = clock::until(GRACE + REJOIN_TIMEOUT, || others().all(has_ended));
     stage
         .clock
-        .say(&format!("{} starts with the old secret", late.name));
+        .print_status(&format!("{} starts with the old secret", late.name));
     let is_refused = late
         .start()
         .is_err_and(|error| error.to_string().contains("was rotated"));
     stop(stage, late);
     late.join(&other.token()?)?;
     late.start()?;
-    let is_back = clock::until(REJOIN, || stage.all_see_all());
-    stage.fault(Kind::Restart.name(), &[late.index], from_ms);
+    let is_back = clock::until(REJOIN_TIMEOUT, || stage.all_see_all());
+    stage.fault(FaultKind::Restart.name(), &[late.index], from_ms);
     ensure!(
         matches!(answer, Ok((200, _))),
         "the rotation was refused: {answer:?}"
@@ -321,11 +333,11 @@ fn rotate(stage: &Stage, strike: &Strike, nodes: &[&Node]) -> anyhow::Result<()>
 }
 
 /// Runs the node with a shifted clock. The next start has the correct time again.
-fn shift(stage: &Stage, node: &Node, strike: &Strike) -> anyhow::Result<()> {
+fn shift(stage: &Testbed, node: &Node, strike: &PlannedFault) -> anyhow::Result<()> {
     let seconds = (strike.force as i64 - 500) * SHIFT_SECONDS / 500;
     stage
         .clock
-        .say(&format!("{}: its clock is {seconds:+} s off", node.name));
+        .print_status(&format!("{}: its clock is {seconds:+} s off", node.name));
     let library = faketime().context("no libfaketime")?;
     let env = [
         ("LD_PRELOAD", library),
@@ -345,25 +357,25 @@ fn shift(stage: &Stage, node: &Node, strike: &Strike) -> anyhow::Result<()> {
 }
 
 /// Restarts each node in turn with the target binary.
-fn roll(stage: &Stage, lasts: Duration) -> anyhow::Result<()> {
+fn rolling_restart(stage: &Testbed, lasts: Duration) -> anyhow::Result<()> {
     for node in &stage.nodes {
         if clock::is_interrupted() {
             break;
         }
-        let (hands, from_ms) = (lock(&node.hands), stage.clock.ms());
+        let (lifecycle_lock, from_ms) = (lock(&node.lifecycle_lock), stage.clock.ms());
         stop(stage, node);
         node.state().binary.clone_from(&stage.binary);
         wait(lasts);
         node.start()?;
-        drop(hands);
+        drop(lifecycle_lock);
         ensure!(
-            clock::until(REJOIN, || stage.all_see_all()) || clock::is_interrupted(),
-            "{} was not seen by all within {REJOIN:?} of its restart",
+            clock::until(REJOIN_TIMEOUT, || stage.all_see_all()) || clock::is_interrupted(),
+            "{} was not seen by all within {REJOIN_TIMEOUT:?} of its restart",
             node.name
         );
         // Record each restart as a fault of its own, because the other nodes must not be affected.
-        stage.fault(Kind::Upgrade.name(), &[node.index], from_ms);
-        wait(ROLL);
+        stage.fault(FaultKind::Upgrade.name(), &[node.index], from_ms);
+        wait(RESTART_INTERVAL);
     }
     Ok(())
 }

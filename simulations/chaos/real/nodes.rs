@@ -13,21 +13,21 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 
 use super::clock;
-use super::cluster::daemon::{self, Site, request, try_exchange};
+use super::cluster::daemon::{self, NetworkLocation, request, try_exchange};
 
 /// Startup timeout, which covers adopting instances on a busy machine.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Graceful shutdown timeout, which covers in-flight requests and a pending SQS receive.
-const STOP: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// API response timeout. A paused node never responds.
-pub const ANSWER: Duration = Duration::from_secs(5);
+pub const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Node {
     pub index: usize,
     pub name: String,
-    pub site: Site,
+    pub site: NetworkLocation,
     /// The data directory.
     pub dir: PathBuf,
     pub log: PathBuf,
@@ -35,7 +35,7 @@ pub struct Node {
     /// The arguments of every start.
     pub flags: Vec<String>,
     /// Held while starting, stopping or modifying the node. Not needed for API calls.
-    pub hands: Mutex<()>,
+    pub lifecycle_lock: Mutex<()>,
     /// While true, writers do not use this node.
     pub spared: AtomicBool,
     state: Mutex<State>,
@@ -55,7 +55,7 @@ pub struct State {
 impl Node {
     pub fn new(
         index: usize,
-        site: Site,
+        site: NetworkLocation,
         root: &Path,
         runtime: &'static str,
         binary: &Path,
@@ -78,7 +78,7 @@ impl Node {
             log,
             runtime,
             flags,
-            hands: Mutex::default(),
+            lifecycle_lock: Mutex::default(),
             spared: AtomicBool::new(false),
             state: Mutex::new(state),
         }
@@ -115,7 +115,7 @@ impl Node {
             ended = self.has_ended();
             ended.is_some() || self.get_json("/v1/version").is_some()
         };
-        let came = clock::until(START, answers);
+        let came = clock::until(START_TIMEOUT, answers);
         ensure!(
             ended.is_none(),
             "{} ended when it was started: {}",
@@ -124,7 +124,7 @@ impl Node {
         );
         ensure!(
             came,
-            "{} does not answer within {START:?} of its start",
+            "{} does not answer within {START_TIMEOUT:?} of its start",
             self.name
         );
         Ok(())
@@ -204,7 +204,7 @@ impl Node {
             ended = child.try_wait().ok().flatten();
             ended.is_some()
         };
-        clock::until_whatever_happens(STOP, is_over);
+        clock::until_uninterruptible(STOP_TIMEOUT, is_over);
         match ended {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(format!(
@@ -215,7 +215,7 @@ impl Node {
                 let _ = child.kill();
                 let _ = child.wait();
                 Err(format!(
-                    "{} was asked to stop and had not ended after {STOP:?}",
+                    "{} was asked to stop and had not ended after {STOP_TIMEOUT:?}",
                     self.name
                 ))
             }
@@ -228,16 +228,16 @@ impl Node {
         method: &str,
         path: &str,
         body: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u16, String), String> {
         let asked = || {
             let stream = UnixStream::connect(self.dir.join("maelstrom.sock"))?;
-            stream.set_read_timeout(Some(patience))?;
-            stream.set_write_timeout(Some(patience))?;
+            stream.set_read_timeout(Some(timeout))?;
+            stream.set_write_timeout(Some(timeout))?;
             try_exchange(stream, &request(method, path, body))
         };
         match asked() {
-            Ok((0, _)) => Err(format!("no answer within {patience:?}, or it broke off")),
+            Ok((0, _)) => Err(format!("no answer within {timeout:?}, or it broke off")),
             Ok(answer) => Ok(answer),
             Err(error) => Err(error.to_string()),
         }
@@ -245,17 +245,17 @@ impl Node {
 
     /// Returns the JSON body of a successful GET.
     pub fn get_json(&self, path: &str) -> Option<Value> {
-        self.look_within(path, ANSWER)
+        self.get_json_within(path, API_TIMEOUT)
     }
 
-    pub fn look_within(&self, path: &str, patience: Duration) -> Option<Value> {
-        let (status, body) = self.call("GET", path, "", patience).ok()?;
+    pub fn get_json_within(&self, path: &str, timeout: Duration) -> Option<Value> {
+        let (status, body) = self.call("GET", path, "", timeout).ok()?;
         (status == 200).then(|| serde_json::from_str(&body).ok())?
     }
 
     /// Fetches the items of a list endpoint.
-    pub fn list(&self, path: &str, patience: Duration) -> Option<Vec<Value>> {
-        self.look_within(path, patience)?["items"]
+    pub fn list(&self, path: &str, timeout: Duration) -> Option<Vec<Value>> {
+        self.get_json_within(path, timeout)?["items"]
             .as_array()
             .cloned()
     }

@@ -18,7 +18,7 @@ use maelstrom::base::rng::Rng;
 const REST_MS: (u64, u64) = (3_000, 16_000);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Kind {
+pub enum FaultKind {
     /// The process is killed and started again.
     Kill,
     /// Processes of instances are killed: a server, a job, a function, or the supervisor of one.
@@ -58,7 +58,7 @@ pub enum Kind {
     Upgrade,
 }
 
-impl Kind {
+impl FaultKind {
     /// The name in the history.
     pub fn name(self) -> &'static str {
         match self {
@@ -84,7 +84,7 @@ impl Kind {
     }
 
     /// Network faults must not overlap, because they can only be undone together.
-    fn is_of_network(self) -> bool {
+    fn is_network_fault(self) -> bool {
         matches!(
             self,
             Self::Halves
@@ -98,7 +98,7 @@ impl Kind {
     }
 
     /// Duration range in milliseconds, from below the failure detection time to well above it.
-    fn lasts_ms(self) -> (u64, u64) {
+    fn duration_range_ms(self) -> (u64, u64) {
         match self {
             Self::Kill | Self::Crash | Self::Restart | Self::Docker | Self::Wipe => (0, 6_000),
             Self::Pause => (300, 12_000),
@@ -111,14 +111,14 @@ impl Kind {
 
     /// Whether the fault must not overlap with another one. The guarantees for a lost disk assume
     /// that the other nodes are healthy.
-    fn is_alone(self) -> bool {
+    fn is_exclusive(self) -> bool {
         matches!(self, Self::Wipe | Self::Rotate | Self::Upgrade)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Strike {
-    pub kind: Kind,
+pub struct PlannedFault {
+    pub kind: FaultKind,
     /// The affected nodes. For a split network, one side; for a bridge, the node in the middle and
     /// then one side.
     pub nodes: Vec<usize>,
@@ -129,36 +129,36 @@ pub struct Strike {
 
 /// Simultaneous faults, and the pause after them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Episode {
-    pub strikes: Vec<Strike>,
+pub struct FaultEpisode {
+    pub strikes: Vec<PlannedFault>,
     pub rest: Duration,
 }
 
 /// The rolling upgrade for a run that starts on an older binary.
-pub fn upgrade(nodes: usize) -> Episode {
-    let strike = Strike {
-        kind: Kind::Upgrade,
+pub fn upgrade(nodes: usize) -> FaultEpisode {
+    let strike = PlannedFault {
+        kind: FaultKind::Upgrade,
         nodes: (0..nodes).collect(),
         lasts: Duration::from_secs(1),
         force: 0,
     };
-    Episode {
+    FaultEpisode {
         strikes: vec![strike],
         rest: Duration::from_secs(10),
     }
 }
 
 /// An endless sequence of faults. Every kind comes once before any kind is repeated.
-pub struct Plan {
+pub struct FaultPlan {
     rng: Rng,
     /// Supported fault kinds, each with its eligible nodes.
-    able: Vec<(Kind, Vec<usize>)>,
+    able: Vec<(FaultKind, Vec<usize>)>,
     nodes: usize,
-    bag: Vec<(Kind, Vec<usize>)>,
+    bag: Vec<(FaultKind, Vec<usize>)>,
 }
 
-impl Plan {
-    pub fn new(seed: u64, nodes: usize, able: Vec<(Kind, Vec<usize>)>) -> Self {
+impl FaultPlan {
+    pub fn new(seed: u64, nodes: usize, able: Vec<(FaultKind, Vec<usize>)>) -> Self {
         Self {
             rng: Rng::from_seed(seed).child("faults"),
             able,
@@ -171,7 +171,7 @@ impl Plan {
         least + self.rng.below(most - least + 1)
     }
 
-    fn draw(&mut self) -> (Kind, Vec<usize>) {
+    fn draw(&mut self) -> (FaultKind, Vec<usize>) {
         if self.bag.is_empty() {
             self.bag = self.able.clone();
         }
@@ -179,28 +179,32 @@ impl Plan {
         self.bag.swap_remove(at)
     }
 
-    fn strike(&mut self, (kind, places): (Kind, Vec<usize>), spared: &BTreeSet<usize>) -> Strike {
+    fn strike(
+        &mut self,
+        (kind, places): (FaultKind, Vec<usize>),
+        spared: &BTreeSet<usize>,
+    ) -> PlannedFault {
         let mut free: Vec<usize> = places
             .into_iter()
             .filter(|node| !spared.contains(node))
             .collect();
         let count = match kind {
-            Kind::Halves => self.nodes / 2,
+            FaultKind::Halves => self.nodes / 2,
             // The node in the middle, and one of the two sides.
-            Kind::Bridge => 1 + (self.nodes - 1) / 2,
-            Kind::OneWay | Kind::Link | Kind::Rotate => 2,
-            Kind::Loss | Kind::Delay | Kind::Upgrade => free.len(),
+            FaultKind::Bridge => 1 + (self.nodes - 1) / 2,
+            FaultKind::OneWay | FaultKind::Link | FaultKind::Rotate => 2,
+            FaultKind::Loss | FaultKind::Delay | FaultKind::Upgrade => free.len(),
             // Sometimes several nodes, but never more than the smaller half, so that a majority
             // remains.
-            Kind::Kill | Kind::Pause if self.rng.below(4) == 0 => (self.nodes - 1) / 2,
+            FaultKind::Kill | FaultKind::Pause if self.rng.below(4) == 0 => (self.nodes - 1) / 2,
             _ => 1,
         };
         let mut nodes = Vec::new();
         while nodes.len() < count && !free.is_empty() {
             nodes.push(free.swap_remove(self.rng.below(free.len() as u64) as usize));
         }
-        let lasts = Duration::from_millis(self.between(kind.lasts_ms()));
-        Strike {
+        let lasts = Duration::from_millis(self.between(kind.duration_range_ms()));
+        PlannedFault {
             kind,
             nodes,
             lasts,
@@ -209,10 +213,10 @@ impl Plan {
     }
 }
 
-impl Iterator for Plan {
-    type Item = Episode;
+impl Iterator for FaultPlan {
+    type Item = FaultEpisode;
 
-    fn next(&mut self) -> Option<Episode> {
+    fn next(&mut self) -> Option<FaultEpisode> {
         if self.able.is_empty() {
             return None;
         }
@@ -220,16 +224,18 @@ impl Iterator for Plan {
         let first = self.strike(first, &BTreeSet::new());
         let mut strikes = vec![first];
         // One in three faults is combined with a second one.
-        if self.rng.below(3) == 0 && !strikes[0].kind.is_alone() {
+        if self.rng.below(3) == 0 && !strikes[0].kind.is_exclusive() {
             let second = self.draw();
             let spared: BTreeSet<usize> =
-                if second.0.is_of_network() || strikes[0].kind.is_of_network() {
+                if second.0.is_network_fault() || strikes[0].kind.is_network_fault() {
                     BTreeSet::new()
                 } else {
                     strikes[0].nodes.iter().copied().collect()
                 };
-            let is_free = !(second.0.is_of_network() && strikes[0].kind.is_of_network());
-            if is_free && !second.0.is_alone() && second.1.iter().any(|node| !spared.contains(node))
+            let is_free = !(second.0.is_network_fault() && strikes[0].kind.is_network_fault());
+            if is_free
+                && !second.0.is_exclusive()
+                && second.1.iter().any(|node| !spared.contains(node))
             {
                 strikes.push(self.strike(second, &spared));
             } else {
@@ -237,7 +243,7 @@ impl Iterator for Plan {
             }
         }
         let rest = Duration::from_millis(self.between(REST_MS));
-        Some(Episode { strikes, rest })
+        Some(FaultEpisode { strikes, rest })
     }
 }
 
@@ -245,16 +251,16 @@ impl Iterator for Plan {
 mod tests {
     use super::*;
 
-    fn plan(seed: u64) -> Vec<Episode> {
-        let able = Kind::value_variants()
+    fn plan(seed: u64) -> Vec<FaultEpisode> {
+        let able = FaultKind::value_variants()
             .iter()
             .map(|kind| (*kind, (0..5).collect()))
             .collect();
-        Plan::new(seed, 5, able).take(200).collect()
+        FaultPlan::new(seed, 5, able).take(200).collect()
     }
 
     #[test]
-    fn a_seed_decides_everything() {
+    fn plan_is_deterministic() {
         assert_eq!(plan(7), plan(7));
         assert_ne!(plan(7), plan(8));
     }
@@ -262,21 +268,23 @@ mod tests {
     #[test]
     fn simultaneous_faults_can_be_undone_one_by_one() {
         for seed in 0..50 {
-            for Episode { strikes, .. } in plan(seed) {
-                let kinds: Vec<Kind> = strikes.iter().map(|strike| strike.kind).collect();
+            for FaultEpisode { strikes, .. } in plan(seed) {
+                let kinds: Vec<FaultKind> = strikes.iter().map(|strike| strike.kind).collect();
                 assert!(
-                    kinds.iter().filter(|kind| kind.is_of_network()).count() < 2,
+                    kinds.iter().filter(|kind| kind.is_network_fault()).count() < 2,
                     "seed {seed}: {kinds:?}"
                 );
                 assert!(
-                    kinds.len() < 2 || !kinds.iter().any(|kind| kind.is_alone()),
+                    kinds.len() < 2 || !kinds.iter().any(|kind| kind.is_exclusive()),
                     "seed {seed}: {kinds:?}"
                 );
                 assert!(
                     strikes.iter().all(|strike| !strike.nodes.is_empty()),
                     "seed {seed}: {strikes:?}"
                 );
-                let of_nodes = strikes.iter().filter(|strike| !strike.kind.is_of_network());
+                let of_nodes = strikes
+                    .iter()
+                    .filter(|strike| !strike.kind.is_network_fault());
                 let struck: Vec<usize> = of_nodes.flat_map(|strike| strike.nodes.clone()).collect();
                 let once: BTreeSet<&usize> = struck.iter().collect();
                 assert_eq!(once.len(), struck.len(), "seed {seed}: {strikes:?}");
@@ -286,14 +294,14 @@ mod tests {
 
     #[test]
     fn every_kind_comes_once_before_any_is_repeated() {
-        let kinds = |episodes: &[Episode]| -> BTreeSet<Kind> {
+        let kinds = |episodes: &[FaultEpisode]| -> BTreeSet<FaultKind> {
             episodes
                 .iter()
                 .flat_map(|episode| &episode.strikes)
                 .map(|strike| strike.kind)
                 .collect()
         };
-        let all = Kind::value_variants().len();
+        let all = FaultKind::value_variants().len();
         assert_eq!(kinds(&plan(3)[..all]).len(), all);
     }
 }

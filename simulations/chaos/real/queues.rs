@@ -10,8 +10,8 @@ use maelstrom::base::rng::Rng;
 
 use super::history::Message;
 use super::queue;
-use super::stage::Stage;
-use super::work::{FUNCTION, JOBS, TASK};
+use super::testbed::Testbed;
+use super::workload::{FUNCTION, JOBS, TASK};
 
 /// The queues, one of them a FIFO queue, and the component of each.
 pub const QUEUES: [(&str, &str); 4] = [
@@ -36,7 +36,7 @@ const VISIBILITY: u32 = 10;
 
 /// Timeout for queues to drain after the last fault: the longest visibility timeout and retry
 /// backoff, plus a margin.
-const EMPTY: Duration = Duration::from_secs(90);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// One in this many messages fails the first time.
 const FAILS: u64 = 10;
@@ -64,7 +64,7 @@ pub fn create(server: SocketAddr) -> anyhow::Result<Vec<Queue>> {
 /// Sends messages until `is_over`, waits until the queues are empty, and records what happened to
 /// each message. `waiting` always has the current number of messages in the queues.
 pub fn send(
-    stage: &Stage,
+    stage: &Testbed,
     server: SocketAddr,
     queues: &[Queue],
     seed: u64,
@@ -84,7 +84,7 @@ pub fn send(
             count(&client, queues, waiting).await;
             tokio::time::sleep(Duration::from_secs(1) / RATE).await;
         }
-        let mut patience = EMPTY.as_secs();
+        let mut patience = DRAIN_TIMEOUT.as_secs();
         while patience > 0
             && count(&client, queues, waiting).await > 0
             && !super::clock::is_interrupted()
@@ -110,7 +110,7 @@ pub fn send(
 }
 
 async fn send_one(
-    stage: &Stage,
+    stage: &Testbed,
     client: &Client,
     queue: &Queue,
     rng: &mut Rng,

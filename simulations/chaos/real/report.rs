@@ -2,14 +2,14 @@
 //!
 //! The checks themselves are in `check.rs`.
 
-mod felt;
+mod impact;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::check::{PROPERTIES, RECOVERY_MS, Violation, is_felt, is_good, seconds, struck};
+use super::check::{PROPERTIES, RECOVERY_MS, Violation, is_good, overlaps_fault, seconds, struck};
 use super::history::{Fault, History};
-use felt::{Quantiles, duration, rows};
+use impact::{Quantiles, duration, rows};
 
 /// Maximum violations listed per property. The first show the cause; the history has the rest.
 const SHOWN: usize = 5;
@@ -21,10 +21,10 @@ pub fn markdown(history: &History, violations: &[Violation]) -> String {
     missing(&mut out, history);
     found(&mut out, history, violations);
     let _ = writeln!(out, "![What happened when](timeline.svg)\n");
-    tried(&mut out, history);
+    workload_table(&mut out, history);
     faults(&mut out, history);
-    judged(&mut out, history, violations);
-    again(&mut out, history);
+    property_table(&mut out, history, violations);
+    repro_command(&mut out, history);
     out
 }
 
@@ -63,7 +63,7 @@ fn missing(out: &mut String, history: &History) {
             "**This machine could not offer everything, so less was tried:**\n"
         );
         for what in &history.missing {
-            let _ = writeln!(out, "- {}", plain(what));
+            let _ = writeln!(out, "- {}", escape_cell(what));
         }
         out.push('\n');
     }
@@ -85,7 +85,7 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
             let _ = writeln!(
                 out,
                 "- {}  \n  {}",
-                plain(&violation.text),
+                escape_cell(&violation.text),
                 around(history, violation.at_ms)
             );
         }
@@ -101,7 +101,7 @@ fn around(history: &History, at_ms: u64) -> String {
     let active: Vec<String> = history
         .faults
         .iter()
-        .filter(|fault| is_felt(fault, at_ms, at_ms, RECOVERY_MS))
+        .filter(|fault| overlaps_fault(fault, at_ms, at_ms, RECOVERY_MS))
         .map(|fault| describe(history, fault))
         .collect();
     let before = history
@@ -127,7 +127,7 @@ fn describe(history: &History, fault: &Fault) -> String {
     } else {
         nodes.join(", ")
     };
-    plain(&format!(
+    escape_cell(&format!(
         "{} of {nodes}, {} to {}",
         fault.kind,
         seconds(fault.from_ms),
@@ -135,7 +135,7 @@ fn describe(history: &History, fault: &Fault) -> String {
     ))
 }
 
-fn tried(out: &mut String, history: &History) {
+fn workload_table(out: &mut String, history: &History) {
     let History {
         requests,
         writes,
@@ -205,7 +205,7 @@ fn faults(out: &mut String, history: &History) {
         } else {
             format!("{} ({percent:.1} %)", row.failed)
         };
-        let (kind, felt, most) = (plain(&row.kind), &row.felt, &row.felt_most);
+        let (kind, felt, most) = (escape_cell(&row.kind), &row.felt, &row.felt_most);
         let _ = writeln!(
             out,
             "| {kind} | {} | {} | {failed} | {p50} | {p99} | {longest} | {felt} | {most} |",
@@ -217,7 +217,7 @@ fn faults(out: &mut String, history: &History) {
 
 /// Lists all properties with their number of cases, so that a check without cases does not look
 /// like a passed one.
-fn judged(out: &mut String, history: &History, violations: &[Violation]) {
+fn property_table(out: &mut String, history: &History, violations: &[Violation]) {
     let wrong = by_property(violations);
     let _ = writeln!(
         out,
@@ -235,11 +235,11 @@ fn judged(out: &mut String, history: &History, violations: &[Violation]) {
     out.push('\n');
 }
 
-fn again(out: &mut String, history: &History) {
+fn repro_command(out: &mut String, history: &History) {
     let command = "cargo chaos real";
     let _ = writeln!(out, "## Again\n\n```sh");
     if !history.commit.is_empty() {
-        let _ = writeln!(out, "git checkout {}", plain(&history.commit));
+        let _ = writeln!(out, "git checkout {}", escape_cell(&history.commit));
     }
     let _ = writeln!(out, "{command} {}\n```\n", history.options);
     let _ = writeln!(
@@ -257,7 +257,7 @@ fn by_property(violations: &[Violation]) -> BTreeMap<&str, Vec<&Violation>> {
 }
 
 /// Escapes external text for a table cell, on a single line.
-fn plain(text: &str) -> String {
+fn escape_cell(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     line.replace('|', "\\|").replace('<', "&lt;")
 }
@@ -265,7 +265,7 @@ fn plain(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::check::check;
-    use super::super::made_up::{eventful, fault, quiet};
+    use super::super::fixtures::{eventful, fault, quiet};
     use super::*;
 
     #[test]

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use super::clock::Clock;
-use super::history::{Answer, Request};
-use super::load::{Entrances, Open, RequestResult};
-use super::stage::Stage;
-use super::work::{BOX, CALLER, FUNCTION, WEB};
+use super::history::{ClientOutcome, Request};
+use super::load::{IngressPool, OpenLoop, RequestResult};
+use super::testbed::Testbed;
+use super::workload::{BOX, CALLER, FUNCTION, WEB};
 
 /// The first id of the requests to [`BOX`]. The ids of an hour of other requests are below it.
 const BOXES: u64 = 10_000_000;
@@ -28,13 +28,13 @@ const HANDLING_MS: u64 = 20;
 
 pub struct Load {
     /// One pool per generator, because connections close with the thread that opened them.
-    entrances: Vec<Arc<Entrances>>,
-    parts: Vec<Open>,
+    entrances: Vec<Arc<IngressPool>>,
+    parts: Vec<OpenLoop>,
     nodes: usize,
 }
 
 impl Load {
-    pub fn start(stage: &Stage, rate: u32) -> Self {
+    pub fn start(stage: &Testbed, rate: u32) -> Self {
         // A third of the requests goes to containers, and a sixth to a function.
         let boxes = if stage.has_docker() { rate / 3 } else { 0 };
         let functions = rate / 6;
@@ -47,8 +47,8 @@ impl Load {
         .into_iter()
         .filter(|(rate, _)| *rate > 0);
         let begin = |(rate, first)| {
-            let entrances = Entrances::new(&stage.ground.http());
-            let part = Open::start(&entrances, rate, first, request);
+            let entrances = IngressPool::new(&stage.ground.http());
+            let part = OpenLoop::start(&entrances, rate, first, request);
             (entrances, part)
         };
         let (entrances, parts) = parts.map(begin).unzip();
@@ -60,12 +60,12 @@ impl Load {
     }
 
     /// The addresses of the nodes. The caller can restore those that refused a connection.
-    pub fn entrances(&self) -> Vec<Arc<Entrances>> {
+    pub fn entrances(&self) -> Vec<Arc<IngressPool>> {
         self.entrances.clone()
     }
 
     pub fn end(self, clock: &Clock) -> Vec<Request> {
-        let shots = self.parts.into_iter().flat_map(Open::end);
+        let shots = self.parts.into_iter().flat_map(OpenLoop::end);
         shots.map(|shot| record(shot, clock, self.nodes)).collect()
     }
 }
@@ -100,13 +100,13 @@ fn component(id: u64) -> &'static str {
 
 fn record(shot: RequestResult, clock: &Clock, nodes: usize) -> Request {
     let answer = match shot.result {
-        Ok(version) => Answer::Status(200, version),
+        Ok(version) => ClientOutcome::Status(200, version),
         Err(why) => match why
             .split_once(' ')
             .and_then(|(status, _)| status.parse().ok())
         {
-            Some(status) => Answer::Status(status, String::new()),
-            None => Answer::Broken(why),
+            Some(status) => ClientOutcome::Status(status, String::new()),
+            None => ClientOutcome::Broken(why),
         },
     };
     Request {

@@ -124,7 +124,7 @@ fn marks(canvas: &mut Canvas, violations: &[Violation], axis: &Axis, top: f64, b
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::eventful;
+    use super::super::fixtures::eventful;
     use super::*;
 
     #[test]

@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use super::clock::wait;
-use super::nodes::ANSWER;
-use super::stage::{Stage, lock};
-use super::work::VOLUME;
+use super::nodes::API_TIMEOUT;
+use super::testbed::{Testbed, lock};
+use super::workload::VOLUME;
 
 /// Interval between moves, which take a few seconds each.
 const PAUSE: Duration = Duration::from_secs(6);
 
 /// Moves the volume until `is_over`, if two nodes have Docker.
-pub fn move_about(stage: &Stage, is_over: impl Fn() -> bool) {
+pub fn move_repeatedly(stage: &Testbed, is_over: impl Fn() -> bool) {
     let engines = stage.nodes.iter().zip(&stage.engines);
     let places = engines.filter_map(|(node, engine)| {
         let volumes = lock(engine.as_ref()?).volumes();
@@ -24,9 +24,9 @@ pub fn move_about(stage: &Stage, is_over: impl Fn() -> bool) {
     for (node, _) in places.iter().cycle().take_while(|_| !is_over()) {
         // Safe: the node rejects deleting the live copy, and a move to the current location.
         let (name, path) = (&node.name, format!("/v1/volumes/{VOLUME}"));
-        let removed = node.call("DELETE", &format!("{path}?node={name}"), "", ANSWER);
+        let removed = node.call("DELETE", &format!("{path}?node={name}"), "", API_TIMEOUT);
         moves += u32::from(matches!(removed, Ok((200, _))));
-        let _ = node.call("POST", &format!("{path}/move?node={name}"), "", ANSWER);
+        let _ = node.call("POST", &format!("{path}/move?node={name}"), "", API_TIMEOUT);
         wait(PAUSE);
         for (node, file) in &places {
             let lines = std::fs::read(file).unwrap_or_default();
@@ -39,5 +39,5 @@ pub fn move_about(stage: &Stage, is_over: impl Fn() -> bool) {
         }
     }
     let text = format!("{moves} old copies of the volume were removed after its moves");
-    stage.clock.say(&text);
+    stage.clock.print_status(&text);
 }

@@ -7,24 +7,24 @@ use std::time::Duration;
 
 use super::clock::wait;
 use super::history::Sample;
-use super::nemesis::revive;
-use super::stage::{Stage, alive};
+use super::nemesis::ensure_running;
+use super::testbed::{Testbed, alive};
 
 /// Per-node timeout. Healthy nodes respond in milliseconds; unresponsive ones must not delay the
 /// sample.
-const GLANCE: Duration = Duration::from_millis(500);
+const SAMPLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs until `is_over`.
-pub fn watch(stage: &Stage, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
+pub fn watch(stage: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
     while !is_over() {
-        let sample = look(stage, waiting);
+        let sample = take_sample(stage, waiting);
         stage.history().samples.push(sample);
         for node in &stage.nodes {
             // A thread that holds the lock restarts the node itself.
-            let Ok(_hands) = node.hands.try_lock() else {
+            let Ok(_hands) = node.lifecycle_lock.try_lock() else {
                 continue;
             };
-            if let Err(error) = revive(stage, node) {
+            if let Err(error) = ensure_running(stage, node) {
                 stage.find(format!("{error:#}"));
             }
         }
@@ -33,16 +33,16 @@ pub fn watch(stage: &Stage, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
 }
 
 /// Takes a sample of the current state.
-pub fn look(stage: &Stage, waiting: &AtomicU32) -> Sample {
+pub fn take_sample(stage: &Testbed, waiting: &AtomicU32) -> Sample {
     let at_ms = stage.clock.ms();
     let seen = |index: usize| {
-        let seen = alive(&stage.nodes[index], GLANCE)?;
+        let seen = alive(&stage.nodes[index], SAMPLE_TIMEOUT)?;
         Some((index, u32::try_from(seen).ok()?))
     };
     let alive: BTreeMap<usize, u32> = (0..stage.nodes.len()).filter_map(seen).collect();
     let instances = alive
         .keys()
-        .filter_map(|index| stage.nodes[*index].list("/v1/instances", GLANCE));
+        .filter_map(|index| stage.nodes[*index].list("/v1/instances", SAMPLE_TIMEOUT));
     // An instance with a handle has a process or a container.
     let instances = instances
         .map(|all| all.iter().filter(|one| one["handle"].is_string()).count())

@@ -7,10 +7,10 @@ use std::time::Duration;
 use maelstrom::base::rng::Rng;
 
 use super::clock::wait;
-use super::history::{Answer, Write};
-use super::nodes::{ANSWER, Node};
-use super::stage::Stage;
-use super::work::{self, BOX, WEB};
+use super::history::{ClientOutcome, Write};
+use super::nodes::{API_TIMEOUT, Node};
+use super::testbed::Testbed;
+use super::workload::{self, BOX, WEB};
 
 /// The number of unused components and of settings that are written. It is small, so that writes
 /// conflict.
@@ -24,7 +24,7 @@ const PAUSE_MS: (u64, u64) = (200, 800);
 const ROLLOUT: u64 = 40;
 
 /// Writes until `is_over`.
-pub fn write(stage: &Stage, writer: usize, seed: u64, is_over: impl Fn() -> bool) {
+pub fn write(stage: &Testbed, writer: usize, seed: u64, is_over: impl Fn() -> bool) {
     let mut rng = Rng::from_seed(seed).child(&format!("writer {writer}"));
     for number in 1.. {
         wait(Duration::from_millis(
@@ -37,19 +37,19 @@ pub fn write(stage: &Stage, writer: usize, seed: u64, is_over: impl Fn() -> bool
         let mark = format!("{writer}-{number}");
         let write = draw(stage, &mut rng, mark);
         if !node.spared.load(Ordering::Relaxed) {
-            carry_out(stage, node, write);
+            execute_write(stage, node, write);
         }
     }
 }
 
 /// A planned write: its key in the history, its API path, and the mark and document of the value.
-struct Draft {
+struct PlannedWrite {
     key: String,
     path: String,
     put: Option<(String, String)>,
 }
 
-fn draw(stage: &Stage, rng: &mut Rng, mark: String) -> Draft {
+fn draw(stage: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
     if rng.below(ROLLOUT) == 0 {
         let (name, document) = if stage.has_docker() && rng.below(3) == 0 {
             (BOX, stage.ledger.container(&mark))
@@ -57,7 +57,7 @@ fn draw(stage: &Stage, rng: &mut Rng, mark: String) -> Draft {
             (WEB, stage.ledger.web(&mark))
         };
         let put = Some((mark, document.to_string()));
-        return Draft {
+        return PlannedWrite {
             key: format!("component {name}"),
             path: format!("components/{name}"),
             put,
@@ -68,8 +68,8 @@ fn draw(stage: &Stage, rng: &mut Rng, mark: String) -> Draft {
     match rng.below(2) {
         0 => {
             let name = format!("spare-{number}");
-            let put = put(work::spare(&mark).to_string());
-            Draft {
+            let put = put(workload::spare(&mark).to_string());
+            PlannedWrite {
                 key: format!("component {name}"),
                 path: format!("components/{name}"),
                 put,
@@ -77,7 +77,7 @@ fn draw(stage: &Stage, rng: &mut Rng, mark: String) -> Draft {
         }
         _ => {
             let name = format!("KEY_{number}");
-            Draft {
+            PlannedWrite {
                 key: format!("setting {name}"),
                 path: format!("cfg/{name}"),
                 put: put(mark.clone()),
@@ -86,7 +86,7 @@ fn draw(stage: &Stage, rng: &mut Rng, mark: String) -> Draft {
     }
 }
 
-fn carry_out(stage: &Stage, node: &Node, Draft { key, path, put }: Draft) {
+fn execute_write(stage: &Testbed, node: &Node, PlannedWrite { key, path, put }: PlannedWrite) {
     let at_ms = stage.clock.ms();
     let (value, document) = put.unzip();
     let method = if value.is_some() { "PUT" } else { "DELETE" };
@@ -94,11 +94,11 @@ fn carry_out(stage: &Stage, node: &Node, Draft { key, path, put }: Draft) {
         method,
         &format!("/v1/{path}"),
         &document.unwrap_or_default(),
-        ANSWER,
+        API_TIMEOUT,
     );
     let answer = match answer {
-        Ok((status, _)) => Answer::Status(status, String::new()),
-        Err(why) => Answer::Broken(why),
+        Ok((status, _)) => ClientOutcome::Status(status, String::new()),
+        Err(why) => ClientOutcome::Broken(why),
     };
     stage.history().writes.push(Write {
         at_ms,

@@ -12,38 +12,38 @@ use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::source::Trigger;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::source::cron::history::RunId;
-use maelstrom::source::cron::runs::Runs;
+use maelstrom::source::cron::runs::SchedulePolicy;
 
-use super::book::TOGETHER;
-use super::faults::{LATER, component};
+use super::coverage::Coverage;
+use super::faults::{FUTURE_KIND, component};
 use super::machine::NodeRow;
+use super::oracle::OWNERSHIP_OVERLAP_MAX;
 use super::process::Process;
-use super::request::{End, Kind, PATIENCE};
-use super::script::{Air, Script};
-use super::seen::Seen;
-use super::world::{MIB, MORNING, Todo, World};
+use super::request::{CLIENT_TIMEOUT, RequestKind, RequestOutcome};
+use super::script::{NetworkProfile, Script};
+use super::simulation::{MIB, START_WALL_MS, SimTask, Simulation};
 use crate::net::Host;
 
 /// Deadline for schedules to recover after clocks are corrected.
-const RIGHT: Duration = Duration::from_secs(30);
+const CLOCK_RECOVERY: Duration = Duration::from_secs(30);
 
 /// Convergence deadline. Covers, in sequence, a mass-failure freeze (60 s), a partition handover
 /// (30 s), a schedule retry (30 s) and message redelivery.
-const REST: Duration = Duration::from_secs(150);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Deadline extension after each deleted message. A single permit takes minutes to clear a backlog,
 /// and a message may time out and be redelivered.
-const BACKLOG: Duration = Duration::from_secs(30);
+const BACKLOG_GRACE: Duration = Duration::from_secs(30);
 
 /// At-least-once schedules must have run after this long with all disks full. Exceeds the maximum
 /// retry backoff.
-const FULL: Duration = Duration::from_secs(45);
+const DISK_FULL_DEADLINE: Duration = Duration::from_secs(45);
 
 /// After this time without another loss, a mass failure is accepted as real: a minute, and a margin.
-const FROZEN: Duration = Duration::from_secs(62);
+const FREEZE_DEADLINE: Duration = Duration::from_secs(62);
 
 /// Response deadline in a healthy cluster: the maximum start backoff plus one successful start.
-const PROBE: Duration = Duration::from_secs(40);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Result of one simulation.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub struct Outcome {
     pub failure: Option<(&'static str, String)>,
     /// A hash of the event trace, which must be identical across runs of the same script.
     pub trace: u64,
-    pub seen: Seen,
+    pub seen: Coverage,
     /// Elapsed virtual time.
     pub lived: Duration,
     /// The last events on each host, if they were logged.
@@ -61,7 +61,7 @@ pub struct Outcome {
 
 /// Starts caused by probing a scaled-to-zero component through every host.
 #[derive(Debug, Default)]
-pub struct Cold {
+pub struct ColdStartStats {
     starts: usize,
     /// Each host's placement choice for the first instance when its probe arrived.
     firsts: BTreeMap<Host, Option<NodeId>>,
@@ -69,7 +69,7 @@ pub struct Cold {
     planned: BTreeSet<NodeId>,
 }
 
-impl Cold {
+impl ColdStartStats {
     /// Hosts with the same plan start one instance. Their plans differ, or move the instance, while the
     /// demand of other components changes, and then each choice costs a start.
     /// A request in transit between two nodes
@@ -82,8 +82,8 @@ impl Cold {
 }
 
 /// Runs a script to completion.
-pub fn play(script: &Script, is_logged: bool) -> Outcome {
-    let mut world = World::new(script, is_logged);
+pub fn simulate(script: &Script, is_logged: bool) -> Outcome {
+    let mut world = Simulation::new(script, is_logged);
     for step in &script.steps {
         world.run_until(Mono(step.at_ms * 1_000_000));
         world.check_full();
@@ -95,7 +95,7 @@ pub fn play(script: &Script, is_logged: bool) -> Outcome {
         world.check_partitions();
     }
     if world.failure.is_none() {
-        world.come_to_rest();
+        world.heal_and_converge();
     }
     world.close()
 }
@@ -107,7 +107,7 @@ fn is_active(process: &Process) -> bool {
     info.is_some_and(|info| info.mode == NodeMode::Active)
 }
 
-impl World {
+impl Simulation {
     fn close(mut self) -> Outcome {
         self.failure = self.failure.take().or_else(|| self.book.fault.take());
         for host in 0..self.machines.len() {
@@ -181,11 +181,15 @@ impl World {
                 for (b, later) in holders.range(a + 1..) {
                     let both_well = |host: &Host| {
                         self.machines[*host]
-                            .well
-                            .is_some_and(|since| now.since(since) > TOGETHER)
+                            .healthy_since
+                            .is_some_and(|since| now.since(since) > OWNERSHIP_OVERLAP_MAX)
                     };
-                    let is_long = now.since(*since.max(later)) > TOGETHER;
-                    if is_long && !self.torn && self.air.loss <= 100 && both_well(a) && both_well(b)
+                    let is_long = now.since(*since.max(later)) > OWNERSHIP_OVERLAP_MAX;
+                    if is_long
+                        && !self.is_partitioned
+                        && self.air.loss <= 100
+                        && both_well(a)
+                        && both_well(b)
                     {
                         found = Some(format!("{source} by host {a} and host {b}"));
                     }
@@ -200,9 +204,10 @@ impl World {
     /// Checks that schedules keep firing when all disks are full, since a run may free space.
     fn check_full(&mut self) {
         let now = self.net.now();
-        let is_long = |since: Mono| now.since(since) > FULL;
-        let is_fair = |machine: &super::world::Machine| {
-            machine.well.is_some_and(is_long) && machine.process.as_ref().is_some_and(is_active)
+        let is_long = |since: Mono| now.since(since) > DISK_FULL_DEADLINE;
+        let is_fair = |machine: &super::simulation::Machine| {
+            machine.healthy_since.is_some_and(is_long)
+                && machine.process.as_ref().is_some_and(is_active)
         };
         if !self.full_since.is_some_and(is_long)
             || self.air.loss > 100
@@ -234,10 +239,10 @@ impl World {
     /// Checks that no mass-failure freeze outlasts its deadline.
     fn check_freeze(&mut self) {
         let now = self.net.now();
-        let waits = |machine: &super::world::Machine| {
+        let waits = |machine: &super::simulation::Machine| {
             let since = self.last_down.max(machine.resumed.unwrap_or_default());
             let process = machine.process.as_ref();
-            now.since(since) > FROZEN
+            now.since(since) > FREEZE_DEADLINE
                 && process.is_some_and(|one| one.node.membership().is_frozen())
         };
         if let Some(host) = self.machines.iter().position(waits) {
@@ -254,9 +259,9 @@ impl World {
     }
 
     /// Heals all faults, waits for convergence and runs the final checks.
-    fn come_to_rest(&mut self) {
+    fn heal_and_converge(&mut self) {
         self.calm();
-        let mut end = self.net.now().after(REST);
+        let mut end = self.net.now().after(CONVERGENCE_TIMEOUT);
         let mut why;
         while self.failure.is_none() {
             // Not a multiple of a second, because schedules write every second.
@@ -264,14 +269,14 @@ impl World {
             let deleted = self.deleted_messages();
             self.run_until(next);
             if self.deleted_messages() > deleted {
-                end = end.max(next.after(BACKLOG));
+                end = end.max(next.after(BACKLOG_GRACE));
             }
             self.check_partitions();
             self.start_first();
             self.activate();
             self.repair_revision();
             self.visit_erring_revision();
-            match self.is_at_rest() {
+            match self.check_converged() {
                 Ok(()) => break,
                 Err(text) => why = text,
             }
@@ -281,13 +286,13 @@ impl World {
         }
         self.probe();
         // A component whose starts failed during the faults may still be in backoff.
-        let end = self.net.now().after(PROBE);
+        let end = self.net.now().after(PROBE_TIMEOUT);
         while self.failure.is_none() && !self.book.open.is_empty() && self.net.now() < end {
             let next = self.net.now().after(Duration::from_millis(200));
             self.run_until(next);
         }
         if self.failure.is_none()
-            && let Err((property, text)) = self.judge()
+            && let Err((property, text)) = self.check_final_state()
         {
             self.fail(property, text);
         }
@@ -299,7 +304,7 @@ impl World {
         let name = component(0);
         for host in 0..self.machines.len() {
             let is_stopped = self.process(host).is_some_and(|one| one.is_stopped(&name));
-            if is_stopped && self.order(host, 0, |orders| orders.stop(false)) {
+            if is_stopped && self.order(host, 0, |overrides| overrides.stop(false)) {
                 return;
             }
         }
@@ -319,14 +324,14 @@ impl World {
         self.is_calm = true;
         self.calm_from = self.net.now();
         self.heal();
-        self.set_air(Air::CALM);
+        self.set_conditions(NetworkProfile::CALM);
         let now = self.net.now();
         for host in 0..self.machines.len() {
             let machine = &mut self.machines[host];
             (machine.skew, machine.disk.rows.refuses, machine.tears) = (host as i64, false, None);
-            self.tell_disk(host);
+            self.report_disk_health(host);
             self.boot(host);
-            self.later(host, now, Todo::Retry);
+            self.later(host, now, SimTask::Retry);
         }
         self.queues.iter_mut().for_each(|queue| queue.calm(now));
         // Do what an operator would: set all nodes to active, and remove nodes that will never
@@ -351,10 +356,10 @@ impl World {
                 },
             );
         }
-        self.turn(there);
+        self.tick(there);
     }
 
-    fn is_at_rest(&self) -> Result<(), String> {
+    fn check_converged(&self) -> Result<(), String> {
         self.check_members()?;
         let mut copies = BTreeSet::new();
         let ids: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
@@ -418,7 +423,7 @@ impl World {
             copies.insert(registry.root());
             // Schedules keep producing runs indefinitely.
             let is_other =
-                |request: &super::request::Request| !matches!(request.kind, Kind::Run(..));
+                |request: &super::request::Request| !matches!(request.kind, RequestKind::Run(..));
             let here = machine
                 .waiting
                 .values()
@@ -451,7 +456,7 @@ impl World {
             return Err(format!("the registry is not the same everywhere: {text}"));
         }
         self.check_revision()?;
-        self.check_trial()?;
+        self.check_bake()?;
         self.check_visits()?;
         self.check_instances()?;
         self.check_assignments()?;
@@ -473,7 +478,7 @@ impl World {
             process.sources.keys().any(|source| source.as_str() == name)
                 && process.components.component(&component(0)).is_some()
         };
-        self.puts_back && !self.machines[0].process.as_ref().is_some_and(has_it)
+        self.has_disk_rollbacks && !self.machines[0].process.as_ref().is_some_and(has_it)
     }
 
     /// Describes a row that differs between the first host and another one.
@@ -567,7 +572,7 @@ impl World {
         for (name, (component, version)) in components.iter() {
             let (count, min) = (
                 count.get(name).copied().unwrap_or(0),
-                if component.orders.is_stopped {
+                if component.overrides.is_stopped {
                     0
                 } else {
                     component.min_instances
@@ -631,9 +636,9 @@ impl World {
             return Ok(());
         };
         // Later runs may still be in progress.
-        let last = Wall(MORNING + self.net.now().0 / 1_000_000 - 6_000);
+        let last = Wall(START_WALL_MS + self.net.now().0 / 1_000_000 - 6_000);
         // A clock that is hours ahead makes every run overdue, so check only after its correction.
-        let right = Wall(MORNING + self.calm_from.0 / 1_000_000).after(RIGHT);
+        let right = Wall(START_WALL_MS + self.calm_from.0 / 1_000_000).after(CLOCK_RECOVERY);
         let from = if self.book.has_wrong_clock {
             right
         } else {
@@ -646,7 +651,9 @@ impl World {
             let Trigger::Cron(cron) = &source.trigger else {
                 continue;
             };
-            let (Some(ledger), Ok(rules)) = (process.ledger(name), Runs::new(name, cron)) else {
+            let (Some(ledger), Ok(rules)) =
+                (process.run_history(name), SchedulePolicy::new(name, cron))
+            else {
                 continue;
             };
             let times = rules.times().following(from.max(ledger.since));
@@ -664,10 +671,10 @@ impl World {
                 };
                 let may_be_skipped = planned <= right
                     && (self.noted.contains(&run) || self.skipped.iter().any(is_skipped))
-                    && (!is_newest || self.has_no_room(&source.component));
+                    && (!is_newest || self.lacks_capacity(&source.component));
                 // Runs queue when memory is scarce.
-                let may_wait = planned.after(PATIENCE) > last && ledger.run(id).is_some();
-                // A slow component needs longer than `RIGHT` to process catch-up runs.
+                let may_wait = planned.after(CLIENT_TIMEOUT) > last && ledger.run(id).is_some();
+                // A slow component needs longer than `CLOCK_RECOVERY` to process catch-up runs.
                 let has_overflowed = !is_newest && self.overflowed.contains(&run);
                 let is_excused = may_be_skipped || may_wait || has_overflowed;
                 if !self.book.fired.contains_key(&run) && !is_excused {
@@ -705,7 +712,7 @@ impl World {
             !running.contains(name) && slots(name) >= self.machines.len()
         };
         let cold = names.into_iter().filter(|name| is_roomy && is_cold(name));
-        self.cold = cold.map(|name| (name, Cold::default())).collect();
+        self.cold = cold.map(|name| (name, ColdStartStats::default())).collect();
         for host in 0..self.machines.len() {
             let names: Vec<_> = self
                 .process(host)
@@ -717,17 +724,17 @@ impl World {
                     host,
                     name,
                     Duration::from_millis(5),
-                    Kind::Client { once: true },
+                    RequestKind::Client { once: true },
                 );
-                self.book.asked(&request);
-                self.book.probes.insert(request.id, End::Broken);
+                self.book.record_request(&request);
+                self.book.probes.insert(request.id, RequestOutcome::Broken);
                 self.probed.insert(request.id, request.component.clone());
-                self.later(host, now, Todo::Arrives(request));
+                self.later(host, now, SimTask::RequestArrival(request));
             }
         }
     }
 
-    fn judge(&mut self) -> Result<(), (&'static str, String)> {
+    fn check_final_state(&mut self) -> Result<(), (&'static str, String)> {
         if let Some((name, cold)) = self.cold.iter().find(|(_, cold)| cold.has_too_many()) {
             return Err((
                 "cold requests everywhere start one instance",
@@ -741,18 +748,18 @@ impl World {
             let name = &self.probed[id];
             let wanted = first.components.component(name);
             let is_stopped = |(component, _): &(std::sync::Arc<maelstrom::model::Component>, _)| {
-                component.orders.is_stopped
+                component.overrides.is_stopped
             };
             if wanted.as_ref().is_some_and(is_stopped) {
-                if *end != End::Refused {
+                if *end != RequestOutcome::Rejected {
                     let text = format!("{name}: {end:?}");
                     return Err(("a stopped component answers nobody", text));
                 }
                 continue;
             }
             let wanted = wanted.map(|(_, version)| version);
-            let is_right = matches!(end, End::Answered { is_good: true, version, .. } if Some(version) == wanted.as_ref());
-            if !is_right && !self.has_no_room(name) {
+            let is_right = matches!(end, RequestOutcome::Responded { is_good: true, version, .. } if Some(version) == wanted.as_ref());
+            if !is_right && !self.lacks_capacity(name) {
                 let text = format!("{name}, wanted {wanted:?}: {end:?}");
                 return Err((
                     "a healthy cluster answers everybody, with what is in force",
@@ -827,7 +834,7 @@ impl World {
             }
         }
         if !self.machines[0].is_next_release {
-            let later = first.writer.replica().registry().list(LATER).count();
+            let later = first.writer.replica().registry().list(FUTURE_KIND).count();
             self.seen
                 .count("row of the next release passed", later as u64);
         }
@@ -835,14 +842,14 @@ impl World {
     }
 
     /// Whether the component does not fit on any machine next to the running instances.
-    fn has_no_room(&self, name: &maelstrom::base::id::ComponentName) -> bool {
+    fn lacks_capacity(&self, name: &maelstrom::base::id::ComponentName) -> bool {
         let Some(process) = &self.machines[0].process else {
             return true;
         };
         let Some((component, _)) = process.components.component(name) else {
             return true;
         };
-        let kept = |machine: &super::world::Machine| {
+        let kept = |machine: &super::simulation::Machine| {
             machine
                 .instances
                 .values()

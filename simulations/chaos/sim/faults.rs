@@ -7,42 +7,42 @@ use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::time::Mono;
 use maelstrom::crdt::{Key, Kind, Row};
 use maelstrom::deploy::ChangeReason;
-use maelstrom::gossip::is_another;
+use maelstrom::gossip::is_different_process;
 use maelstrom::model::Component;
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::node_mode::NodeMode;
-use maelstrom::model::orders::Orders;
-use maelstrom::node::home::Places;
+use maelstrom::model::overrides::OperatorOverrides;
+use maelstrom::node::binding::NodeDirectory;
 use serde_json::{Value, json};
 
+use super::bake::BAKE_TIME;
 use super::machine::{Instance, NodeRow, SETTLED};
-use super::request::Kind as Asked;
+use super::request::RequestKind;
 use super::rollout::DEADLINE;
-use super::script::{Act, Air, Defect, HOUR_MS};
-use super::trial::TRIAL;
+use super::script::{Defect, HOUR_MS, NetworkProfile, ScriptAction};
+use super::simulation::{MIB, Machine, SimTask, Simulation, address, host_name, weather};
 use super::wire::Message;
-use super::world::{MIB, Machine, Todo, World, address, host_name, weather};
 use crate::net::Host;
 
 /// A row kind known only to the next release, and an opaque kind that no code interprets.
-pub const LATER: Kind = Kind(200);
-pub const NOTE: Kind = Kind(100);
+pub const FUTURE_KIND: Kind = Kind(200);
+pub const OPAQUE_KIND: Kind = Kind(100);
 
 /// How long a stopping daemon waits for requests in flight.
-const DRAIN: Duration = Duration::from_secs(8);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Time to fall back to a relay, in milliseconds: a dead connection times out after 5 s, and relay
 /// discovery needs 10 s of uptime.
 pub const ROUTE_MS: u64 = 20_000;
 
 /// A write that takes longer counts as failed, as in `src/daemon/registry`.
-pub const HANGS: Duration = Duration::from_secs(2);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lower bound when shrinking a machine's memory: enough for the largest instance.
-const MEMORY_LEAST: u64 = 128 * MIB;
+const MEMORY_MIN: u64 = 128 * MIB;
 
 /// Time a node takes to announce its leave.
-const FAREWELL: Duration = Duration::from_millis(50);
+const LEAVE_DELAY: Duration = Duration::from_millis(50);
 
 pub fn row(doc: &Value) -> Row {
     Row {
@@ -55,46 +55,46 @@ pub fn component(index: usize) -> ComponentName {
     format!("c-{index}").parse().expect("a name")
 }
 
-impl World {
-    pub fn act(&mut self, act: &Act) {
+impl Simulation {
+    pub fn act(&mut self, act: &ScriptAction) {
         let now = self.net.now();
         let after = |ms: u64| now.after(Duration::from_millis(ms));
         let host = self.host_of(act);
         if !act.is_harmless() {
-            self.harmed_at = now;
+            self.last_fault_at = now;
         }
         self.note(host, || format!("---- {act:?}"));
         match *act {
-            Act::Power { host, back_ms } => self.power_off(host, back_ms),
-            Act::Tear {
+            ScriptAction::Power { host, back_ms } => self.power_off(host, back_ms),
+            ScriptAction::Tear {
                 host,
                 is_written,
                 back_ms,
             } => self.machines[host].tears = Some((is_written, back_ms)),
-            Act::Kill { host, back_ms } => {
+            ScriptAction::Kill { host, back_ms } => {
                 if self.machines[host].process.is_some() {
                     self.end_process(host);
                     self.net.later(
                         host,
                         after(back_ms),
-                        Message::Todo(None, Todo::Boots.into()),
+                        Message::SimTask(None, SimTask::Boot.into()),
                     );
                 }
             }
-            Act::Stop { host, back_ms } => self.stop(host, back_ms),
+            ScriptAction::Stop { host, back_ms } => self.stop(host, back_ms),
             // Messages for a paused host are deferred to the end of the pause. A longer pause would
             // change their order.
-            Act::Pause { host, .. } if self.machines[host].paused.is_some() => {}
-            Act::Pause { host, ms } => {
+            ScriptAction::Pause { host, .. } if self.machines[host].paused.is_some() => {}
+            ScriptAction::Pause { host, ms } => {
                 // Offset by 1 ns so that events due exactly at the end do not overtake deferred
                 // ones.
                 let until = after(ms).after(Duration::from_nanos(1));
                 self.machines[host].paused = Some(until);
                 self.machines[host].resumed = Some(until);
-                self.machines[host].well = Some(until);
+                self.machines[host].healthy_since = Some(until);
                 self.net.wake(host, until);
             }
-            Act::Split { ref side, one_way } => {
+            ScriptAction::Split { ref side, one_way } => {
                 self.mark_network_broken();
                 for &inner in side {
                     for outer in (0..self.machines.len()).filter(|outer| !side.contains(outer)) {
@@ -105,7 +105,7 @@ impl World {
                     }
                 }
             }
-            Act::Link {
+            ScriptAction::Link {
                 from,
                 to,
                 both_ways,
@@ -116,11 +116,11 @@ impl World {
                 }
                 self.disturb(&[from, to], after(ROUTE_MS));
             }
-            Act::Move { host } => {
+            ScriptAction::Move { host } => {
                 self.machines[host].address += 1;
                 self.disturb(&[host], after(ROUTE_MS));
             }
-            Act::Bridge { host } => {
+            ScriptAction::Bridge { host } => {
                 self.mark_network_broken();
                 let others: Vec<Host> = (0..self.machines.len())
                     .filter(|other| *other != host)
@@ -131,49 +131,52 @@ impl World {
                     }
                 }
             }
-            Act::Clog { from, to, ms } => {
+            ScriptAction::Clog { from, to, ms } => {
                 // No packet is lost and all other hosts see each other, so only these two count as
                 // disturbed.
                 self.disturb(&[from, to], after(ms));
                 self.net.clog(from, to, after(ms));
             }
-            Act::Mtu { bytes } => {
+            ScriptAction::Mtu { bytes } => {
                 self.mark_network_broken();
                 self.mtu = bytes;
             }
-            Act::Weather { air } => self.set_air(air),
-            Act::Heal => self.heal(),
-            Act::Clock { host, by_ms } => {
+            ScriptAction::Weather { air } => self.set_conditions(air),
+            ScriptAction::Heal => self.heal(),
+            ScriptAction::Clock { host, by_ms } => {
                 self.machines[host].skew += by_ms;
                 self.book.has_wrong_clock |= by_ms >= HOUR_MS;
             }
-            Act::Full { host, ms } => {
+            ScriptAction::Full { host, ms } => {
                 self.machines[host].disk.rows.refuses = true;
-                self.tell_disk(host);
-                self.net
-                    .later(host, after(ms), Message::Todo(None, Todo::Clears.into()));
+                self.report_disk_health(host);
+                self.net.later(
+                    host,
+                    after(ms),
+                    Message::SimTask(None, SimTask::DiskFreed.into()),
+                );
             }
-            Act::Shrink { host, back_ms } => {
+            ScriptAction::Shrink { host, back_ms } => {
                 self.power_off(host, back_ms);
                 let memory = &mut self.machines[host].memory;
-                *memory = (*memory / 2).max(MEMORY_LEAST);
+                *memory = (*memory / 2).max(MEMORY_MIN);
                 self.seen.note("memory lost");
             }
-            Act::Hang { host, ms } => {
+            ScriptAction::Hang { host, ms } => {
                 // Extend any ongoing hang, on which writes are already blocked.
                 let before = self.machines[host].hangs;
                 let (since, until) = before.unwrap_or((now, now));
                 let until = until.max(after(ms));
                 self.machines[host].hangs = Some((since, until));
                 self.machines[host].resumed = Some(until);
-                for at in [now.after(HANGS), until] {
+                for at in [now.after(WRITE_TIMEOUT), until] {
                     self.net
-                        .later(host, at, Message::Todo(None, Todo::Hangs.into()));
+                        .later(host, at, Message::SimTask(None, SimTask::DiskCheck.into()));
                 }
             }
-            Act::Wipe { host } => self.wipe(host),
-            Act::Rollback { host } => self.roll_back(host),
-            Act::Rename { host, other } => {
+            ScriptAction::Wipe { host } => self.wipe(host),
+            ScriptAction::Rollback { host } => self.roll_back(host),
+            ScriptAction::Rename { host, other } => {
                 self.machines[host].named = self.machines[other].named;
                 if self.machines[host].process.is_some() {
                     self.end_process(host);
@@ -181,28 +184,28 @@ impl World {
                     self.seen.note("renamed");
                 }
             }
-            Act::Copy { host, of } => self.start_copy(host, of),
-            Act::Upgrade { host } => {
+            ScriptAction::Copy { host, of } => self.start_copy(host, of),
+            ScriptAction::Upgrade { host } => {
                 self.machines[host].is_next_release = true;
                 let words = row(&json!({"says": "what only the next release knows"}));
-                let key = Key::new(LATER, &host.to_string()).expect("a name");
+                let key = Key::new(FUTURE_KIND, &host.to_string()).expect("a name");
                 if let Some(process) = self.process(host) {
                     process.node.publish_row(key.clone(), words.clone());
                 }
                 self.write(host, vec![(key, Some(words))]);
-                self.turn(host);
+                self.tick(host);
             }
-            Act::Put { host, component } => self.put(host, component, None),
-            Act::PutBroken {
+            ScriptAction::Put { host, component } => self.put(host, component, None),
+            ScriptAction::PutBroken {
                 host,
                 component,
                 defect,
             } => self.put(host, component, Some(defect)),
-            Act::PutErring { host, component } => {
+            ScriptAction::PutErring { host, component } => {
                 self.erring = Some(format!("v{}", self.versions + 1));
                 self.put(host, component, None);
             }
-            Act::Clash {
+            ScriptAction::Clash {
                 host,
                 other,
                 component,
@@ -211,50 +214,50 @@ impl World {
                 self.put(other, component, None);
             }
             // The first component is never deleted, because all event sources need it.
-            Act::Delete {
+            ScriptAction::Delete {
                 host,
                 component: index,
             } if index > 0 => {
                 let key = |kind| Key::new(kind, component(index).as_str()).expect("a name");
-                let keys = [key(Kind::ORDERS), key(Kind::COMPONENT)];
+                let keys = [key(Kind::OVERRIDES), key(Kind::COMPONENT)];
                 if self.write(host, keys.map(|key| (key, None)).into()) {
                     self.seen.note("component removed");
                 }
-                self.turn(host);
+                self.tick(host);
             }
-            Act::Delete { .. } => {}
-            Act::Rest { host, component } => {
-                if self.order(host, component, |orders| orders.stop(true)) {
+            ScriptAction::Delete { .. } => {}
+            ScriptAction::Rest { host, component } => {
+                if self.order(host, component, |overrides| overrides.stop(true)) {
                     self.seen.note("component stopped");
                 }
             }
-            Act::Wake { host, component } => {
-                _ = self.order(host, component, |orders| orders.stop(false));
+            ScriptAction::Wake { host, component } => {
+                _ = self.order(host, component, |overrides| overrides.stop(false));
             }
-            Act::End { host, component } => {
+            ScriptAction::End { host, component } => {
                 let now = self.now(host).wall;
-                _ = self.order(host, component, |orders| orders.end(now));
+                _ = self.order(host, component, |overrides| overrides.end(now));
             }
-            Act::MoveVolume {
+            ScriptAction::MoveVolume {
                 component: index,
                 to,
                 takes_ms,
             } => self.move_volume(&component(index), to, Duration::from_millis(takes_ms)),
-            Act::Note { host, key, is_put } => {
+            ScriptAction::Note { host, key, is_put } => {
                 // Several clients at once, whose edits share a commit.
-                let key = Key::new(NOTE, &key.to_string()).expect("a name");
+                let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
                 let edits = (0..1 + self.chance.below(3)).map(|_| {
                     self.count += 1;
                     vec![(key.clone(), is_put.then(|| row(&json!(self.count))))]
                 });
                 let edits = edits.collect();
                 self.write_all(host, edits);
-                self.turn(host);
+                self.tick(host);
             }
-            Act::Drain { host, of } => self.set_mode(host, of, NodeMode::Draining),
-            Act::Cordon { host, of } => self.set_mode(host, of, NodeMode::Cordoned),
-            Act::Uncordon { host, of } => self.set_mode(host, of, NodeMode::Active),
-            Act::Ask {
+            ScriptAction::Drain { host, of } => self.set_mode(host, of, NodeMode::Draining),
+            ScriptAction::Cordon { host, of } => self.set_mode(host, of, NodeMode::Cordoned),
+            ScriptAction::Uncordon { host, of } => self.set_mode(host, of, NodeMode::Active),
+            ScriptAction::Ask {
                 host,
                 component: index,
                 count,
@@ -268,15 +271,19 @@ impl World {
                     if self.machines[host].process.is_some() && self.machines[host].paused.is_none()
                     {
                         let takes = Duration::from_millis(takes_ms);
-                        let request =
-                            self.new_request(host, component(index), takes, Asked::Client { once });
-                        self.book.asked(&request);
+                        let request = self.new_request(
+                            host,
+                            component(index),
+                            takes,
+                            RequestKind::Client { once },
+                        );
+                        self.book.record_request(&request);
                         let at = Mono(now.0 + self.chance.below(20_000_000));
-                        self.later(host, at, Todo::Arrives(request));
+                        self.later(host, at, SimTask::RequestArrival(request));
                     }
                 }
             }
-            Act::Visit {
+            ScriptAction::Visit {
                 component: index,
                 count,
                 stays_ms,
@@ -294,8 +301,8 @@ impl World {
                     );
                 }
             }
-            Act::Send { queue, count } => self.send_messages(queue, count),
-            Act::Outage { ms } => self
+            ScriptAction::Send { queue, count } => self.send_messages(queue, count),
+            ScriptAction::Outage { ms } => self
                 .queues
                 .iter_mut()
                 .for_each(|queue| queue.silent_until = after(ms)),
@@ -303,7 +310,7 @@ impl World {
     }
 
     /// Returns the host under which an action is logged: its target, or host 0.
-    fn host_of(&self, act: &Act) -> Host {
+    fn host_of(&self, act: &ScriptAction) -> Host {
         let doc = serde_json::to_value(act).unwrap_or_default();
         doc["host"]
             .as_u64()
@@ -316,32 +323,32 @@ impl World {
     /// Marks hosts as unhealthy until the given time.
     fn disturb(&mut self, hosts: &[Host], until: Mono) {
         for host in hosts {
-            let well = &mut self.machines[*host].well;
-            *well = well.map(|since| since.max(until));
+            let healthy_since = &mut self.machines[*host].healthy_since;
+            *healthy_since = healthy_since.map(|since| since.max(until));
         }
     }
 
     fn mark_network_broken(&mut self) {
-        self.torn = true;
+        self.is_partitioned = true;
         self.machines
             .iter_mut()
-            .for_each(|machine| machine.well = None);
+            .for_each(|machine| machine.healthy_since = None);
     }
 
-    pub fn set_air(&mut self, air: Air) {
+    pub fn set_conditions(&mut self, air: NetworkProfile) {
         self.air = air;
-        self.net.set_weather(weather(air));
+        self.net.set_link_conditions(weather(air));
         let now = self.net.now();
-        self.machines
-            .iter_mut()
-            .for_each(|machine| machine.well = machine.well.map(|since| since.max(now)));
+        self.machines.iter_mut().for_each(|machine| {
+            machine.healthy_since = machine.healthy_since.map(|since| since.max(now))
+        });
     }
 
     pub fn heal(&mut self) {
-        if self.torn {
-            self.harmed_at = self.net.now();
+        if self.is_partitioned {
+            self.last_fault_at = self.net.now();
         }
-        (self.torn, self.mtu) = (false, 1_500);
+        (self.is_partitioned, self.mtu) = (false, 1_500);
         self.net.heal();
         let now = self.net.now();
         for machine in self
@@ -349,23 +356,23 @@ impl World {
             .iter_mut()
             .filter(|machine| machine.process.is_some())
         {
-            machine.well = Some(machine.paused.map_or(now, |until| until.max(now)));
+            machine.healthy_since = Some(machine.paused.map_or(now, |until| until.max(now)));
         }
     }
 
     // ---- machines and processes ----
 
     fn power_off(&mut self, host: Host, back_ms: u64) {
-        if self.machines[host].process.is_none() && self.machines[host].is_dark {
+        if self.machines[host].process.is_none() && self.machines[host].is_powered_off {
             return;
         }
         self.end_process(host);
         let machine = &mut self.machines[host];
-        machine.is_dark = true;
+        machine.is_powered_off = true;
         machine.instances.clear();
         let at = self.net.now().after(Duration::from_millis(back_ms));
         self.net
-            .later(host, at, Message::Todo(None, Todo::Boots.into()));
+            .later(host, at, Message::SimTask(None, SimTask::Boot.into()));
     }
 
     /// Cuts the power now if that was planned for this point of a write. Returns whether it did.
@@ -400,7 +407,7 @@ impl World {
         );
         self.book.left(host);
         let machine = &mut self.machines[host];
-        (machine.well, machine.paused) = (None, None);
+        (machine.healthy_since, machine.paused) = (None, None);
         machine.websockets.clear();
         let waiting = std::mem::take(&mut machine.waiting).into_values();
         let flights = std::mem::take(&mut machine.flights)
@@ -425,7 +432,7 @@ impl World {
         let jobs = instances.filter(is_running);
         let ends: Vec<_> = jobs.map(|job| (job.busy_until, job.id.clone())).collect();
         for (at, id) in ends {
-            let exits = Message::Todo(None, Todo::Exits(id, true).into());
+            let exits = Message::SimTask(None, SimTask::InstanceExit(id, true).into());
             self.net.later(host, at.max(now), exits);
         }
     }
@@ -440,9 +447,9 @@ impl World {
         self.later(
             host,
             now.mono.after(Duration::from_secs(1)),
-            Todo::Stopped(now.mono.after(DRAIN), back_ms),
+            SimTask::DrainCheck(now.mono.after(DRAIN_TIMEOUT), back_ms),
         );
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Drains in-flight requests until idle or `by`, then leaves the cluster.
@@ -460,18 +467,22 @@ impl World {
             self.later(
                 host,
                 now.mono.after(Duration::from_millis(100)),
-                Todo::Stopped(by, back_ms),
+                SimTask::DrainCheck(by, back_ms),
             );
-            return self.turn(host);
+            return self.tick(host);
         }
         process.node.leave(now);
         let farewell = (process.id, process.start);
-        self.farewells.insert(farewell, now.mono);
+        self.graceful_leaves.insert(farewell, now.mono);
         self.machines[host].instances.clear();
         self.machines[host].websockets.clear();
         self.seen.note("stopped in peace");
-        self.later(host, now.mono.after(FAREWELL), Todo::Ended(back_ms));
-        self.turn(host);
+        self.later(
+            host,
+            now.mono.after(LEAVE_DELAY),
+            SimTask::ProcessExit(back_ms),
+        );
+        self.tick(host);
     }
 
     fn wipe(&mut self, host: Host) {
@@ -507,22 +518,24 @@ impl World {
     /// ID.
     fn start_copy(&mut self, host: Host, of: Host) {
         let now = self.net.now();
-        let is_well = |machine: &Machine| {
-            let is_settled = machine.well.is_some_and(|since| now.since(since) > SETTLED);
+        let is_healthy = |machine: &Machine| {
+            let is_settled = machine
+                .healthy_since
+                .is_some_and(|since| now.since(since) > SETTLED);
             is_settled && machine.paused.is_none() && machine.process.is_some()
         };
         let original = self.machines[of].id;
-        if !is_well(&self.machines[of]) || self.torn || self.air.loss > 100 {
+        if !is_healthy(&self.machines[of]) || self.is_partitioned || self.air.loss > 100 {
             return;
         }
         let copy = (self.now(host).wall.0, address(host, u8::MAX));
         let lets_it_in = |machine: &Machine| {
-            let process = machine.process.as_ref().filter(|_| is_well(machine));
+            let process = machine.process.as_ref().filter(|_| is_healthy(machine));
             process.is_some_and(|process| {
                 let mut members = process.node.membership().live_members();
                 let known = members.find(|member| member.peer.node == original);
                 let known = known.map(|member| (member.peer.start, member.peer.address));
-                !known.is_some_and(|known| is_another(known, copy))
+                !known.is_some_and(|known| is_different_process(known, copy))
             })
         };
         let mut others = (0..self.machines.len()).filter(|other| *other != of);
@@ -552,20 +565,20 @@ impl World {
         &mut self,
         host: Host,
         index: usize,
-        change: impl FnOnce(Orders) -> Orders,
+        change: impl FnOnce(OperatorOverrides) -> OperatorOverrides,
     ) -> bool {
         let name = component(index);
         let known = self.process(host).and_then(|process| {
             let components = process.components.all();
-            Some(components.get(&name)?.0.orders)
+            Some(components.get(&name)?.0.overrides)
         });
         let Some(before) = known else {
             return false;
         };
         let doc = serde_json::to_value(change(before)).expect("plain data");
-        let key = Key::new(Kind::ORDERS, name.as_str()).expect("a name");
+        let key = Key::new(Kind::OVERRIDES, name.as_str()).expect("a name");
         let is_written = self.write(host, vec![(key, Some(row(&doc)))]);
-        self.turn(host);
+        self.tick(host);
         is_written
     }
 
@@ -593,7 +606,7 @@ impl World {
             doc["singleton"] = "strict".into();
         }
         if shape.rolls_back {
-            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "trial": format!("{}s", TRIAL.as_secs())});
+            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "trial": format!("{}s", BAKE_TIME.as_secs())});
         }
         let name = component(index);
         let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
@@ -604,7 +617,7 @@ impl World {
         if let Some(home) = shape.home {
             doc["constraints"] = json!([format!("node={}", host_name(home))]);
             rows = vec![(key.clone(), Some(row(&doc)))];
-            match self.find_home(host, &name, &doc) {
+            match self.resolve_binding(host, &name, &doc) {
                 Some(home) => rows.extend(home),
                 // The name is not known yet, or belongs to several nodes.
                 None => return,
@@ -627,12 +640,12 @@ impl World {
                 self.put_sources(host);
             }
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Returns the node binding row to write, if the component has none yet. The outer `None` means
     /// that no node could be resolved.
-    fn find_home(
+    fn resolve_binding(
         &mut self,
         host: Host,
         name: &ComponentName,
@@ -641,7 +654,7 @@ impl World {
         // A daemon also knows the names of nodes that are down.
         let machines = self.machines.iter();
         let names = machines.map(|one| (one.id, host_name(one.named))).collect();
-        let may_have_forgotten = self.puts_back && self.volumes.contains_key(name);
+        let may_have_forgotten = self.has_disk_rollbacks && self.volumes.contains_key(name);
         let process = self.process(host)?;
         if process.homes.contains_key(name) {
             return Some(None);
@@ -653,13 +666,13 @@ impl World {
         }
         let component = Component::parse(name, doc).expect("a component");
         let view = process.node.view();
-        let places = Places {
+        let places = NodeDirectory {
             status: &view.status(),
             names: &names,
             removed: &BTreeSet::new(),
         };
-        let home = serde_json::to_value(places.first_home(&component)?).expect("plain data");
-        let key = Key::new(Kind::HOME, name.as_str()).expect("a name");
+        let home = serde_json::to_value(places.initial_binding(&component)?).expect("plain data");
+        let key = Key::new(Kind::NODE_BINDING, name.as_str()).expect("a name");
         Some(Some((key, Some(row(&home)))))
     }
 
@@ -681,7 +694,7 @@ impl World {
             if plan.at_most_once {
                 self.book.at_most_once.insert(name.parse().expect("a name"));
             }
-            let begun = maelstrom::source::cron::Ledger::starting_at(now);
+            let begun = maelstrom::source::cron::RunHistory::starting_at(now);
             let rows = vec![
                 (
                     Key::new(Kind::SOURCE, &name).expect("a name"),
@@ -718,7 +731,7 @@ impl World {
         if mode == NodeMode::Draining {
             self.seen.note("drained");
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     pub fn write_node(&mut self, host: Host, node: NodeId, of: &NodeRow) -> bool {

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::activation::Fact;
+use maelstrom::activation::ActivationInput;
 use maelstrom::base::hash::hash64;
 use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Key, Kind, Register};
 use maelstrom::gossip::Peer;
-use maelstrom::model::component::{Home, Kind as ComponentKind};
+use maelstrom::model::component::{Kind as ComponentKind, NodeBinding};
 use maelstrom::model::node_mode::NodeMode;
-use maelstrom::model::orders::Orders;
+use maelstrom::model::overrides::OperatorOverrides;
 use maelstrom::model::volume_move::VolumeMove;
 use maelstrom::model::{Component, Source};
 use maelstrom::node::{ComponentDefinitions as _, KnownNodes};
@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::process::Process;
-use super::script::Shape;
+use super::script::ComponentProfile;
+use super::simulation::{SimTask, Simulation};
 use super::wire::Message;
-use super::world::{Todo, World};
 use crate::net::Host;
 use crate::registry::disk::Disk as Rows;
 
@@ -36,7 +36,7 @@ const CALM: Duration = Duration::from_secs(5);
 
 /// Hosts behind NAT miss each other's leave messages and rely on anti-entropy, which takes this
 /// long. Until then a newly joined node may report a failure.
-const VIEWS_COMPARED: Duration = Duration::from_secs(2);
+const VIEW_SYNC_DELAY: Duration = Duration::from_secs(2);
 
 /// Durable state of a node.
 #[derive(Debug, Default, Clone)]
@@ -80,7 +80,7 @@ pub struct Instance {
 
 /// Maximum consecutive thaws without a request. The triggering event may occasionally be handled
 /// elsewhere.
-const WOKEN_MOST: u32 = 8;
+const IDLE_THAWS_MAX: u32 = 8;
 
 /// The registry row of a node, in the format of `src/registry/rows/nodes.rs`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -94,25 +94,25 @@ pub struct NodeRow {
 }
 
 /// Merges operator overrides, node binding and volume move into a component.
-fn completed(
+fn with_overrides(
     process: &Process,
     (component, version): (Arc<Component>, String),
 ) -> (Arc<Component>, String) {
     let name = &component.name;
-    let orders = process.orders.get(name).copied().unwrap_or_default();
+    let overrides = process.overrides.get(name).copied().unwrap_or_default();
     let home = process.homes.get(name);
-    let home = home.filter(|home| component.has_home(home)).cloned();
+    let home = home.filter(|home| component.matches_binding(home)).cloned();
     let moves = Vec::from_iter(process.moves.get(name).cloned());
-    if component.orders == orders && component.home == home && component.moves == moves {
+    if component.overrides == overrides && component.home == home && component.moves == moves {
         return (component, version);
     }
     let mut component = Component::clone(&component);
-    (component.orders, component.home, component.moves) = (orders, home, moves);
+    (component.overrides, component.home, component.moves) = (overrides, home, moves);
     (component.into(), version)
 }
 
-impl World {
-    pub fn shape(&self, name: &ComponentName) -> Option<&Shape> {
+impl Simulation {
+    pub fn shape(&self, name: &ComponentName) -> Option<&ComponentProfile> {
         let index: usize = name.as_str().strip_prefix("c-")?.parse().ok()?;
         self.script.mix.components.get(index)
     }
@@ -157,7 +157,7 @@ impl World {
                 if let Some(process) = self.process(host) {
                     match new {
                         Some(new) => {
-                            let new = completed(process, new);
+                            let new = with_overrides(process, new);
                             process.components.all().insert(name.clone(), new);
                         }
                         None => drop(process.components.all().remove(&name)),
@@ -166,14 +166,14 @@ impl World {
                     process.update_sources();
                 }
             }
-            Kind::ORDERS | Kind::HOME | Kind::MOVE => {
+            Kind::OVERRIDES | Kind::NODE_BINDING | Kind::MOVE => {
                 let Ok(name) = name.parse::<ComponentName>() else {
                     return;
                 };
                 let copies = register.iter().flat_map(Register::siblings);
                 let values = copies.filter_map(|copy| Some(&copy.row.as_ref()?.bytes[..]));
-                if key.kind() == Kind::HOME {
-                    let home = row.and_then(|_| Home::read(values));
+                if key.kind() == Kind::NODE_BINDING {
+                    let home = row.and_then(|_| NodeBinding::read(values));
                     process
                         .homes
                         .extend(home.map(|home| (name.clone(), home.into())));
@@ -183,12 +183,12 @@ impl World {
                 } else {
                     let copies = register.iter().flat_map(Register::siblings);
                     let copies = copies.map(|copy| copy.row.as_ref().map(|row| &row.bytes[..]));
-                    let orders = Orders::read(copies).unwrap_or_default();
-                    process.orders.insert(name.clone(), orders);
+                    let overrides = OperatorOverrides::read(copies).unwrap_or_default();
+                    process.overrides.insert(name.clone(), overrides);
                 }
                 let known = process.components.all().get(&name).cloned();
                 if let Some(known) = known {
-                    let new = completed(process, known);
+                    let new = with_overrides(process, known);
                     process.components.all().insert(name.clone(), new);
                 }
                 process.node.handle_changed(vec![name], now);
@@ -224,9 +224,10 @@ impl World {
                 let Ok(name) = name.parse::<SourceName>() else {
                     return;
                 };
-                process.set_ledger(&name, register.filter(|register| !register.is_tombstone()));
+                process
+                    .set_run_history(&name, register.filter(|register| !register.is_tombstone()));
                 if process.schedule_workers.contains_key(&name) {
-                    self.later(host, now.mono, Todo::Looks(name));
+                    self.later(host, now.mono, SimTask::ScheduleTick(name));
                 }
             }
             _ => {}
@@ -294,10 +295,10 @@ impl World {
         if let Some(instance) = self.machines[host].instances.get_mut(id) {
             instance.is_frozen = is_frozen;
             instance.woken += u32::from(!is_frozen);
-            if instance.woken > WOKEN_MOST {
+            if instance.woken > IDLE_THAWS_MAX {
                 self.fail(
                     "nothing is woken for nothing",
-                    format!("{id} on host {host}, {WOKEN_MOST} times"),
+                    format!("{id} on host {host}, {IDLE_THAWS_MAX} times"),
                 );
             }
         }
@@ -311,7 +312,8 @@ impl World {
         // a job whose component was deleted, or that an operator has ended.
         let is_ended = |process: &Process| {
             let component = process.components.component(name);
-            component.is_none_or(|(component, _)| component.orders != Orders::default())
+            component
+                .is_none_or(|(component, _)| component.overrides != OperatorOverrides::default())
         };
         let may = machine.instances.get(id).is_none_or(|instance| {
             instance.strict
@@ -329,15 +331,16 @@ impl World {
     /// Schedules the exit of an instance that the current process is stopping.
     pub fn ends_at(&mut self, host: Host, at: Mono, id: &InstanceId) {
         let by = self.process(host).map(|process| process.start);
-        let gone = Todo::Gone(id.clone(), by);
-        self.net.later(host, at, Message::Todo(None, gone.into()));
+        let gone = SimTask::InstanceStopped(id.clone(), by);
+        self.net
+            .later(host, at, Message::SimTask(None, gone.into()));
     }
 
     /// Removes an instance and aborts its requests.
     pub fn instance_gone(&mut self, host: Host, id: &InstanceId) {
         if self.machines[host].instances.remove(id).is_some() {
             self.write_volume(host, &id.component());
-            self.break_flights(host, id);
+            self.abort_requests(host, id);
         }
     }
 
@@ -353,13 +356,13 @@ impl World {
             *self.crashes.entry(instance.version.clone()).or_default() += 1;
         }
         self.instance_gone(host, id);
-        let fact = Fact::Exited {
+        let fact = ActivationInput::Exited {
             id: id.clone(),
             how: "ended".into(),
             is_success,
             log: Vec::new(),
         };
-        self.later(host, self.net.now(), Todo::Runtime(id.component(), fact));
+        self.later(host, self.net.now(), SimTask::Runtime(id.component(), fact));
     }
 
     /// Kills a strict singleton whose lease has expired, as the fencing watchdog does.
@@ -389,7 +392,7 @@ impl World {
         let now = self.now(host);
         let found = self.machines[host].instances.values();
         let found = found.map(|instance| {
-            let fact = Fact::Found {
+            let fact = ActivationInput::Found {
                 id: instance.id.clone(),
                 fingerprint: instance.version.clone(),
                 address: ([127, 0, 0, 1], 1).into(),
@@ -409,7 +412,7 @@ impl World {
     // ---- membership ----
 
     /// Checks that a peer declared down was neither healthy nor gracefully departed.
-    pub fn judge_down(&mut self, by: Host, peer: Peer) {
+    pub fn check_down_event(&mut self, by: Host, peer: Peer) {
         let now = self.net.now();
         self.last_down = now;
         let about = self.at[&peer.node];
@@ -421,13 +424,15 @@ impl World {
             return;
         }
         let machine = &self.machines[about];
-        let is_well = machine.well.is_some_and(|since| now.since(since) > SETTLED);
+        let is_healthy = machine
+            .healthy_since
+            .is_some_and(|since| now.since(since) > SETTLED);
         let is_this = machine
             .process
             .as_ref()
             .is_some_and(|one| *one.node.membership().me() == peer && !one.stops);
         // There is no guarantee on worse networks; `--scenario churn` measures those.
-        let is_fair = !self.torn && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
+        let is_fair = !self.is_partitioned && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
         // A pause may extend into the recovery phase.
         let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());
         let is_calm = now.since(calm_from) > CALM;
@@ -438,26 +443,28 @@ impl World {
         let are_apart = is_behind(&by) && is_behind(&about);
         let has_route = !are_apart
             || self.machines.iter().enumerate().any(|(host, third)| {
-                let is_well = third.well.is_some_and(|since| now.since(since) > SETTLED);
-                !is_behind(&host) && third.paused.is_none() && is_well
+                let is_healthy = third
+                    .healthy_since
+                    .is_some_and(|since| now.since(since) > SETTLED);
+                !is_behind(&host) && third.paused.is_none() && is_healthy
             });
-        if is_this && is_fair && has_route && machine.paused.is_none() && (is_well || is_calm) {
+        if is_this && is_fair && has_route && machine.paused.is_none() && (is_healthy || is_calm) {
             self.fail(
                 "nobody healthy is taken for dead",
                 format!("host {about} by host {by}"),
             );
         }
         let heard_after = if are_apart {
-            VIEWS_COMPARED
+            VIEW_SYNC_DELAY
         } else {
             Duration::ZERO
         };
         let said_goodbye = self
-            .farewells
+            .graceful_leaves
             .get(&(peer.node, peer.start))
             .is_some_and(|at| (heard_after..SETTLED).contains(&now.since(*at)));
         let hears = self.machines[by]
-            .well
+            .healthy_since
             .is_some_and(|since| now.since(since) > SETTLED);
         if said_goodbye && is_fair && self.air.loss == 0 && hears && !was_paused {
             self.fail(
@@ -468,16 +475,19 @@ impl World {
     }
 
     /// Checks on partition takeover that a reachable previous owner has finished stopping.
-    pub fn judge_take(&mut self, by: Host, source: &SourceName) {
+    pub fn check_takeover(&mut self, by: Host, source: &SourceName) {
         let now = self.net.now();
-        let is_well = |host: Host| {
+        let is_healthy = |host: Host| {
             self.machines[host]
-                .well
+                .healthy_since
                 .is_some_and(|since| now.since(since) > SETTLED)
         };
         let leaves = |process: &Process| {
             // After the drain timeout a node leaves regardless of in-flight work.
-            if self.farewells.contains_key(&(process.id, process.start)) {
+            if self
+                .graceful_leaves
+                .contains_key(&(process.id, process.start))
+            {
                 return false;
             }
             let fires = process
@@ -486,11 +496,13 @@ impl World {
                 .is_some_and(|one| one.worker.is_leaving());
             fires || process.pollers.get(source).is_some_and(|one| one.quits)
         };
-        let others = (0..self.machines.len()).filter(|other| *other != by && is_well(*other));
+        let others = (0..self.machines.len()).filter(|other| *other != by && is_healthy(*other));
         let last = others
             .into_iter()
             .find(|other| self.machines[*other].process.as_ref().is_some_and(leaves));
-        if let Some(last) = last.filter(|_| !self.torn && self.air.loss <= 100 && is_well(by)) {
+        if let Some(last) =
+            last.filter(|_| !self.is_partitioned && self.air.loss <= 100 && is_healthy(by))
+        {
             let text = format!("{source} by host {by} while host {last} finishes");
             self.fail(
                 "a partition is taken over when its last holder has released it",

@@ -8,34 +8,34 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use maelstrom::activation::endpoints::EndpointSets;
-use maelstrom::activation::{Activation, Fact};
+use maelstrom::activation::{Activation, ActivationInput};
 use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Now};
 use maelstrom::crdt::replica::Replica;
 use maelstrom::crdt::{Register, Row};
-use maelstrom::deploy::Trials;
+use maelstrom::deploy::RolloutTracker;
 use maelstrom::gossip::Peer;
-use maelstrom::gossip::relay_policy::Detour;
-use maelstrom::model::component::Home;
+use maelstrom::gossip::relay_policy::RelayPolicy;
+use maelstrom::model::component::NodeBinding;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
-use maelstrom::model::orders::Orders;
+use maelstrom::model::overrides::OperatorOverrides;
 use maelstrom::model::volume_move::VolumeMove;
 use maelstrom::model::{Component, Source};
 use maelstrom::node::status::{ComponentLoad, NodeInfo};
-use maelstrom::node::{ComponentDefinitions, KnownNodes, Node, Start};
+use maelstrom::node::{ComponentDefinitions, KnownNodes, Node, NodeParams};
 use maelstrom::placement::Engine;
 use maelstrom::placement::assignments::PartitionClaim;
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, WorkQueue};
 use maelstrom::placement::forwarding::Destination;
 use maelstrom::placement::scheduler::DesiredCount;
-use maelstrom::source::cron::Ledger;
+use maelstrom::source::cron::RunHistory;
 
 use super::queue::Poller;
 use super::request::{ForwardedRequest, Permit, Request};
 use super::schedule::ScheduleWorker;
-use super::volume::Sending;
+use super::volume::VolumeTransfer;
 use crate::registry::model::Writer;
 
 /// The components in the registry, each with the version of its instances.
@@ -77,7 +77,7 @@ pub struct Process {
     /// Number of edits acknowledged by the writer.
     pub acknowledged: usize,
     /// Relay state for peers that are not directly reachable.
-    pub detours: BTreeMap<NodeId, Detour>,
+    pub detours: BTreeMap<NodeId, RelayPolicy>,
     /// Connected peers and their start ids.
     pub met: BTreeMap<NodeId, u64>,
     /// For each node, the epoch of the status rows that are held.
@@ -87,20 +87,20 @@ pub struct Process {
     /// Additional live members needed for these losses not to count as a mass failure.
     pub shortfall: usize,
     pub components: Arc<Components>,
-    pub orders: BTreeMap<ComponentName, Orders>,
-    pub homes: BTreeMap<ComponentName, Arc<Home>>,
+    pub overrides: BTreeMap<ComponentName, OperatorOverrides>,
+    pub homes: BTreeMap<ComponentName, Arc<NodeBinding>>,
     pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
-    pub sending: BTreeMap<ComponentName, Sending>,
-    pub trials: Trials,
+    pub sending: BTreeMap<ComponentName, VolumeTransfer>,
+    pub trials: RolloutTracker,
     pub rollouts: WorkQueue<ComponentName>,
     pub sources: BTreeMap<SourceName, Source>,
-    ledgers: BTreeMap<SourceName, (Register, OnceCell<Ledger>)>,
+    ledgers: BTreeMap<SourceName, (Register, OnceCell<RunHistory>)>,
     pub endpoint_sets: Arc<EndpointSets>,
     pub schedule_workers: BTreeMap<SourceName, ScheduleWorker>,
     pub pollers: BTreeMap<SourceName, Poller>,
     /// Requests that arrived at this node and were forwarded to another one.
     pub away: BTreeMap<u64, ForwardedRequest>,
-    pub calls: BTreeMap<u64, super::wire::Waits>,
+    pub calls: BTreeMap<u64, super::wire::PendingCall>,
     /// Whether it accepts requests, i.e. the first placement plan exists.
     pub is_serving: bool,
     pub stops: bool,
@@ -134,7 +134,7 @@ impl Process {
             name,
         } = state;
         let (components, endpoint_sets) = (Arc::<Components>::default(), Arc::default());
-        let start = Start {
+        let start = NodeParams {
             me,
             info: NodeInfo {
                 orders_certificates: false,
@@ -178,11 +178,11 @@ impl Process {
             losses: VecDeque::new(),
             shortfall: 0,
             components,
-            orders: BTreeMap::new(),
+            overrides: BTreeMap::new(),
             homes: BTreeMap::new(),
             moves: BTreeMap::new(),
             sending: BTreeMap::new(),
-            trials: Trials::default(),
+            trials: RolloutTracker::default(),
             rollouts: WorkQueue::new(DEFAULT_BACKOFF),
             sources: BTreeMap::new(),
             ledgers: BTreeMap::new(),
@@ -226,7 +226,7 @@ impl Process {
     pub fn is_stopped(&self, name: &ComponentName) -> bool {
         let components = self.components.all();
         let found = components.get(name);
-        found.is_some_and(|(component, _)| component.orders.is_stopped)
+        found.is_some_and(|(component, _)| component.overrides.is_stopped)
     }
 
     /// Sets the event sources whose components exist and are not stopped.
@@ -235,14 +235,14 @@ impl Process {
         let wanted = self.sources.values();
         let wanted = wanted.filter(|source| {
             let found = components.get(&source.component);
-            found.is_some_and(|(component, _)| !component.orders.is_stopped)
+            found.is_some_and(|(component, _)| !component.overrides.is_stopped)
         });
         let wanted: BTreeSet<_> = wanted.map(|source| source.name.clone()).collect();
         drop(components);
         self.node.handle_sources(wanted);
     }
 
-    pub fn set_ledger(&mut self, name: &SourceName, register: Option<Register>) {
+    pub fn set_run_history(&mut self, name: &SourceName, register: Option<Register>) {
         match register {
             Some(register) => drop(
                 self.ledgers
@@ -254,14 +254,14 @@ impl Process {
 
     /// Returns a schedule's run history. Parsed lazily, as in the daemon, because most nodes never
     /// need it.
-    pub fn ledger(&self, name: &SourceName) -> Option<&Ledger> {
+    pub fn run_history(&self, name: &SourceName) -> Option<&RunHistory> {
         let (register, read) = self.ledgers.get(name)?;
         Some(read.get_or_init(|| {
             let rows = register
                 .siblings()
                 .iter()
                 .filter_map(|sibling| sibling.row.as_ref());
-            Ledger::merge(rows.filter_map(|row: &Row| Ledger::parse(&row.bytes)))
+            RunHistory::merge(rows.filter_map(|row: &Row| RunHistory::parse(&row.bytes)))
         }))
     }
 
@@ -314,8 +314,8 @@ impl Process {
 
     // ---- requests ----
 
-    pub fn fact(&mut self, name: &ComponentName, fact: Fact, now: Now) {
-        self.node.handle_fact(name, fact, now);
+    pub fn handle_input(&mut self, name: &ComponentName, fact: ActivationInput, now: Now) {
+        self.node.handle_input(name, fact, now);
     }
 
     /// Gets a permit or a connection for a request if one is free at once, as the proxy does.

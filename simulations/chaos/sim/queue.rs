@@ -13,15 +13,15 @@ use std::time::Duration;
 use maelstrom::base::id::SourceName;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Mono;
-use maelstrom::model::source::{Refused, Sqs};
-use maelstrom::source::sqs::consumer::poller::{self, Listing, Output};
+use maelstrom::model::source::{RejectionPolicy, Sqs};
+use maelstrom::source::sqs::consumer::poller::{self, Output, QueueListing};
 use maelstrom::source::sqs::consumer::{
-    Effect, EntryResult, FoundQueue, Message, Outcome, QueueAttributes, ReceiveError, Redrive,
-    Report,
+    BatchReport, Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError, Redrive,
+    ResolvedQueue,
 };
 
-use super::request::{End, Kind};
-use super::world::{Todo, World};
+use super::request::{RequestKind, RequestOutcome};
+use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
 
 /// After this many receives a message becomes a dead letter.
@@ -30,9 +30,9 @@ const RECEIVES: u32 = 12;
 /// Visibility timeout, and the length of each extension.
 const VISIBILITY: Duration = Duration::from_secs(6);
 
-/// Long-poll duration. The queue is rechecked every `LOOK`.
-const POLL: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(200);
+/// Long-poll duration. The queue is rechecked every `POLL_INTERVAL`.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum in-flight messages per source.
 const CONCURRENCY: NonZeroU32 = NonZeroU32::new(4).expect("not zero");
@@ -47,7 +47,7 @@ const NAMES: [[&str; 3]; 2] = [
 const DEAD: usize = 2;
 
 #[derive(Debug)]
-struct Stored {
+struct StoredMessage {
     seq: u64,
     /// The position of its queue in [`NAMES`].
     position: usize,
@@ -60,7 +60,7 @@ struct Stored {
 #[derive(Debug, Default)]
 pub struct Queue {
     fifo: bool,
-    stored: Vec<Stored>,
+    stored: Vec<StoredMessage>,
     pub sent: u64,
     pub deleted: BTreeSet<u64>,
     pub dead: BTreeSet<u64>,
@@ -123,7 +123,7 @@ impl Queue {
         let group = self
             .fifo
             .then(|| ["red", "green", "blue"][group as usize].into());
-        self.stored.push(Stored {
+        self.stored.push(StoredMessage {
             seq: self.sent,
             position,
             group,
@@ -149,14 +149,14 @@ impl Queue {
         }
     }
 
-    fn list(&self, poller: &poller::Poller) -> Listing {
-        let found = self.names().map(|name| FoundQueue {
+    fn list(&self, poller: &poller::Poller) -> QueueListing {
+        let found = self.names().map(|name| ResolvedQueue {
             name: name.to_owned(),
             url: String::new(),
         });
         let new = found.iter().filter(|one| poller.queue(&one.name).is_none());
         let new = new.map(|one| (one.clone(), Some(self.attributes(&one.name))));
-        Listing {
+        QueueListing {
             new: new.collect(),
             found: found.into(),
             is_incomplete: false,
@@ -228,7 +228,7 @@ impl Queue {
     }
 }
 
-fn message(one: &Stored) -> Message {
+fn message(one: &StoredMessage) -> Message {
     Message {
         id: one.seq.to_string(),
         receipt: one.receipt.to_string().into(),
@@ -248,7 +248,7 @@ pub fn index(source: &SourceName) -> Option<usize> {
     source.as_str().strip_prefix("queue-")?.parse().ok()
 }
 
-impl World {
+impl Simulation {
     pub fn send_messages(&mut self, queue: usize, count: usize) {
         let now = self.net.now();
         for _ in 0..count {
@@ -256,7 +256,7 @@ impl World {
         }
     }
 
-    pub fn begin_to_poll(&mut self, host: Host, source: &SourceName) {
+    pub fn start_poller(&mut self, host: Host, source: &SourceName) {
         let Some(queue) = index(source) else { return };
         let now = self.net.now();
         let names = self.queues[queue].names();
@@ -271,10 +271,10 @@ impl World {
             concurrency: CONCURRENCY,
             batch: 1,
             window: Duration::ZERO,
-            wait: POLL,
+            wait: LONG_POLL_WAIT,
             visibility: VISIBILITY,
             backoff: Duration::from_millis(300),
-            refused: Refused::Retry,
+            refused: RejectionPolicy::Retry,
             region: None,
             endpoint: None,
             timeout: None,
@@ -307,7 +307,7 @@ impl World {
             match poller.core.poll_output(now) {
                 Some(Output::List) if is_silent => _ = poller.core.handle_list_failed(now),
                 Some(Output::List) => _ = poller.core.handle_listed(now, queue.list(&poller.core)),
-                Some(Output::ReadAttributes(FoundQueue { name, .. })) if !is_silent => {
+                Some(Output::ReadAttributes(ResolvedQueue { name, .. })) if !is_silent => {
                     poller
                         .core
                         .handle_attributes(&name, queue.attributes(&name));
@@ -331,7 +331,7 @@ impl World {
                     let due = poller.core.poll_timeout();
                     if poller.wakes_at.is_none_or(|at| due < at) {
                         poller.wakes_at = Some(due);
-                        self.later(host, due, Todo::Polls(source.clone()));
+                        self.later(host, due, SimTask::PollerTick(source.clone()));
                     }
                     return;
                 }
@@ -350,7 +350,8 @@ impl World {
         let back = now.after(Duration::from_micros(500 + self.chance.below(20_000)));
         let queue = &mut self.queues[at];
         let is_silent = queue.silent_until > now;
-        let called = |call, results| Todo::Called(source.clone(), join(position, call), results);
+        let called =
+            |call, results| SimTask::QueueResponse(source.clone(), join(position, call), results);
         match effect {
             Effect::Receive {
                 call,
@@ -358,7 +359,7 @@ impl World {
                 wait,
                 attempt,
             } => {
-                let todo = Todo::Receives {
+                let todo = SimTask::QueueReceive {
                     source: source.clone(),
                     call: join(position, call),
                     max,
@@ -406,7 +407,7 @@ impl World {
             Effect::Lost(message) => {
                 self.seen.note("lease lost");
                 let start = self.process(host).map_or(0, |process| process.start);
-                self.judge_lease(&message.id, (host, start));
+                self.check_lease_loss(&message.id, (host, start));
             }
         }
     }
@@ -432,7 +433,7 @@ impl World {
         // the queue through a single permit would take too long.
         let is_slow = self.chance.below(12) == 0 && !self.is_calm;
         let takes = Duration::from_millis(self.chance.below(if is_slow { 12_000 } else { 400 }));
-        let kind = Kind::Delivery(source.clone(), delivery);
+        let kind = RequestKind::Delivery(source.clone(), delivery);
         let request = self.request(host, source, takes, kind);
         let id = request.as_ref().map(|request| request.id);
         self.book.delivered(queue, messages, id);
@@ -440,9 +441,9 @@ impl World {
             Some(mut request) => {
                 let seqs = messages.iter().filter_map(|one| one.id.parse().ok());
                 request.messages = seqs.collect();
-                self.later(host, self.net.now(), Todo::Arrives(request));
+                self.later(host, self.net.now(), SimTask::RequestArrival(request));
             }
-            None => self.answered(host, source, delivery, &Outcome::Unserved),
+            None => self.handle_delivery_outcome(host, source, delivery, &Outcome::Unserved),
         }
     }
 
@@ -471,7 +472,7 @@ impl World {
                     .insert((source.clone(), me, attempt), of);
                 self.seen.note("answer of the queue lost");
             }
-            Err(ReceiveError::Unanswered)
+            Err(ReceiveError::NoResponse)
         } else {
             let me = self.process(host).map_or(0, |process| process.start);
             let again = self.queues[at]
@@ -488,14 +489,14 @@ impl World {
                 messages = queue.receive(now, position(call), max, &mut self.chance);
             }
             if messages.is_empty() && now < until {
-                let todo = Todo::Receives {
+                let todo = SimTask::QueueReceive {
                     source: source.clone(),
                     call,
                     max,
                     until,
                     attempt,
                 };
-                return self.later(host, now.after(LOOK), todo);
+                return self.later(host, now.after(POLL_INTERVAL), todo);
             }
             Ok(messages)
         };
@@ -515,14 +516,20 @@ impl World {
         self.run_poller(host, source);
     }
 
-    pub fn answered(&mut self, host: Host, source: &SourceName, delivery: u64, outcome: &Outcome) {
+    pub fn handle_delivery_outcome(
+        &mut self,
+        host: Host,
+        source: &SourceName,
+        delivery: u64,
+        outcome: &Outcome,
+    ) {
         let now = self.net.now();
         if let Some(poller) = self.poller(host, source) {
             poller.deliveries.remove(&delivery);
             let (name, delivery) = poller.split(delivery);
             poller
                 .core
-                .handle_answered(now, name, delivery, outcome, None);
+                .handle_delivery_outcome(now, name, delivery, outcome, None);
         }
         self.run_poller(host, source);
     }
@@ -539,10 +546,12 @@ impl World {
 }
 
 /// Maps a request outcome to a message outcome.
-pub fn outcome(end: &End) -> Outcome {
+pub fn outcome(end: &RequestOutcome) -> Outcome {
     match end {
-        End::Answered { is_good: true, .. } => Outcome::Done(Report::Good),
-        End::Answered { is_good: false, .. } | End::Broken | End::Lost => Outcome::Failed,
-        End::Refused => Outcome::Unserved,
+        RequestOutcome::Responded { is_good: true, .. } => Outcome::Done(BatchReport::Good),
+        RequestOutcome::Responded { is_good: false, .. }
+        | RequestOutcome::Broken
+        | RequestOutcome::Lost => Outcome::Failed,
+        RequestOutcome::Rejected => Outcome::Unserved,
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::activation::Fact;
+use maelstrom::activation::ActivationInput;
 use maelstrom::activation::endpoints::Endpoint;
 use maelstrom::activation::queue::Waiter;
 use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
@@ -12,33 +12,35 @@ use maelstrom::base::time::Mono;
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::failure::Failure;
 use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::placement::dispatch::{Dispatch, NotTaken, Scope, Step, may_go_elsewhere};
-use maelstrom::placement::routes::Outstanding;
+use maelstrom::placement::dispatch::{
+    Dispatch, DispatchAction, DispatchScope, PeerRejection, is_retryable_elsewhere,
+};
+use maelstrom::placement::routes::OutstandingRequest;
 use maelstrom::source::cron::history::Run;
 
+use super::browser::BrowserRequestState;
 use super::schedule::RunningJob;
-use super::visit::Visit;
+use super::simulation::{SimTask, Simulation};
 use super::wire::Message;
-use super::world::{Todo, World};
 use crate::net::Host;
 
 const MS: Duration = Duration::from_millis(1);
 
 /// Client request timeout.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tolerated deadline overrun. Deadlines are checked on every event, and at least this often.
-const LATE: Duration = Duration::from_secs(1);
+const DEADLINE_SLACK: Duration = Duration::from_secs(1);
 
 /// How long a node holds a permit for a body that does not arrive.
-const BODY: Duration = Duration::from_secs(5);
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before routing is retried, as in the proxy.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Origin of a request.
 #[derive(Debug, Clone)]
-pub enum Kind {
+pub enum RequestKind {
     /// An HTTP client. With `once`, a POST that must not be retried after its body was sent.
     Client {
         once: bool,
@@ -56,13 +58,13 @@ pub struct Request {
     pub takes: Duration,
     /// Whether the component will respond with an error.
     pub fails: bool,
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// The queue messages that this request delivers.
     pub messages: Vec<u64>,
     sent: Mono,
     pub deadline: Mono,
     /// Set for requests from a simulated browser.
-    pub visit: Option<Visit>,
+    pub visit: Option<BrowserRequestState>,
     pub dispatch: Dispatch,
     /// Whether this is a service mesh call whose callee has not been reported as failing.
     pub may_wait: bool,
@@ -102,8 +104,8 @@ impl Permit {
 
 /// Outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
-    Answered {
+pub enum RequestOutcome {
+    Responded {
         is_good: bool,
         version: String,
         /// The response's affinity cookie.
@@ -114,7 +116,7 @@ pub enum End {
     /// Indeterminate, because the handling node was lost.
     Lost,
     /// The request was not handled.
-    Refused,
+    Rejected,
 }
 
 /// A request that was forwarded to another node.
@@ -124,18 +126,18 @@ pub struct ForwardedRequest {
     pub to: NodeId,
     /// Whether the body was sent, after which some requests must not be retried.
     is_sent: bool,
-    outstanding: Outstanding,
+    outstanding: OutstandingRequest,
 }
 
 /// A request that an instance handles, or for which a permit is held.
 #[derive(Debug)]
-pub struct Flight {
+pub struct InFlightRequest {
     pub request: Request,
     pub permit: Permit,
     pub runs: bool,
 }
 
-impl World {
+impl Simulation {
     /// Creates a request for an event source. Returns `None` if the source or its component does
     /// not exist.
     pub fn request(
@@ -143,7 +145,7 @@ impl World {
         host: Host,
         source: &SourceName,
         takes: Duration,
-        kind: Kind,
+        kind: RequestKind,
     ) -> Option<Request> {
         let process = self.process(host)?;
         let component = process.sources.get(source)?.component.clone();
@@ -155,7 +157,7 @@ impl World {
         host: Host,
         component: ComponentName,
         takes: Duration,
-        kind: Kind,
+        kind: RequestKind,
     ) -> Request {
         self.count += 1;
         let start = self.process(host).map_or(0, |process| process.start);
@@ -168,7 +170,7 @@ impl World {
             kind,
             messages: Vec::new(),
             sent: self.net.now(),
-            deadline: self.net.now().after(PATIENCE),
+            deadline: self.net.now().after(CLIENT_TIMEOUT),
             visit: None,
             dispatch: Dispatch::default(),
             may_wait: false,
@@ -186,19 +188,19 @@ impl World {
             return self.book.gone(&request);
         };
         let component = process.components.component(&name);
-        let is_there = component.is_some_and(|(component, _)| !component.orders.is_stopped);
+        let is_there = component.is_some_and(|(component, _)| !component.overrides.is_stopped);
         if !is_there || now >= request.deadline {
-            return self.finish(request, End::Refused);
+            return self.finish(request, RequestOutcome::Rejected);
         }
         if !process.is_serving {
             // The connection waits until the daemon accepts it.
-            return self.later(host, now.after(MS * 10), Todo::Arrives(request));
+            return self.later(host, now.after(MS * 10), SimTask::RequestArrival(request));
         }
         self.note_first(host, &name);
         self.expect_return(host, &mut request);
         if let Some(permit) = self.claim(host, &request) {
             self.begin(host, permit, request);
-            return self.turn(host);
+            return self.tick(host);
         }
         let Some(process) = self.process(host) else {
             return;
@@ -219,34 +221,34 @@ impl World {
             return self.arrive(host, request);
         };
         match step {
-            Step::Forward(node) => self.forward(host, node, request),
-            Step::Wait {
+            DispatchAction::Forward(node) => self.forward(host, node, request),
+            DispatchAction::Wait {
                 must_not_forward,
                 waits_for_memory,
             } => {
                 self.returned(&mut request);
                 self.wait(host, request, must_not_forward, waits_for_memory);
             }
-            Step::Pause => {
+            DispatchAction::Backoff => {
                 self.note(host, || format!("{}: tried again soon", request.id));
                 request.refused_by.clear();
                 let pause = request.dispatch.long_pause(|| self.chance.next_u64());
                 if let (Some(visit), Some(_)) = (&mut request.visit, pause) {
                     visit.has_waited = true;
                 }
-                let at = now.after(pause.unwrap_or(PAUSE));
-                self.later(host, at, Todo::Arrives(request));
+                let at = now.after(pause.unwrap_or(RETRY_DELAY));
+                self.later(host, at, SimTask::RequestArrival(request));
             }
-            Step::Fail(failure) => {
-                self.judge_failure(&request, &failure);
-                self.finish(request, End::Refused);
+            DispatchAction::Fail(failure) => {
+                self.check_failure(&request, &failure);
+                self.finish(request, RequestOutcome::Rejected);
             }
         }
     }
 
     fn claim(&mut self, host: Host, request: &Request) -> Option<Permit> {
         let permit = self.process(host)?.claim(request);
-        self.judge_retiring(host, request, permit.as_ref());
+        self.check_retiring(host, request, permit.as_ref());
         permit
     }
 
@@ -271,7 +273,7 @@ impl World {
         }
         self.seen.note("hop");
         self.note(host, || format!("{}: forwarded to {node}", request.id));
-        self.later(host, request.deadline, Todo::Overdue(request.hop));
+        self.later(host, request.deadline, SimTask::Overdue(request.hop));
         self.stream(host, node, Message::Hop(request.into()));
     }
 
@@ -281,12 +283,12 @@ impl World {
             // The node that forwarded it has given up and closed the stream.
             return;
         }
-        request.dispatch = Dispatch::new(Scope::Node, request.dispatch.instance().cloned());
+        request.dispatch = Dispatch::new(DispatchScope::Node, request.dispatch.instance().cloned());
         let Some(permit) = self.claim(host, &request) else {
             return self.wait(host, request, false, false);
         };
         self.begin(host, permit, request);
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Starts a request under a permit. A non-retryable request's body is sent only now.
@@ -295,14 +297,14 @@ impl World {
         // id.
         self.count += 1;
         let (id, entrance, hop) = (self.count, request.entrance.0, request.hop);
-        let goes = host == entrance || matches!(request.kind, Kind::Client { once: false });
+        let goes = host == entrance || matches!(request.kind, RequestKind::Client { once: false });
         let runs = self.machines[host]
             .instances
             .contains_key(&permit.endpoint.instance);
-        self.judge_return(host, &request, &permit.endpoint.instance);
+        self.check_affinity(host, &request, &permit.endpoint.instance);
         self.machines[host].flights.insert(
             id,
-            Flight {
+            InFlightRequest {
                 request,
                 permit,
                 runs: goes && runs,
@@ -311,9 +313,12 @@ impl World {
         if goes {
             self.run(host, id);
         } else {
-            let (at, node) = (self.net.now().after(BODY), self.machines[entrance].id);
+            let (at, node) = (
+                self.net.now().after(BODY_TIMEOUT),
+                self.machines[entrance].id,
+            );
             self.stream(host, node, Message::Go(hop, id));
-            self.later(host, at, Todo::NoBody(id));
+            self.later(host, at, SimTask::NoBody(id));
         }
     }
 
@@ -336,7 +341,7 @@ impl World {
             .get(&id)
             .is_some_and(|flight| !flight.runs)
         {
-            self.end(host, id, End::Refused);
+            self.end(host, id, RequestOutcome::Rejected);
         }
     }
 
@@ -354,9 +359,9 @@ impl World {
             self.later(
                 host,
                 now.after(MS),
-                Todo::Runtime(instance.component(), Fact::Suspect(instance)),
+                SimTask::Runtime(instance.component(), ActivationInput::Suspect(instance)),
             );
-            return self.later(host, now.after(MS), Todo::NoBody(id));
+            return self.later(host, now.after(MS), SimTask::NoBody(id));
         };
         flight.runs = true;
         if instance.kind == ComponentKind::Job {
@@ -374,7 +379,7 @@ impl World {
         // A job that receives its event after the deadline is terminated immediately.
         if instance.kind == ComponentKind::Job
             && now < flight.request.deadline
-            && let Kind::Run(source, run) = &flight.request.kind
+            && let RequestKind::Run(source, run) = &flight.request.kind
         {
             let job = RunningJob {
                 host,
@@ -383,14 +388,14 @@ impl World {
                 result: None,
             };
             let (source, run) = (source.clone(), run.clone());
-            self.judge_again(&source, &run);
+            self.check_job_rerun(&source, &run);
             self.jobs.insert((source, run.key()), job);
         }
-        self.later(host, at, Todo::Ends(id));
+        self.later(host, at, SimTask::RequestDone(id));
     }
 
     /// Checks that a fault explains the expired visibility timeout of an in-flight message.
-    pub fn judge_lease(&mut self, message: &str, (host, start): (Host, u64)) {
+    pub fn check_lease_loss(&mut self, message: &str, (host, start): (Host, u64)) {
         let now = self.net.now();
         let machine = &self.machines[host];
         let is_there = machine
@@ -399,13 +404,15 @@ impl World {
             .is_some_and(|process| process.start == start);
         // Longer than the visibility timeout.
         let long = Duration::from_secs(8);
-        let is_well =
-            machine.well.is_some_and(|since| now.since(since) > long) && machine.paused.is_none();
+        let is_healthy = machine
+            .healthy_since
+            .is_some_and(|since| now.since(since) > long)
+            && machine.paused.is_none();
         let answers = self
             .queues
             .iter()
             .all(|queue| now.since(queue.silent_until) > long);
-        if is_there && is_well && answers && !self.torn {
+        if is_there && is_healthy && answers && !self.is_partitioned {
             let text = format!("message {message}, which host {host} has at a component");
             self.fail("what is at work keeps its lease", text);
         }
@@ -425,7 +432,7 @@ impl World {
             self.seen.note("instance crashed");
             return self.instance_exits(host, &instance, false);
         }
-        let is_error = self.count_answer(host, id);
+        let is_error = self.record_response(host, id);
         let Some(flight) = self.machines[host].flights.get(&id) else {
             return;
         };
@@ -436,36 +443,41 @@ impl World {
             Some(ComponentKind::Job) => {
                 self.seen.note("job ended");
                 let at = now.after(MS);
-                let exits = Todo::Exits(instance.clone(), is_good);
-                self.net.later(host, at, Message::Todo(None, exits.into()));
+                let exits = SimTask::InstanceExit(instance.clone(), is_good);
+                self.net
+                    .later(host, at, Message::SimTask(None, exits.into()));
             }
             Some(ComponentKind::Function) => self.seen.note("function answered"),
             Some(ComponentKind::Service | ComponentKind::Worker) | None => {}
         }
-        let end = version.map_or(End::Broken, |version| End::Answered {
-            is_good,
-            version,
-            instance: Some(instance),
+        let end = version.map_or(RequestOutcome::Broken, |version| {
+            RequestOutcome::Responded {
+                is_good,
+                version,
+                instance: Some(instance),
+            }
         });
         self.end(host, id, end);
     }
 
     /// Releases the permit and reports the result to the node that received the request.
-    pub fn end(&mut self, host: Host, id: u64, end: End) {
+    pub fn end(&mut self, host: Host, id: u64, end: RequestOutcome) {
         let now = self.now(host);
-        let Some(Flight {
+        let Some(InFlightRequest {
             request, permit, ..
         }) = self.machines[host].flights.remove(&id)
         else {
             return;
         };
-        if request.opens_websocket() && matches!(end, End::Answered { is_good: true, .. }) {
+        if request.opens_websocket()
+            && matches!(end, RequestOutcome::Responded { is_good: true, .. })
+        {
             self.open_websocket(host, &request, permit);
         } else {
             permit.release(now.mono);
         }
         if let Some(process) = self.process(host) {
-            process.fact(&request.component, Fact::Freed, now);
+            process.handle_input(&request.component, ActivationInput::PermitReleased, now);
         }
         if host == request.entrance.0 {
             self.finish(request, end);
@@ -473,11 +485,11 @@ impl World {
             let node = self.machines[request.entrance.0].id;
             let process = self
                 .process(host)
-                .filter(|_| matches!(end, End::Answered { .. }));
+                .filter(|_| matches!(end, RequestOutcome::Responded { .. }));
             let load = process.map(|one| one.endpoint_sets.get(&request.component).events());
             self.stream(host, node, Message::Done(request.hop, Ok(end), load));
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Handles a forwarded request's outcome or rejection on the ingress node.
@@ -486,7 +498,7 @@ impl World {
         host: Host,
         from: NodeId,
         id: u64,
-        end: Result<End, NotTaken>,
+        end: Result<RequestOutcome, PeerRejection>,
         load: Option<u32>,
     ) {
         let Some(process) = self.process(host) else {
@@ -512,7 +524,7 @@ impl World {
                 if away.request.dispatch.instance().is_none() {
                     away.request.refused_by.push(from);
                 }
-                away.request.may_wait &= why != NotTaken::Failing;
+                away.request.may_wait &= why != PeerRejection::Failing;
                 away.request.dispatch.peer_failed(why);
                 self.arrive(host, away.request);
             }
@@ -537,18 +549,20 @@ impl World {
             else {
                 continue;
             };
-            away.request.dispatch.peer_failed(NotTaken::Unreachable);
+            away.request
+                .dispatch
+                .peer_failed(PeerRejection::Unreachable);
             if let Some(visit) = &mut away.request.visit {
                 visit.expected = None;
             }
             let is_safe =
-                !away.is_sent || matches!(away.request.kind, Kind::Client { once: false });
+                !away.is_sent || matches!(away.request.kind, RequestKind::Client { once: false });
             if is_safe {
                 self.seen.note("retried elsewhere");
                 self.arrive(host, away.request);
             } else {
                 self.seen.note("broken on its way");
-                self.finish(away.request, End::Lost);
+                self.finish(away.request, RequestOutcome::Lost);
             }
         }
     }
@@ -561,9 +575,9 @@ impl World {
             self.finish(
                 away.request,
                 if away.is_sent {
-                    End::Broken
+                    RequestOutcome::Broken
                 } else {
-                    End::Refused
+                    RequestOutcome::Rejected
                 },
             );
         }
@@ -585,14 +599,14 @@ impl World {
                 component: request.component.clone(),
                 reason: String::new(),
             };
-            return self.refused(host, request, failure);
+            return self.handle_rejection(host, request, failure);
         }
         self.note(host, || format!("{}: waits here", request.id));
         self.count += 1;
         let (ticket, name, deadline) = (self.count, request.component.clone(), request.deadline);
         let instance = request.dispatch.instance().cloned();
-        let is_internal = !matches!(request.kind, Kind::Client { .. });
-        let client = request.visit.as_ref().map(Visit::client);
+        let is_internal = !matches!(request.kind, RequestKind::Client { .. });
+        let client = request.visit.as_ref().map(BrowserRequestState::client);
         self.machines[host].waiting.insert(ticket, request);
         let waiter = Waiter {
             ticket,
@@ -606,9 +620,9 @@ impl World {
             client,
         };
         if let Some(process) = self.process(host) {
-            process.fact(&name, Fact::Wait(waiter), now);
+            process.handle_input(&name, ActivationInput::Wait(waiter), now);
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     pub fn grant(&mut self, host: Host, ticket: u64, endpoint: Arc<Endpoint>) {
@@ -625,12 +639,12 @@ impl World {
     }
 
     /// Checks that a request did not queue past its deadline on a healthy host.
-    fn judge_wait(&mut self, host: Host, request: &Request) {
+    fn check_wait_deadline(&mut self, host: Host, request: &Request) {
         let now = self.net.now();
         let late = now.since(request.deadline);
-        if late > LATE
+        if late > DEADLINE_SLACK
             && self.machines[host]
-                .well
+                .healthy_since
                 .is_some_and(|since| now.since(since) > late)
         {
             self.fail(
@@ -640,12 +654,12 @@ impl World {
         }
     }
 
-    pub fn refuse(&mut self, host: Host, ticket: u64, failure: Failure) {
+    pub fn reject(&mut self, host: Host, ticket: u64, failure: Failure) {
         if let Some(request) = self.answered_once(host, ticket) {
             if matches!(failure, Failure::NoRoom { .. }) {
                 self.seen.note("no room");
             }
-            self.refused(host, request, failure);
+            self.handle_rejection(host, request, failure);
         }
     }
 
@@ -659,22 +673,22 @@ impl World {
         if host == request.entrance.0 {
             request.dispatch.redirected();
             request.is_redirected = true;
-            return self.later(host, now, Todo::Arrives(request));
+            return self.later(host, now, SimTask::RequestArrival(request));
         }
         let node = self.machines[request.entrance.0].id;
         self.stream(
             host,
             node,
-            Message::Done(request.hop, Err(NotTaken::Elsewhere), None),
+            Message::Done(request.hop, Err(PeerRejection::Redirected), None),
         );
-        let ended = Todo::Fact(request.component, Fact::ForwardEnded);
-        self.later(host, now.after(PAUSE), ended);
+        let ended = SimTask::Input(request.component, ActivationInput::ForwardEnded);
+        self.later(host, now.after(RETRY_DELAY), ended);
     }
 
     fn answered_once(&mut self, host: Host, ticket: u64) -> Option<Request> {
         let request = self.machines[host].waiting.remove(&ticket);
         match &request {
-            Some(request) => self.judge_wait(host, request),
+            Some(request) => self.check_wait_deadline(host, request),
             None => self.fail(
                 "each ticket is answered once",
                 format!("host {host} answered {ticket} again"),
@@ -684,27 +698,27 @@ impl World {
     }
 
     /// Handles a rejection. The ingress node tries another node or fails the request.
-    fn refused(&mut self, by: Host, mut request: Request, failure: Failure) {
+    fn handle_rejection(&mut self, by: Host, mut request: Request, failure: Failure) {
         let (entrance, node) = (request.entrance.0, self.machines[by].id);
         if by == entrance {
-            return match request.dispatch.refused(Some(node), failure) {
-                Ok(()) => self.later(by, self.net.now(), Todo::Arrives(request)),
+            return match request.dispatch.handle_rejection(Some(node), failure) {
+                Ok(()) => self.later(by, self.net.now(), SimTask::RequestArrival(request)),
                 Err(failure) => {
-                    self.judge_failure(&request, &failure);
-                    self.finish(request, End::Refused);
+                    self.check_failure(&request, &failure);
+                    self.finish(request, RequestOutcome::Rejected);
                 }
             };
         }
-        let end = (!may_go_elsewhere(&failure)).then_some(End::Refused);
-        let end = end.ok_or_else(|| NotTaken::of(&failure));
+        let end = (!is_retryable_elsewhere(&failure)).then_some(RequestOutcome::Rejected);
+        let end = end.ok_or_else(|| PeerRejection::of(&failure));
         let entrance = self.machines[entrance].id;
         self.stream(by, entrance, Message::Done(request.hop, end, None));
     }
 
     /// Checks that no request fails before its deadline merely for lack of memory, and no mesh call
     /// because the callee's node is down.
-    fn judge_failure(&mut self, request: &Request, failure: &Failure) {
-        let has_time = self.net.now().after(LATE) < request.deadline;
+    fn check_failure(&mut self, request: &Request, failure: &Failure) {
+        let has_time = self.net.now().after(DEADLINE_SLACK) < request.deadline;
         if has_time && matches!(failure, Failure::NoRoom { .. }) {
             let text = format!("request {} at host {}", request.id, request.entrance.0);
             self.fail("who finds no memory waits for its turn", text);
@@ -724,13 +738,13 @@ impl World {
                 .is_some_and(|process| process.start == start)
         {
             let at = self.net.now().after(MS);
-            let ended = Todo::Fact(request.component.clone(), Fact::ForwardEnded);
+            let ended = SimTask::Input(request.component.clone(), ActivationInput::ForwardEnded);
             self.later(host, at, ended);
         }
     }
 
     /// Reports the result to the sender of the request.
-    fn finish(&mut self, mut request: Request, end: End) {
+    fn finish(&mut self, mut request: Request, end: RequestOutcome) {
         self.note(request.entrance.0, || format!("{}: {end:?}", request.id));
         self.returned(&mut request);
         let (host, start) = request.entrance;
@@ -742,18 +756,18 @@ impl World {
         }
         self.book.ended(&request, &end);
         match &request.kind {
-            Kind::Client { .. } => self.keep_cookie(&request, &end),
-            Kind::Run(source, run) => self.run_ended(host, source, run, &end),
-            Kind::Delivery(source, delivery) => {
+            RequestKind::Client { .. } => self.keep_cookie(&request, &end),
+            RequestKind::Run(source, run) => self.run_ended(host, source, run, &end),
+            RequestKind::Delivery(source, delivery) => {
                 let outcome = super::queue::outcome(&end);
-                self.answered(host, source, *delivery, &outcome);
+                self.handle_delivery_outcome(host, source, *delivery, &outcome);
             }
         }
     }
 
     /// Aborts all requests of an instance that exited.
-    pub fn break_flights(&mut self, host: Host, instance: &InstanceId) {
-        let of = |flight: &Flight| flight.permit.endpoint.instance == *instance;
+    pub fn abort_requests(&mut self, host: Host, instance: &InstanceId) {
+        let of = |flight: &InFlightRequest| flight.permit.endpoint.instance == *instance;
         let ids: Vec<u64> = self.machines[host]
             .flights
             .iter()
@@ -761,7 +775,7 @@ impl World {
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
-            self.end(host, id, End::Broken);
+            self.end(host, id, RequestOutcome::Broken);
         }
         self.break_websockets(host, instance);
     }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use maelstrom::activation::Fact;
+use maelstrom::activation::ActivationInput;
 use maelstrom::base::id::{ComponentName, InstanceId};
 use maelstrom::crdt::row::ROW_MAX;
 use maelstrom::crdt::{Key, Kind, Register, Row};
@@ -19,7 +19,7 @@ use serde_json::Value;
 use super::faults::{component, row};
 use super::machine::SETTLED;
 use super::process::Process;
-use super::world::{Machine, Todo, World};
+use super::simulation::{Machine, SimTask, Simulation};
 use crate::net::Host;
 
 /// The simulated `rollout.deadline`.
@@ -59,7 +59,7 @@ fn revisions_row(name: &ComponentName, all: &Revisions) -> (Key, Option<Row>) {
     (key, Some(Row { format: 1, bytes }))
 }
 
-impl World {
+impl Simulation {
     /// Index of the component with revisions. A scenario has at most one.
     pub fn watched(&self) -> Option<usize> {
         self.script
@@ -106,13 +106,13 @@ impl World {
     /// Simulates an instance that never becomes ready.
     pub fn hangs_at_start(&mut self, host: Host, id: InstanceId) {
         let (name, at) = (id.component(), self.net.now().after(START_TIMEOUT));
-        let fact = Fact::StartFailed {
+        let fact = ActivationInput::StartFailed {
             id,
             phase: Phase::Ready,
             reason: "it does not listen".to_owned(),
             log: Vec::new(),
         };
-        self.later(host, at, Todo::Runtime(name, fact));
+        self.later(host, at, SimTask::Runtime(name, fact));
     }
 
     /// Evaluates the rollout and schedules the next evaluation.
@@ -121,7 +121,11 @@ impl World {
         let Some(index) = self.watched().filter(|_| self.probed.is_empty()) else {
             return;
         };
-        self.later(host, self.net.now().after(CHECK_INTERVAL), Todo::Rollouts);
+        self.later(
+            host,
+            self.net.now().after(CHECK_INTERVAL),
+            SimTask::Rollouts,
+        );
         let name = component(index);
         let Some((mut all, current, decision)) = self.decide_rollout(host, &name) else {
             return;
@@ -129,8 +133,8 @@ impl World {
         self.note(host, || {
             format!("{name} {}: {decision:?}", current.fingerprint)
         });
-        self.judge_decision(host, &name, &all, &current, &decision);
-        self.judge_trial(host, &current, &decision);
+        self.check_decision(host, &name, &all, &current, &decision);
+        self.check_bake_decision(host, &current, &decision);
         let back_to = decision.back_to.and_then(|to| all.get(to));
         let (what, rows) = match (decision.outcome, back_to) {
             (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(good)) => {
@@ -173,7 +177,7 @@ impl World {
             Some(process) => _ = process.rollouts.handle_failure(&name, now, 0),
             None => {}
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     fn decide_rollout(
@@ -211,7 +215,7 @@ impl World {
     }
 
     /// Checks a rollout decision against the ground truth.
-    fn judge_decision(
+    fn check_decision(
         &mut self,
         host: Host,
         name: &ComponentName,
@@ -229,9 +233,9 @@ impl World {
                         one.node.view().status().serves(name, &revision.fingerprint)
                     })
         };
-        let is_well = |machine: &Machine| {
+        let is_healthy = |machine: &Machine| {
             machine
-                .well
+                .healthy_since
                 .is_some_and(|since| now.since(since) > DEADLINE + SETTLED)
         };
         let crashes = self.crashes.get(version).copied().unwrap_or(0);
@@ -249,7 +253,7 @@ impl World {
                 // The owner may have missed the readiness report, or the only instance may have
                 // crashed.
                 let may_be_late = now.since(self.put_at[version]) >= DEADLINE
-                    && (crashes > 0 || !self.machines.iter().all(is_well));
+                    && (crashes > 0 || !self.machines.iter().all(is_healthy));
                 if crashes >= FAILED_STARTS || (problem.starts_with("not ready") && may_be_late) {
                     return;
                 }

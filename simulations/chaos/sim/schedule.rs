@@ -10,22 +10,23 @@ use maelstrom::model::source::Trigger;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::source::cron::claim::may_grant;
 use maelstrom::source::cron::history::{
-    Ended, Holder, KEPT, Ledger, OPEN_MAX, Outcome, Run, RunId, Status,
+    FinishedAttempt, HISTORY_LIMIT, NodeIncarnation, OPEN_MAX, Outcome, Run, RunHistory, RunId,
+    Status,
 };
-use maelstrom::source::cron::worker::{Call, Facts, Input, Output};
-use maelstrom::source::cron::{Runs, Worker};
+use maelstrom::source::cron::worker::{AsyncOperation, Input, Output, WorkerContext};
+use maelstrom::source::cron::{SchedulePolicy, Worker};
 
-use super::book::TOGETHER;
-use super::request::{End, Kind};
-use super::wire::{Ask, Waits};
-use super::world::{Todo, World};
+use super::oracle::OWNERSHIP_OVERLAP_MAX;
+use super::request::{RequestKind, RequestOutcome};
+use super::simulation::{SimTask, Simulation};
+use super::wire::{PendingCall, RpcRequest};
 use crate::net::Host;
 
 /// Lookup timeout, poll interval and result retention for jobs that outlive their sender, as in
 /// `src/source/delivery.rs` and `src/supervisor/job.rs`.
-const SEARCH: Duration = Duration::from_secs(16);
-const PAUSE: Duration = Duration::from_millis(500);
-const RESULT_KEPT: Duration = Duration::from_secs(15);
+const JOB_LOOKUP_TIMEOUT: Duration = Duration::from_secs(16);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RESULT_RETENTION: Duration = Duration::from_secs(15);
 
 /// The job instance executing a run.
 #[derive(Debug)]
@@ -45,8 +46,8 @@ pub struct ScheduleWorker {
     wakes_at: Option<Mono>,
 }
 
-impl World {
-    pub fn begin_to_fire(&mut self, host: Host, name: &SourceName) {
+impl Simulation {
+    pub fn start_schedule_worker(&mut self, host: Host, name: &SourceName) {
         let now = self.net.now();
         let Some(process) = self.process(host) else {
             return;
@@ -55,8 +56,8 @@ impl World {
         else {
             return;
         };
-        let rules = Runs::new(name, cron).expect("rules");
-        let me = Holder {
+        let rules = SchedulePolicy::new(name, cron).expect("rules");
+        let me = NodeIncarnation {
             node: process.id,
             incarnation: process.start,
         };
@@ -85,9 +86,9 @@ impl World {
         });
         let component = process.sources.get(name).map(|source| &source.component);
         let component = component.and_then(|name| process.components.component(name));
-        let facts = Facts {
+        let facts = WorkerContext {
             now,
-            ledger: process.ledger(name).cloned(),
+            ledger: process.run_history(name).cloned(),
             members: members.collect(),
             known: process.node.known().others.clone(),
             kind: component.map_or(ComponentKind::Service, |(component, _)| component.kind),
@@ -103,7 +104,7 @@ impl World {
                 Output::Call(call) => self.call(host, name, call),
                 Output::Send(run) => {
                     self.note(host, || format!("{name}: sends {}", run.id()));
-                    self.judge_send(host, name, &run);
+                    self.check_send(host, name, &run);
                     self.book.sent.insert(name.clone(), now.mono);
                     // Longer jobs are more likely to outlive a restart.
                     let longest = if facts.kind == ComponentKind::Job {
@@ -112,16 +113,24 @@ impl World {
                         600
                     };
                     let takes = Duration::from_millis(self.chance.below(longest));
-                    let kind = Kind::Run(name.clone(), run.clone());
+                    let kind = RequestKind::Run(name.clone(), run.clone());
                     match self.request(host, name, takes, kind) {
-                        Some(request) => self.later(host, now.mono, Todo::Arrives(request)),
-                        None => self.run_ended(host, name, &run, &End::Refused),
+                        Some(request) => {
+                            self.later(host, now.mono, SimTask::RequestArrival(request))
+                        }
+                        None => self.run_ended(host, name, &run, &RequestOutcome::Rejected),
                     }
                 }
                 Output::Await(run) => {
                     self.note(host, || format!("{name}: takes over {}", run.id()));
                     self.seen.note("run of a job taken over");
-                    self.await_job(host, name, &run, now.mono.after(SEARCH), End::Lost);
+                    self.await_job(
+                        host,
+                        name,
+                        &run,
+                        now.mono.after(JOB_LOOKUP_TIMEOUT),
+                        RequestOutcome::Lost,
+                    );
                 }
                 // The component keeps processing the cancelled run.
                 Output::Cancel(_) => {}
@@ -135,7 +144,7 @@ impl World {
                     if let Some(process) = self.process(host) {
                         process.node.handle_worker_stopped(name, 0, now);
                     }
-                    self.turn(host);
+                    self.tick(host);
                 }
             }
         }
@@ -147,7 +156,7 @@ impl World {
             if due != std::mem::replace(&mut schedule.wakes_at, due)
                 && let Some(due) = due
             {
-                self.later(host, due, Todo::Looks(name.clone()));
+                self.later(host, due, SimTask::ScheduleTick(name.clone()));
             }
         }
     }
@@ -155,21 +164,21 @@ impl World {
     /// Checks that a stalled node does not refire runs that others fired meanwhile. Exempt: all
     /// disks full (nothing could be recorded), clock skew (future-dated runs evict real ones from
     /// the history), and runs decided on both sides of a partition, however late they are sent.
-    fn judge_send(&mut self, host: Host, name: &SourceName, run: &Run) {
+    fn check_send(&mut self, host: Host, name: &SourceName, run: &Run) {
         let now = self.net.now();
-        let is_well = |since: Mono| now.since(since) > TOGETHER;
+        let is_healthy = |since: Mono| now.since(since) > OWNERSHIP_OVERLAP_MAX;
         let others = self.machines.iter().enumerate();
         let mut others = others.filter(|(other, _)| *other != host);
         let attempt = (host, name.clone(), run.key());
-        let is_fair = !self.torn
+        let is_fair = !self.is_partitioned
             && !self.decided_apart.contains(&attempt)
             && self.full_since.is_none()
             && !self.book.has_wrong_clock
             && self.air.loss <= 100
-            && others.all(|(_, machine)| machine.well.is_some_and(is_well));
+            && others.all(|(_, machine)| machine.healthy_since.is_some_and(is_healthy));
         let resumed = self.machines[host].resumed;
         if is_fair
-            && resumed.is_some_and(|at| !is_well(at))
+            && resumed.is_some_and(|at| !is_healthy(at))
             && self.book.is_begun_elsewhere(name, run, host)
         {
             let text = format!("host {host} fires {} of {name} again", run.id());
@@ -182,11 +191,11 @@ impl World {
 
     /// Checks that a run is not retried while its job is running or has succeeded, if the only
     /// faults were daemon restarts.
-    pub fn judge_again(&mut self, source: &SourceName, run: &Run) {
+    pub fn check_job_rerun(&mut self, source: &SourceName, run: &Run) {
         let now = self.net.now();
         let mut jobs = self.jobs.iter();
         let earlier = jobs.find(|((of, (id, attempt)), job)| {
-            let is_good = |(is_good, at)| is_good && now.since(at) < RESULT_KEPT;
+            let is_good = |(is_good, at)| is_good && now.since(at) < RESULT_RETENTION;
             let machine = &self.machines[job.host];
             let counts = match job.result {
                 Some(result) => is_good(result),
@@ -198,8 +207,10 @@ impl World {
         let Some((_, job)) = earlier else { return };
         // Longer than the job lookup timeout. During a fault several nodes may have sent the run,
         // and failed attempts are retried.
-        let is_healthy = now.since(self.harmed_at) > SEARCH + TOGETHER && job.sent > self.harmed_at;
-        if is_healthy && !self.torn && self.air.loss <= 100 && !self.book.has_wrong_clock {
+        let is_healthy = now.since(self.last_fault_at) > JOB_LOOKUP_TIMEOUT + OWNERSHIP_OVERLAP_MAX
+            && job.sent > self.last_fault_at;
+        if is_healthy && !self.is_partitioned && self.air.loss <= 100 && !self.book.has_wrong_clock
+        {
             let text = format!(
                 "{} of {source} starts again, and {} on host {} was at it",
                 run.id(),
@@ -215,42 +226,50 @@ impl World {
         Some(&mut schedule.worker)
     }
 
-    fn call(&mut self, host: Host, name: &SourceName, call: Call) {
+    fn call(&mut self, host: Host, name: &SourceName, call: AsyncOperation) {
         let source = name.clone();
         match call {
-            Call::FetchRuns(node) => {
-                self.ask(host, node, Ask::Runs(source.clone()), Waits::Runs(source));
+            AsyncOperation::FetchRuns(node) => {
+                self.submit_request(
+                    host,
+                    node,
+                    RpcRequest::Runs(source.clone()),
+                    PendingCall::Runs(source),
+                );
             }
-            Call::Record { old, new } => {
+            AsyncOperation::Record { old, new } => {
                 let is_new = |run: &&Run| run.held.is_some() && old.run(run.id()) != Some(run);
-                let begun = new.open().iter().filter(|run| self.torn && is_new(run));
+                let begun = new
+                    .open()
+                    .iter()
+                    .filter(|run| self.is_partitioned && is_new(run));
                 let begun = begun.map(|run| (host, name.clone(), run.key()));
                 self.decided_apart.extend(begun);
                 self.record_runs(host, name, old, new);
             }
-            Call::Grant(id) => {
+            AsyncOperation::Grant(id) => {
                 let is_granted = self.grants(host, name, id);
                 self.work_schedule(host, name, Input::Vote(id, is_granted));
             }
-            Call::RequestGrant(node, id) => {
-                let ask = Ask::Grant(source.clone(), id);
-                self.ask(host, node, ask, Waits::Grant(source, id));
+            AsyncOperation::RequestGrant(node, id) => {
+                let ask = RpcRequest::Grant(source.clone(), id);
+                self.submit_request(host, node, ask, PendingCall::Grant(source, id));
             }
             // The run's request starts an instance anyway.
-            Call::StartInstance => {}
+            AsyncOperation::StartInstance => {}
         }
     }
 
     /// Compare-and-swaps a schedule's run history. Deferred while the disk hangs.
-    pub fn record_runs(&mut self, host: Host, name: &SourceName, old: Ledger, new: Ledger) {
+    pub fn record_runs(&mut self, host: Host, name: &SourceName, old: RunHistory, new: RunHistory) {
         if let Some((_, until)) = self.machines[host].hangs {
-            return self.later(host, until, Todo::Records(name.clone(), old, new));
+            return self.later(host, until, SimTask::RecordRuns(name.clone(), old, new));
         }
         let process = self.process(host);
-        let is_current = process.is_some_and(|process| process.ledger(name) == Some(&old));
+        let is_current = process.is_some_and(|process| process.run_history(name) == Some(&old));
         let input = if !is_current {
             Input::Recorded(false)
-        } else if self.write_ledger(host, name, &new) {
+        } else if self.write_run_history(host, name, &new) {
             Input::Recorded(true)
         } else {
             Input::NotRecorded
@@ -263,7 +282,7 @@ impl World {
         let now = self.now(host).wall;
         let Some(ledger) = self
             .process(host)
-            .and_then(|process| process.ledger(name).cloned())
+            .and_then(|process| process.run_history(name).cloned())
         else {
             return false;
         };
@@ -284,17 +303,24 @@ impl World {
         is_granted
     }
 
-    pub fn run_ended(&mut self, host: Host, name: &SourceName, run: &Run, end: &End) {
-        let is_unclear = matches!(end, End::Broken | End::Lost);
+    pub fn run_ended(&mut self, host: Host, name: &SourceName, run: &Run, end: &RequestOutcome) {
+        let is_unclear = matches!(end, RequestOutcome::Broken | RequestOutcome::Lost);
         if is_unclear && self.jobs.contains_key(&(name.clone(), run.key())) {
-            let until = self.net.now().after(SEARCH);
+            let until = self.net.now().after(JOB_LOOKUP_TIMEOUT);
             return self.await_job(host, name, run, until, end.clone());
         }
         self.end_run(host, name, run, end);
     }
 
     /// Awaits a job that may have outlived its sender. `end` is the outcome if no node has the job.
-    pub fn await_job(&mut self, host: Host, name: &SourceName, run: &Run, until: Mono, end: End) {
+    pub fn await_job(
+        &mut self,
+        host: Host,
+        name: &SourceName,
+        run: &Run,
+        until: Mono,
+        end: RequestOutcome,
+    ) {
         let now = self.net.now();
         let Some(job) = self.jobs.get(&(name.clone(), run.key())) else {
             return self.end_run(host, name, run, &end);
@@ -306,31 +332,33 @@ impl World {
             && sees(host, job.host)
             && sees(job.host, host);
         let runs = machine.instances.contains_key(&job.instance);
-        let result = job.result.filter(|(_, at)| now.since(*at) < RESULT_KEPT);
+        let result = job
+            .result
+            .filter(|(_, at)| now.since(*at) < RESULT_RETENTION);
         let until = match (is_there, result) {
             (true, Some((is_good, _))) => {
                 let version = String::new();
-                let end = End::Answered {
+                let end = RequestOutcome::Responded {
                     is_good,
                     version,
                     instance: None,
                 };
                 return self.end_run(host, name, run, &end);
             }
-            (true, None) if runs => now.after(SEARCH),
+            (true, None) if runs => now.after(JOB_LOOKUP_TIMEOUT),
             (false, _) if now < until => until,
             _ => return self.end_run(host, name, run, &end),
         };
-        let again = Todo::Awaits(name.clone(), run.clone(), until, end);
-        self.later(host, now.after(PAUSE), again);
+        let again = SimTask::AwaitJob(name.clone(), run.clone(), until, end);
+        self.later(host, now.after(POLL_INTERVAL), again);
     }
 
-    fn end_run(&mut self, host: Host, name: &SourceName, run: &Run, end: &End) {
+    fn end_run(&mut self, host: Host, name: &SourceName, run: &Run, end: &RequestOutcome) {
         let (status, http) = match end {
-            End::Answered { is_good: true, .. } => (Status::Ok, Some(200)),
-            End::Answered { .. } => (Status::Failed, Some(500)),
-            End::Broken | End::Refused => (Status::Failed, None),
-            End::Lost => (Status::Lost, None),
+            RequestOutcome::Responded { is_good: true, .. } => (Status::Ok, Some(200)),
+            RequestOutcome::Responded { .. } => (Status::Failed, Some(500)),
+            RequestOutcome::Broken | RequestOutcome::Rejected => (Status::Failed, None),
+            RequestOutcome::Lost => (Status::Lost, None),
         };
         let outcome = Outcome {
             http,
@@ -339,28 +367,31 @@ impl World {
         self.work_schedule(host, name, Input::Ended(run.key(), outcome));
     }
 
-    fn write_ledger(&mut self, host: Host, name: &SourceName, ledger: &Ledger) -> bool {
+    fn write_run_history(&mut self, host: Host, name: &SourceName, ledger: &RunHistory) -> bool {
         let key = Key::new(RowKind::RUNS, name.as_str()).expect("a name");
         let row = Row {
             format: 1,
             bytes: ledger.encode().into(),
         };
         // The history retains only the latest outcomes, and many runs may finish at once.
-        let before = self.process(host).and_then(|process| process.ledger(name));
+        let before = self
+            .process(host)
+            .and_then(|process| process.run_history(name));
         let open = before.map_or_else(Vec::new, |before| before.open().to_vec());
-        let is_full = ledger.ended().len() >= KEPT;
+        let is_full = ledger.ended().len() >= HISTORY_LIMIT;
         let dropped = open.iter().map(Run::id);
         let dropped = dropped.filter(|id| is_full && ledger.run(*id).is_none());
-        let ended = ledger.ended().iter().map(Ended::id);
+        let ended = ledger.ended().iter().map(FinishedAttempt::id);
         let ends: Vec<_> = dropped.chain(ended).map(|id| (name.clone(), id)).collect();
         // Likewise, only the latest of many skipped runs are retained.
-        let is_new = |end: &&Ended| before.is_some_and(|before| !before.is_done(end.id()));
+        let is_new =
+            |end: &&FinishedAttempt| before.is_some_and(|before| !before.is_done(end.id()));
         let skipped = ledger
             .ended()
             .iter()
             .filter(|end| end.outcome.status != Status::Ok);
         let new: Vec<_> = skipped.filter(is_new).map(|end| end.id().planned).collect();
-        let oldest = new.iter().min().filter(|_| new.len() >= KEPT);
+        let oldest = new.iter().min().filter(|_| new.len() >= HISTORY_LIMIT);
         let range = before.zip(oldest);
         let range = range.map(|(before, oldest)| (name.clone(), before.decided, *oldest));
         let overflowed: Vec<_> = (ledger.ended().iter().filter(is_new))

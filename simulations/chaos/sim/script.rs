@@ -13,15 +13,15 @@ pub struct Script {
     /// Seeds all remaining randomness, such as packet delays and start times.
     pub seed: u64,
     pub hosts: usize,
-    pub mix: Mix,
+    pub mix: ScenarioConfig,
     /// Ordered by time.
     pub steps: Vec<Step>,
 }
 
 /// Environment and workload of a scenario.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Mix {
-    pub weather: Air,
+pub struct ScenarioConfig {
+    pub weather: NetworkProfile,
     /// Hosts with odd and even numbers are in different zones, this many milliseconds apart. With 0
     /// all are in one zone.
     pub zones_ms: u64,
@@ -31,8 +31,8 @@ pub struct Mix {
     pub drift_us: u64,
     /// The age at which tombstones may be removed.
     pub keep_deletes_ms: u64,
-    pub components: Vec<Shape>,
-    pub schedules: Vec<Plan>,
+    pub components: Vec<ComponentProfile>,
+    pub schedules: Vec<ScheduleProfile>,
     /// One entry for each queue: whether it is a FIFO queue.
     pub queues: Vec<bool>,
     /// Hosts behind NAT, reachable only by hosts they have contacted first.
@@ -40,16 +40,16 @@ pub struct Mix {
     pub behind_routers: Vec<usize>,
 }
 
-/// The conditions of the network. Like `net::Weather`, but serializable.
+/// The conditions of the network. Like `net::LinkConditions`, but serializable.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Air {
+pub struct NetworkProfile {
     /// Packet loss per mille; `twice` is the duplication rate.
     pub loss: u64,
     pub twice: u64,
     pub slowest_us: u64,
 }
 
-impl Air {
+impl NetworkProfile {
     pub const CALM: Self = Self {
         loss: 0,
         twice: 0,
@@ -59,7 +59,7 @@ impl Air {
 
 /// The settings of a component.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Shape {
+pub struct ComponentProfile {
     #[serde(default)]
     pub kind: Kind,
     pub min: u32,
@@ -88,7 +88,7 @@ pub enum Defect {
 
 /// The settings of a schedule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct ScheduleProfile {
     pub every_s: u64,
     pub at_most_once: bool,
 }
@@ -97,13 +97,13 @@ pub struct Plan {
 pub struct Step {
     pub at_ms: u64,
     #[serde(flatten)]
-    pub act: Act,
+    pub act: ScriptAction,
 }
 
 /// A fault or operation. Hosts, components and queues are indexed from 0.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
-pub enum Act {
+pub enum ScriptAction {
     /// The machine loses power, killing all its processes.
     Power {
         host: usize,
@@ -163,7 +163,7 @@ pub enum Act {
         bytes: usize,
     },
     Weather {
-        air: Air,
+        air: NetworkProfile,
     },
     Heal,
     /// The wall clock jumps.
@@ -314,9 +314,9 @@ const QUIET_MS: u64 = 14_000;
 const FULL_MS: u64 = 90_000;
 
 /// The mean time between two steps.
-const PACE_MS: u64 = 450;
+const MEAN_STEP_INTERVAL_MS: u64 = 450;
 
-impl Act {
+impl ScriptAction {
     /// Whether a healthy cluster survives this action without losing a run.
     pub fn is_harmless(&self) -> bool {
         matches!(
@@ -340,7 +340,7 @@ impl Script {
         let mut root = Rng::from_seed(seed);
         let mut rng = root.child("mix");
         let hosts = hosts.0 + rng.below((hosts.1.max(hosts.0) - hosts.0) as u64 + 1) as usize;
-        let mix = Mix::draw(&mut rng);
+        let mix = ScenarioConfig::draw(&mut rng);
         let mut rng = root.child("steps");
         // A third of the fault kinds is left out, and the others have random weights.
         let weights: Vec<u64> = (0..KINDS)
@@ -351,7 +351,7 @@ impl Script {
         for component in 0..mix.components.len() {
             steps.push(Step {
                 at_ms: 1_500 + component as u64 * 40,
-                act: Act::Put {
+                act: ScriptAction::Put {
                     host: component % hosts,
                     component,
                 },
@@ -371,18 +371,18 @@ impl Script {
                 },
             };
             steps.extend(act.map(|act| Step { at_ms: at, act }));
-            at += rng.below(2 * PACE_MS);
+            at += rng.below(2 * MEAN_STEP_INTERVAL_MS);
         }
         // docs/operations.md forbids combining a far-future clock with a disk restore: peers would
         // treat the restored node's new writes as old.
         let is_ahead =
-            |step: &Step| matches!(step.act, Act::Clock { by_ms, .. } if by_ms >= HOUR_MS);
+            |step: &Step| matches!(step.act, ScriptAction::Clock { by_ms, .. } if by_ms >= HOUR_MS);
         if steps.iter().any(is_ahead) {
-            steps.retain(|step| !matches!(step.act, Act::Rollback { .. }));
+            steps.retain(|step| !matches!(step.act, ScriptAction::Rollback { .. }));
         }
         let mut rng = root.child("surroundings");
         if rng.below(3) == 0 {
-            steps.extend(draw_surroundings(hosts, end, &mut rng));
+            steps.extend(draw_gray_failures(hosts, end, &mut rng));
         }
         // The first two hosts are the seeds, so they stay reachable.
         let mut mix = mix;
@@ -396,13 +396,13 @@ impl Script {
         }
         let mut rng = root.child("orders");
         if rng.below(3) == 0 {
-            steps.extend(draw_orders(&mix, hosts, end, &mut rng));
+            steps.extend(draw_overrides(&mix, hosts, end, &mut rng));
         }
         let mut rng = root.child("data");
         if rng.below(4) == 0 {
             steps.extend(draw_data(&mut mix, hosts, end, &mut rng));
             // A wipe would destroy the volume.
-            steps.retain(|step| !matches!(step.act, Act::Wipe { .. }));
+            steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
         }
         let mut rng = root.child("quiet");
         if rng.below(4) == 0 && !is_short {
@@ -415,7 +415,7 @@ impl Script {
         let mut rng = root.child("rollouts");
         if rng.below(5) == 0 {
             steps.extend(draw_rollouts(&mut mix, hosts, end, &mut rng));
-            steps.extend(draw_trial(mix.components.len() - 1, hosts, end, &mut rng));
+            steps.extend(draw_bake(mix.components.len() - 1, hosts, end, &mut rng));
         }
         let mut rng = root.child("calls");
         if rng.below(6) == 0 {
@@ -423,7 +423,7 @@ impl Script {
         }
         let mut rng = root.child("moves");
         // A rolled-back node would mistake a stale volume copy for the latest.
-        let is_rollback = |step: &Step| matches!(step.act, Act::Rollback { .. });
+        let is_rollback = |step: &Step| matches!(step.act, ScriptAction::Rollback { .. });
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_moves(&mix, hosts, end, &mut rng));
         }
@@ -472,28 +472,28 @@ impl Script {
 /// Isolates and suspends a machine, which resumes with stale state long after the network has
 /// healed.
 fn sleep(at: u64, host: usize) -> [Step; 3] {
-    let step = |after: u64, act: Act| Step {
+    let step = |after: u64, act: ScriptAction| Step {
         at_ms: at + after,
         act,
     };
     [
         step(
             0,
-            Act::Split {
+            ScriptAction::Split {
                 side: vec![host],
                 one_way: false,
             },
         ),
-        step(6_000, Act::Pause { host, ms: 14_000 }),
-        step(6_100, Act::Heal),
+        step(6_000, ScriptAction::Pause { host, ms: 14_000 }),
+        step(6_100, ScriptAction::Heal),
     ]
 }
 
-impl Mix {
+impl ScenarioConfig {
     fn draw(rng: &mut Rng) -> Self {
         let weather = match rng.below(3) {
-            0 => Air::CALM,
-            _ => Air {
+            0 => NetworkProfile::CALM,
+            _ => NetworkProfile {
                 loss: rng.below(150),
                 twice: rng.below(100),
                 slowest_us: 400 + rng.below(20_000),
@@ -509,7 +509,7 @@ impl Mix {
             } else {
                 0
             };
-            Shape {
+            ComponentProfile {
                 kind,
                 min: if strict { min.min(1) } else { min },
                 max: if strict {
@@ -528,12 +528,13 @@ impl Mix {
                 rolls_back: false,
             }
         };
-        let mut components: Vec<Shape> = (0..1 + rng.below(4)).map(|_| shape(rng)).collect();
+        let mut components: Vec<ComponentProfile> =
+            (0..1 + rng.below(4)).map(|_| shape(rng)).collect();
         // All event sources need the first component, and a job starts anew for each event.
         if components[0].kind == Kind::Job {
             components[0].max = 8;
         }
-        let plan = |rng: &mut Rng| Plan {
+        let plan = |rng: &mut Rng| ScheduleProfile {
             every_s: 1 + rng.below(4),
             at_most_once: rng.below(2) == 0,
         };
@@ -573,7 +574,12 @@ fn pick(weights: &[u64], rng: &mut Rng) -> Option<u64> {
 
 pub const HOUR_MS: i64 = 3_600_000;
 
-fn draw_fault(kind: u64, mix: &Mix, hosts: usize, rng: &mut Rng) -> Option<Act> {
+fn draw_fault(
+    kind: u64,
+    mix: &ScenarioConfig,
+    hosts: usize,
+    rng: &mut Rng,
+) -> Option<ScriptAction> {
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
     let back_ms = 50 + rng.below(2) * rng.below(12_000) + rng.below(1_500);
@@ -582,80 +588,80 @@ fn draw_fault(kind: u64, mix: &Mix, hosts: usize, rng: &mut Rng) -> Option<Act> 
     let keeps_grants = mix.schedules.iter().any(|plan| plan.at_most_once)
         || mix.components.iter().any(|shape| shape.strict);
     Some(match kind {
-        0 => Act::Power { host, back_ms },
-        1 => Act::Tear {
+        0 => ScriptAction::Power { host, back_ms },
+        1 => ScriptAction::Tear {
             host,
             is_written: rng.below(2) == 0,
             back_ms,
         },
-        2 => Act::Kill { host, back_ms },
-        3 => Act::Stop { host, back_ms },
-        4 => Act::Pause {
+        2 => ScriptAction::Kill { host, back_ms },
+        3 => ScriptAction::Stop { host, back_ms },
+        4 => ScriptAction::Pause {
             host,
             ms: 100 + rng.below(8_000),
         },
         5 | 6 => {
             let side: Vec<usize> = (0..hosts).filter(|_| rng.below(2) == 0).collect();
-            Act::Split {
+            ScriptAction::Split {
                 side,
                 one_way: kind == 6,
             }
         }
-        7 => Act::Split {
+        7 => ScriptAction::Split {
             side: vec![host],
             one_way: rng.below(3) == 0,
         },
-        8 => Act::Bridge { host },
-        9 => Act::Clog {
+        8 => ScriptAction::Bridge { host },
+        9 => ScriptAction::Clog {
             from: host,
             to: other,
             ms: rng.below(4_000),
         },
-        10 => Act::Mtu {
+        10 => ScriptAction::Mtu {
             bytes: 100 + rng.below(1_000) as usize,
         },
-        11 => Act::Weather {
-            air: Air {
+        11 => ScriptAction::Weather {
+            air: NetworkProfile {
                 loss: rng.below(250),
                 twice: rng.below(200),
                 slowest_us: 400 + rng.below(40_000),
             },
         },
-        12 | 13 => Act::Heal,
+        12 | 13 => ScriptAction::Heal,
         // A machine may boot with any date until NTP corrects it.
-        14 if rng.below(4) == 0 => Act::Clock {
+        14 if rng.below(4) == 0 => ScriptAction::Clock {
             host,
             by_ms: HOUR_MS * (1 + rng.below(720) as i64),
         },
-        14 => Act::Clock {
+        14 => ScriptAction::Clock {
             host,
             by_ms: rng.below(10_000) as i64 - 5_000,
         },
-        15 => Act::Full {
+        15 => ScriptAction::Full {
             host,
             ms: rng.below(6_000),
         },
-        16 if !keeps_grants && rng.below(3) == 0 => Act::Wipe { host },
-        16 if !keeps_grants => Act::Rollback { host },
-        17 => Act::Upgrade { host },
+        16 if !keeps_grants && rng.below(3) == 0 => ScriptAction::Wipe { host },
+        16 if !keeps_grants => ScriptAction::Rollback { host },
+        17 => ScriptAction::Upgrade { host },
         _ => return None,
     })
 }
 
 /// Generates faults that should be masked: cut links, address changes and hung disks.
-fn draw_surroundings(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_gray_failures(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let kind = rng.below(4);
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
         let act = match if kind == 3 { rng.below(3) } else { kind } {
-            0 => Act::Link {
+            0 => ScriptAction::Link {
                 from: host,
                 to: other,
                 both_ways: rng.below(2) == 0,
             },
-            1 => Act::Move { host },
-            _ => Act::Hang {
+            1 => ScriptAction::Move { host },
+            _ => ScriptAction::Hang {
                 host,
                 ms: rng.below(20_000),
             },
@@ -667,14 +673,14 @@ fn draw_surroundings(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
 }
 
 /// Generates operator overrides: stop, start and terminate.
-fn draw_orders(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_overrides(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
         let component = rng.below(mix.components.len() as u64) as usize;
         let act = match rng.below(5) {
-            0 | 1 => Act::Rest { host, component },
-            2 => Act::End { host, component },
-            _ => Act::Wake { host, component },
+            0 | 1 => ScriptAction::Rest { host, component },
+            2 => ScriptAction::End { host, component },
+            _ => ScriptAction::Wake { host, component },
         };
         let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
         Step { at_ms, act }
@@ -683,9 +689,9 @@ fn draw_orders(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
 }
 
 /// Adds a node-bound component and generates host renames.
-fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_data(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (component, home) = (mix.components.len(), rng.below(hosts as u64) as usize);
-    mix.components.push(Shape {
+    mix.components.push(ComponentProfile {
         kind: Kind::Service,
         min: 1,
         max: 1,
@@ -700,17 +706,17 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
         let host = rng.below(hosts as u64) as usize;
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
         let act = match rng.below(3) {
-            0 => Act::Put { host, component },
+            0 => ScriptAction::Put { host, component },
             // Rename the bound host, or give its name to another host.
-            1 => Act::Rename { host: home, other },
-            _ => Act::Rename { host, other: home },
+            1 => ScriptAction::Rename { host: home, other },
+            _ => ScriptAction::Rename { host, other: home },
         };
         let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
         Step { at_ms, act }
     };
     let first = Step {
         at_ms: BEGIN_MS - 1_000,
-        act: Act::Put {
+        act: ScriptAction::Put {
             host: home,
             component,
         },
@@ -721,7 +727,7 @@ fn draw_data(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Ste
 
 /// Generates volume moves for the node-bound component, if any, with concurrent requests and daemon
 /// kills.
-fn draw_moves(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_moves(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let Some(component) = mix.components.iter().position(|one| one.home.is_some()) else {
         return Vec::new();
     };
@@ -730,19 +736,19 @@ fn draw_moves(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> 
         let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
         let [to, host] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
         let takes_ms = rng.below(3_000);
-        let act = Act::MoveVolume {
+        let act = ScriptAction::MoveVolume {
             component,
             to,
             takes_ms,
         };
         steps.push(Step { at_ms, act });
         let act = match rng.below(4) {
-            0 => Act::Kill {
+            0 => ScriptAction::Kill {
                 host,
                 back_ms: 50 + rng.below(3_000),
             },
-            1 => Act::Put { host, component },
-            _ => Act::Ask {
+            1 => ScriptAction::Put { host, component },
+            _ => ScriptAction::Ask {
                 host,
                 component,
                 count: 1 + rng.below(5) as usize,
@@ -757,7 +763,7 @@ fn draw_moves(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> 
 }
 
 /// Generates browser sessions, with concurrent deploys and other traffic.
-fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_visits(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let services =
         (0..mix.components.len()).filter(|one| mix.components[*one].kind == Kind::Service);
     let Some(component) = services.max_by_key(|one| mix.components[*one].max) else {
@@ -769,15 +775,15 @@ fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
             BEGIN_MS + rng.below(end_ms - BEGIN_MS),
         );
         let act = match rng.below(8) {
-            0 => Act::Put { host, component },
-            1..=3 => Act::Ask {
+            0 => ScriptAction::Put { host, component },
+            1..=3 => ScriptAction::Ask {
                 host,
                 component,
                 count: 1 + rng.below(20) as usize,
                 takes_ms: 1 + rng.below(500),
                 once: false,
             },
-            _ => Act::Visit {
+            _ => ScriptAction::Visit {
                 component,
                 count: 1 + rng.below(4) as usize,
                 // Sessions end soon after the last fault, before a drain timeout expires.
@@ -793,7 +799,7 @@ fn draw_visits(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step>
 }
 
 /// Generates service mesh calls, preferring a node-bound callee whose daemon is then killed.
-fn draw_calls(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_calls(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let services = mix.components.iter().enumerate();
     let services = services.filter(|(_, shape)| shape.kind == Kind::Service && !shape.rolls_back);
     let Some((component, callee)) = services.min_by_key(|(_, one)| (one.home.is_none(), one.min))
@@ -803,11 +809,11 @@ fn draw_calls(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> 
     let draw = |rng: &mut Rng| {
         let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
         let act = match callee.home.filter(|_| rng.below(4) == 0) {
-            Some(host) => Act::Kill {
+            Some(host) => ScriptAction::Kill {
                 host,
                 back_ms: 500 + rng.below(8_000),
             },
-            None => Act::Visit {
+            None => ScriptAction::Visit {
                 component,
                 count: 1,
                 stays_ms: (2_000 + rng.below(20_000)).min(end_ms + 5_000 - at_ms),
@@ -823,9 +829,9 @@ fn draw_calls(mix: &Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> 
 
 /// Adds a component with some revisions that never start, often superseded before they are
 /// evaluated.
-fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_rollouts(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (component, min) = (mix.components.len(), rng.below(4) as u32);
-    mix.components.push(Shape {
+    mix.components.push(ComponentProfile {
         kind: Kind::Service,
         min,
         max: min + 1 + rng.below(2) as u32,
@@ -836,13 +842,13 @@ fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
         home: None,
         rolls_back: true,
     });
-    let act = Act::Put { host: 0, component };
+    let act = ScriptAction::Put { host: 0, component };
     let mut steps = vec![Step { at_ms: 2_000, act }];
     for _ in 0..1 + rng.below(4) {
         let mut at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
         for _ in 0..1 + rng.below(4) {
             let host = rng.below(hosts as u64) as usize;
-            let broken = |defect| Act::PutBroken {
+            let broken = |defect| ScriptAction::PutBroken {
                 host,
                 component,
                 defect,
@@ -850,8 +856,8 @@ fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
             let act = match rng.below(8) {
                 0..=2 => broken(Defect::Exits),
                 3 => broken(Defect::Hangs),
-                4 | 5 => Act::Put { host, component },
-                _ => Act::Ask {
+                4 | 5 => ScriptAction::Put { host, component },
+                _ => ScriptAction::Ask {
                     host,
                     component,
                     count: 1 + rng.below(8) as usize,
@@ -867,15 +873,15 @@ fn draw_rollouts(mix: &mut Mix, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
 }
 
 /// Generates traffic around a deploy whose revision often returns errors.
-fn draw_trial(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_bake(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (mut at_ms, is_erring) = (BEGIN_MS + rng.below(end_ms - BEGIN_MS), rng.below(3) > 0);
     let step = |index| {
         let host = rng.below(hosts as u64) as usize;
         at_ms = (at_ms + rng.below(1_500)).min(end_ms);
         let act = match index {
-            2 if is_erring => Act::PutErring { host, component },
-            2 => Act::Put { host, component },
-            _ => Act::Ask {
+            2 if is_erring => ScriptAction::PutErring { host, component },
+            2 => ScriptAction::Put { host, component },
+            _ => ScriptAction::Ask {
                 host,
                 component,
                 count: 1 + rng.below(4) as usize,
@@ -891,18 +897,26 @@ fn draw_trial(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec
 /// What people do in a healthy cluster, after all other faults: they start a copy of a data directory,
 /// and restart one daemon after the other.
 fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let step = |after: u64, act: Act| Step {
+    let step = |after: u64, act: ScriptAction| Step {
         at_ms: end_ms + after,
         act,
     };
-    let mut steps = vec![step(0, Act::Heal), step(0, Act::Weather { air: Air::CALM })];
+    let mut steps = vec![
+        step(0, ScriptAction::Heal),
+        step(
+            0,
+            ScriptAction::Weather {
+                air: NetworkProfile::CALM,
+            },
+        ),
+    ];
     for host in 0..hosts {
         let of = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
-        steps.push(step(QUIET_MS, Act::Copy { host, of }));
+        steps.push(step(QUIET_MS, ScriptAction::Copy { host, of }));
         let back_ms = 50 + rng.below(3_000);
         let restart = match rng.below(2) {
-            0 => Act::Kill { host, back_ms },
-            _ => Act::Stop { host, back_ms },
+            0 => ScriptAction::Kill { host, back_ms },
+            _ => ScriptAction::Stop { host, back_ms },
         };
         steps.push(step(2 * QUIET_MS + host as u64 * 3_000, restart));
     }
@@ -914,7 +928,7 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     if rng.below(2) == 0 {
         let draw = |rng: &mut Rng| Step {
             at_ms: BEGIN_MS + rng.below(end_ms - BEGIN_MS),
-            act: Act::Shrink {
+            act: ScriptAction::Shrink {
                 host: rng.below(hosts as u64) as usize,
                 back_ms: 50 + rng.below(3_000),
             },
@@ -922,49 +936,54 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
         return (0..hosts).map(|_| draw(rng)).collect();
     }
     // Runs after all other faults, so that nothing else can explain a stalled schedule.
-    let step = |after: u64, act: Act| Step {
+    let step = |after: u64, act: ScriptAction| Step {
         at_ms: end_ms + after,
         act,
     };
-    let last = step(FULL_MS, Act::Weather { air: Air::CALM });
-    let active = (0..hosts).map(|of| step(15_000, Act::Uncordon { host: 0, of }));
-    let full = (0..hosts).map(|host| step(16_000, Act::Full { host, ms: FULL_MS }));
-    let heal = step(0, Act::Heal);
+    let last = step(
+        FULL_MS,
+        ScriptAction::Weather {
+            air: NetworkProfile::CALM,
+        },
+    );
+    let active = (0..hosts).map(|of| step(15_000, ScriptAction::Uncordon { host: 0, of }));
+    let full = (0..hosts).map(|host| step(16_000, ScriptAction::Full { host, ms: FULL_MS }));
+    let heal = step(0, ScriptAction::Heal);
     [heal, last].into_iter().chain(active).chain(full).collect()
 }
 
-fn draw_operation(mix: &Mix, hosts: usize, rng: &mut Rng) -> Option<Act> {
+fn draw_operation(mix: &ScenarioConfig, hosts: usize, rng: &mut Rng) -> Option<ScriptAction> {
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
     let component = rng.below(mix.components.len() as u64) as usize;
     Some(match rng.below(20) {
-        0 => Act::Put { host, component },
-        1 if rng.below(2) == 0 => Act::Clash {
+        0 => ScriptAction::Put { host, component },
+        1 if rng.below(2) == 0 => ScriptAction::Clash {
             host,
             other,
             component,
         },
-        1 if rng.below(3) == 0 => Act::Delete { host, component },
-        2..=4 => Act::Note {
+        1 if rng.below(3) == 0 => ScriptAction::Delete { host, component },
+        2..=4 => ScriptAction::Note {
             host,
             key: rng.below(4) as usize,
             is_put: rng.below(10) < 6,
         },
-        5 if rng.below(3) == 0 => Act::Drain { host, of: other },
-        5 if rng.below(2) == 0 => Act::Cordon { host, of: other },
-        5 | 6 => Act::Uncordon { host, of: other },
-        7 | 8 if !mix.queues.is_empty() => Act::Send {
+        5 if rng.below(3) == 0 => ScriptAction::Drain { host, of: other },
+        5 if rng.below(2) == 0 => ScriptAction::Cordon { host, of: other },
+        5 | 6 => ScriptAction::Uncordon { host, of: other },
+        7 | 8 if !mix.queues.is_empty() => ScriptAction::Send {
             queue: rng.below(mix.queues.len() as u64) as usize,
             count: 1 + rng.below(20) as usize,
         },
-        9 if !mix.queues.is_empty() && rng.below(3) == 0 => Act::Outage {
+        9 if !mix.queues.is_empty() && rng.below(3) == 0 => ScriptAction::Outage {
             ms: rng.below(5_000),
         },
         _ => {
             let count = 1 + (rng.below(2) * rng.below(2) * rng.below(30)) as usize;
             let longest = if rng.below(10) == 0 { 5_000 } else { 300 };
             let takes_ms = 1 + rng.below(longest);
-            Act::Ask {
+            ScriptAction::Ask {
                 host,
                 component,
                 count,

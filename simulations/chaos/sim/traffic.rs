@@ -1,11 +1,11 @@
 //! Counts the messages between nodes and their payload bytes, without QUIC, UDP and IP overhead.
 
 use maelstrom::base::wire;
-use maelstrom::node::{Answer as NodeAnswer, Request as NodeRequest};
+use maelstrom::node::{NodeResponse as NodeAnswer, Request as NodeRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::wire::{Answer, Ask, Message};
+use super::wire::{Message, RpcRequest, RpcResponse};
 
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Counter {
@@ -51,14 +51,16 @@ impl Traffic {
     )]
     fn classify(&mut self, message: &mut Message) -> (&mut Counter, usize) {
         match message {
-            Message::Ask(_, Ask::Node(request @ NodeRequest::LeaseVotes(_))) => {
+            Message::RpcRequest(_, RpcRequest::Node(request @ NodeRequest::LeaseVotes(_))) => {
                 (&mut self.other, round_trip(request))
             }
-            Message::Answer(_, Some(Answer::Node(answer @ NodeAnswer::Votes(..)))) => {
+            Message::RpcResponse(_, Some(RpcResponse::Node(answer @ NodeAnswer::Votes(..)))) => {
                 (&mut self.other, round_trip(answer))
             }
-            Message::Ask(_, Ask::Node(request)) => (&mut self.status, round_trip(request)),
-            Message::Answer(_, Some(Answer::Node(answer))) => {
+            Message::RpcRequest(_, RpcRequest::Node(request)) => {
+                (&mut self.status, round_trip(request))
+            }
+            Message::RpcResponse(_, Some(RpcResponse::Node(answer))) => {
                 (&mut self.status, round_trip(answer))
             }
             Message::Hop(_)

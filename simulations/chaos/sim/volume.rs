@@ -11,19 +11,19 @@ use std::time::Duration;
 use maelstrom::base::id::ComponentName;
 use maelstrom::base::time::Mono;
 use maelstrom::crdt::{Key, Kind};
-use maelstrom::model::component::Home;
+use maelstrom::model::component::NodeBinding;
 use maelstrom::model::volume_move::{Stage, VolumeMove};
 use serde_json::json;
 
 use super::faults::row;
-use super::world::{Todo, World};
+use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
 
 /// Interval at which the source advances a move.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Move timeout, modelling the daemon's timeouts.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The copies of one volume.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct Volume {
 
 /// An outgoing volume move.
 #[derive(Debug, Clone, Copy)]
-pub struct Sending {
+pub struct VolumeTransfer {
     /// Start id of the receiving process.
     receiver: u64,
     until: Mono,
@@ -46,7 +46,7 @@ pub struct Sending {
     read: Option<u64>,
 }
 
-impl World {
+impl Simulation {
     /// Records a write to the component's volume, if it has one.
     pub fn write_volume(&mut self, host: Host, name: &ComponentName) {
         let Some(volume) = self.volume(name) else {
@@ -87,16 +87,20 @@ impl World {
                 && self.write_move(host, name, &first)
                 && let Some(process) = self.process(host)
             {
-                let sending = Sending {
+                let sending = VolumeTransfer {
                     receiver,
-                    until: now.after(PATIENCE),
+                    until: now.after(MOVE_TIMEOUT),
                     left: takes,
                     read: None,
                 };
                 process.sending.insert(name.clone(), sending);
-                self.later(host, now.after(LOOK), Todo::Moves(name.clone()));
+                self.later(
+                    host,
+                    now.after(POLL_INTERVAL),
+                    SimTask::AdvanceMove(name.clone()),
+                );
             }
-            self.turn(host);
+            self.tick(host);
         }
     }
 
@@ -107,14 +111,23 @@ impl World {
             && let Some(process) = self.process(host)
         {
             process.sending.insert(name.clone(), sending);
-            self.later(host, self.net.now().after(LOOK), Todo::Moves(name.clone()));
+            self.later(
+                host,
+                self.net.now().after(POLL_INTERVAL),
+                SimTask::AdvanceMove(name.clone()),
+            );
         }
         self.repair_moves(host);
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Advances the move. Returns `None` once it is over, whatever the outcome.
-    fn step(&mut self, host: Host, name: &ComponentName, mut sending: Sending) -> Option<Sending> {
+    fn step(
+        &mut self,
+        host: Host,
+        name: &ComponentName,
+        mut sending: VolumeTransfer,
+    ) -> Option<VolumeTransfer> {
         let last = self.process(host)?.moves.get(name)?.clone();
         let to = self.at[&last.to];
         let target = self.machines[to].process.as_ref();
@@ -140,7 +153,7 @@ impl World {
             return Some(sending);
         };
         self.volume(name)?.copies.remove(&to);
-        sending.left = sending.left.saturating_sub(LOOK);
+        sending.left = sending.left.saturating_sub(POLL_INTERVAL);
         if !sending.left.is_zero() {
             return Some(sending);
         }
@@ -178,11 +191,11 @@ impl World {
         let key = |kind| Key::new(kind, name.as_str()).expect("a name");
         let home = self.process(host).and_then(|one| one.homes.get(name));
         let home = home.filter(|home| home.node != last.holder());
-        let home = home.map(|home| Home {
+        let home = home.map(|home| NodeBinding {
             node: last.holder(),
-            ..Home::clone(home)
+            ..NodeBinding::clone(home)
         });
-        let home = home.map(|home| (key(Kind::HOME), Some(row(&json!(home)))));
+        let home = home.map(|home| (key(Kind::NODE_BINDING), Some(row(&json!(home)))));
         let rows = home.into_iter();
         let rows = rows.chain([(key(Kind::MOVE), Some(row(&json!(last))))]);
         self.write(host, rows.collect())

@@ -6,26 +6,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use maelstrom::base::id::{NodeId, SourceName};
 use maelstrom::base::time::Mono;
-use maelstrom::gossip::relay_policy::{Traffic, Way};
-use maelstrom::gossip::{Evidence, Peer};
-use maelstrom::node::{Answer as NodeAnswer, Request as NodeRequest};
-use maelstrom::placement::dispatch::NotTaken;
-use maelstrom::source::cron::Ledger;
+use maelstrom::gossip::relay_policy::{RelayRoute, TrafficClass};
+use maelstrom::gossip::{DisconnectReason, Peer};
+use maelstrom::node::{NodeResponse as NodeAnswer, Request as NodeRequest};
+use maelstrom::placement::dispatch::PeerRejection;
+use maelstrom::source::cron::RunHistory;
 use maelstrom::source::cron::history::RunId;
 use maelstrom::source::cron::worker::Input;
 
 use super::process::Process;
-use super::request::{End, Request};
-use super::world::{Todo, World, address};
+use super::request::{Request, RequestOutcome};
+use super::simulation::{SimTask, Simulation, address};
 use crate::net::Host;
 
 /// Retransmission limit for stream messages, equal to the connection idle timeout.
-const STREAM: Duration = Duration::from_secs(5);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RESEND: Duration = Duration::from_millis(250);
 
 /// Default RPC timeout.
-const ANSWER: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A message between hosts, or a task that a host schedules for itself.
 #[derive(Debug, Clone)]
@@ -34,11 +34,11 @@ pub enum Message {
     /// ICMP port unreachable from the other host.
     Refused(NodeId),
     /// A message on a connection from one process to another.
-    Stream(Line, Box<Self>),
+    Stream(StreamEnvelope, Box<Self>),
     Hello,
     Frame(Bytes),
-    Ask(u64, Ask),
-    Answer(u64, Option<Answer>),
+    RpcRequest(u64, RpcRequest),
+    RpcResponse(u64, Option<RpcResponse>),
     Hop(Box<Request>),
     /// The peer holds a permit and awaits the body. Carries the hop id and in-flight request id.
     Go(u64, u64),
@@ -47,14 +47,14 @@ pub enum Message {
     /// id.
     Reset(u64),
     /// The result of a hop, with the piggybacked load if there is a response.
-    Done(u64, Result<End, NotTaken>, Option<u32>),
+    Done(u64, Result<RequestOutcome, PeerRejection>, Option<u32>),
     /// A task for the given process incarnation, or for the host itself.
-    Todo(Option<u64>, Box<Todo>),
+    SimTask(Option<u64>, Box<SimTask>),
 }
 
 /// Endpoints and delivery deadline of a stream message.
 #[derive(Debug, Clone, Copy)]
-pub struct Line {
+pub struct StreamEnvelope {
     pub from: (NodeId, u64),
     pub to: NodeId,
     until: Mono,
@@ -63,38 +63,38 @@ pub struct Line {
 }
 
 #[derive(Debug, Clone)]
-pub enum Ask {
+pub enum RpcRequest {
     Node(NodeRequest),
     Runs(SourceName),
     Grant(SourceName, RunId),
 }
 
 #[derive(Debug, Clone)]
-pub enum Answer {
+pub enum RpcResponse {
     Node(NodeAnswer),
-    Runs(Option<Ledger>),
+    Runs(Option<RunHistory>),
     Granted(bool),
 }
 
 /// Context for routing an RPC response.
 #[derive(Debug, Clone)]
-pub enum Waits {
+pub enum PendingCall {
     /// Request number assigned by the node.
     Node(u64),
     Runs(SourceName),
     Grant(SourceName, RunId),
 }
 
-impl World {
+impl Simulation {
     /// Sends a message on a connection. A broken network delays it as long as the connection lives.
     pub fn stream(&mut self, host: Host, to: NodeId, message: Message) {
         let Some(process) = &self.machines[host].process else {
             return;
         };
-        let line = Line {
+        let line = StreamEnvelope {
             from: (process.id, process.start),
             to,
-            until: self.net.now().after(STREAM),
+            until: self.net.now().after(STREAM_TIMEOUT),
             is_relayed: false,
         };
         self.send(host, self.at[&to], Message::Stream(line, Box::new(message)));
@@ -110,12 +110,12 @@ impl World {
         } else if let Some(relay) = self.relay(host, to, inner) {
             line.is_relayed = true;
             self.seen.note("sent through a third host");
-            let far = self.net.far(host, relay) + self.net.far(relay, to);
+            let far = self.net.extra_latency(host, relay) + self.net.extra_latency(relay, to);
             let at = self.net.now().after(far + Duration::from_micros(400));
             self.net.later(to, at, message);
         } else if self.net.now() < until {
             let at = self.net.now().after(RESEND);
-            self.later(host, at, Todo::Resend(to, Box::new(message)));
+            self.later(host, at, SimTask::Resend(to, Box::new(message)));
         } else {
             self.seen.note("connection timed out");
             self.disconnected(host, node);
@@ -146,7 +146,7 @@ impl World {
             return !self.net.is_cut(host, to);
         }
         // These need a response on the same connection.
-        let is_asking = matches!(message, Message::Hop(_) | Message::Ask(..));
+        let is_asking = matches!(message, Message::Hop(_) | Message::RpcRequest(..));
         self.reaches(host, to) && (!is_asking || self.reaches(to, host))
     }
 
@@ -158,15 +158,15 @@ impl World {
                 | Message::Body(_)
                 | Message::Reset(_)
                 | Message::Done(..)
-                | Message::Answer(..)
+                | Message::RpcResponse(..)
         );
         if is_on_open_stream {
             return self.find_relay(host, to);
         }
         let traffic = if matches!(message, Message::Hop(_)) {
-            Traffic::Request
-        } else if matches!(message, Message::Ask(..)) {
-            Traffic::Call
+            TrafficClass::Request
+        } else if matches!(message, Message::RpcRequest(..)) {
+            TrafficClass::Call
         } else {
             return None;
         };
@@ -174,17 +174,17 @@ impl World {
         let now = self.net.now().since(self.process(host)?.began);
         for _ in 0..2 {
             let way = self.process(host)?.detours.entry(node).or_default();
-            match way.way(traffic, now) {
-                Way::None => return None,
-                Way::Through(relay) => {
+            match way.select_route(traffic, now) {
+                RelayRoute::None => return None,
+                RelayRoute::Through(relay) => {
                     let relay = self.at[&relay];
-                    if self.passes_on(host, relay, to) {
+                    if self.can_relay(host, relay, to) {
                         return Some(relay);
                     }
                     let way = self.process(host)?.detours.entry(node).or_default();
                     way.handle_lost();
                 }
-                Way::Search => {
+                RelayRoute::Search => {
                     let found = self.find_relay(host, to);
                     let id = found.map(|relay| self.machines[relay].id);
                     let way = self.process(host)?.detours.entry(node).or_default();
@@ -197,10 +197,10 @@ impl World {
     }
 
     fn find_relay(&self, host: Host, to: Host) -> Option<Host> {
-        (0..self.machines.len()).find(|relay| self.passes_on(host, *relay, to))
+        (0..self.machines.len()).find(|relay| self.can_relay(host, *relay, to))
     }
 
-    fn passes_on(&self, host: Host, relay: Host, to: Host) -> bool {
+    fn can_relay(&self, host: Host, relay: Host, to: Host) -> bool {
         let machine = &self.machines[relay];
         let is_up = machine.process.is_some() && machine.paused.is_none();
         let see = |a, b| self.reaches(a, b) && self.reaches(b, a);
@@ -228,7 +228,7 @@ impl World {
     }
 
     /// Sends a membership datagram.
-    pub fn throw(&mut self, host: Host, to: Peer, bytes: Bytes) {
+    pub fn send_datagram(&mut self, host: Host, to: Peer, bytes: Bytes) {
         let Some(other) = self.at.get(&to.node).copied() else {
             return;
         };
@@ -252,7 +252,7 @@ impl World {
             .as_ref()
             .is_none_or(|process| process.id != to)
         {
-            if !machine.is_dark {
+            if !machine.is_powered_off {
                 self.net.send(host, sender, Message::Refused(to));
             }
             return;
@@ -263,7 +263,7 @@ impl World {
             // release.
             let _ = process.node.handle_packet(from, bytes, now);
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Establishes the connection on the first message from a process.
@@ -278,7 +278,7 @@ impl World {
         };
         let (start, me) = (theirs.start, *theirs.node.membership().me());
         let now = self.now(host);
-        let far = self.net.far(host, other) * 2 + Duration::from_micros(500);
+        let far = self.net.extra_latency(host, other) * 2 + Duration::from_micros(500);
         let Some(process) = self.process(host) else {
             return;
         };
@@ -309,12 +309,14 @@ impl World {
             // Requests to this node are relayed.
             return;
         }
-        process.node.handle_closed(node, Evidence::Closed, now);
+        process
+            .node
+            .handle_closed(node, DisconnectReason::Closed, now);
         self.lost(host, node);
     }
 
     /// Times out connections that are cut in either direction.
-    pub fn close_dead_lines(&mut self, host: Host) {
+    pub fn close_dead_connections(&mut self, host: Host) {
         let Some(process) = &self.machines[host].process else {
             return;
         };
@@ -324,14 +326,14 @@ impl World {
             let is_cut = !self.reaches(host, other) || !self.reaches(other, host);
             let silent = self.silent.entry((host, node)).or_default();
             *silent = if is_cut { *silent + 1 } else { 0 };
-            if *silent > STREAM.as_secs() {
+            if *silent > STREAM_TIMEOUT.as_secs() {
                 *silent = 0;
                 self.disconnected(host, node);
             }
         }
     }
 
-    pub fn streamed(&mut self, host: Host, line: Line, message: Message) {
+    pub fn streamed(&mut self, host: Host, line: StreamEnvelope, message: Message) {
         let now = self.now(host);
         let (from, sender) = (line.from.0, self.at[&line.from.0]);
         if !line.is_relayed {
@@ -345,7 +347,7 @@ impl World {
         {
             if line.is_relayed {
                 self.lost(sender, line.to);
-            } else if !machine.is_dark
+            } else if !machine.is_powered_off
                 && self.machines[sender]
                     .process
                     .as_ref()
@@ -367,9 +369,11 @@ impl World {
             .is_none_or(|process| (process.id, process.start) != line.from);
         if is_old {
             // Messages from an exited process may still arrive, but need no response.
-            if let Message::Ask(_, ask @ Ask::Node(NodeRequest::StatusDelta(_))) = message {
-                self.answer(host, from, ask);
-                self.turn(host);
+            if let Message::RpcRequest(_, ask @ RpcRequest::Node(NodeRequest::StatusDelta(_))) =
+                message
+            {
+                self.handle_request(host, from, ask);
+                self.tick(host);
             }
             return;
         }
@@ -382,11 +386,11 @@ impl World {
                     process.writer.handle_frame(from, bytes);
                 }
             }
-            Message::Ask(call, ask) => {
-                let answer = self.answer(host, from, ask);
-                self.stream(host, from, Message::Answer(call, answer));
+            Message::RpcRequest(call, ask) => {
+                let answer = self.handle_request(host, from, ask);
+                self.stream(host, from, Message::RpcResponse(call, answer));
             }
-            Message::Answer(call, answer) => self.handle_answer(host, call, answer),
+            Message::RpcResponse(call, answer) => self.handle_response(host, call, answer),
             Message::Hop(request) => {
                 if request.entrance.0 == host {
                     self.fail(
@@ -405,22 +409,22 @@ impl World {
             | Message::Datagram(..)
             | Message::Refused(_)
             | Message::Stream(..)
-            | Message::Todo(..) => {}
+            | Message::SimTask(..) => {}
         }
-        self.turn(host);
+        self.tick(host);
     }
 
     /// Sends a call to another node.
-    pub fn ask(&mut self, host: Host, to: NodeId, ask: Ask, waits: Waits) {
-        self.ask_within(host, to, ask, waits, ANSWER);
+    pub fn submit_request(&mut self, host: Host, to: NodeId, ask: RpcRequest, waits: PendingCall) {
+        self.call_with_timeout(host, to, ask, waits, CALL_TIMEOUT);
     }
 
-    pub fn ask_within(
+    pub fn call_with_timeout(
         &mut self,
         host: Host,
         to: NodeId,
-        ask: Ask,
-        waits: Waits,
+        ask: RpcRequest,
+        waits: PendingCall,
         timeout: Duration,
     ) {
         self.count += 1;
@@ -430,37 +434,37 @@ impl World {
         };
         process.calls.insert(call, waits);
         let at = self.net.now().after(timeout);
-        self.later(host, at, Todo::Deadline(call));
-        self.stream(host, to, Message::Ask(call, ask));
+        self.later(host, at, SimTask::Deadline(call));
+        self.stream(host, to, Message::RpcRequest(call, ask));
     }
 
-    fn answer(&mut self, host: Host, from: NodeId, ask: Ask) -> Option<Answer> {
+    fn handle_request(&mut self, host: Host, from: NodeId, ask: RpcRequest) -> Option<RpcResponse> {
         let now = self.now(host);
         let process = self.process(host)?;
         Some(match ask {
-            Ask::Node(request) => {
+            RpcRequest::Node(request) => {
                 let epoch = match &request {
                     NodeRequest::StatusDelta(delta) => delta.epoch,
                     NodeRequest::RefreshStatus | NodeRequest::LeaseVotes(_) => 0,
                 };
                 let last = process.epochs.get(&from).copied().unwrap_or_default();
                 let before = (0 < epoch && epoch < last).then(|| process.status_of(from));
-                let answer = process.node.answer(from, request, now)?;
+                let answer = process.node.handle_request(from, request, now)?;
                 process.epochs.insert(from, epoch.max(last));
                 if before.is_some_and(|before| before != process.status_of(from)) {
                     let text =
                         format!("host {host} believes life {epoch} of {from} after life {last}");
                     self.fail("what a node says of itself never goes back", text);
                 }
-                Answer::Node(answer)
+                RpcResponse::Node(answer)
             }
-            Ask::Runs(source) => Answer::Runs(process.ledger(&source).cloned()),
-            Ask::Grant(source, id) => Answer::Granted(self.grants(host, &source, id)),
+            RpcRequest::Runs(source) => RpcResponse::Runs(process.run_history(&source).cloned()),
+            RpcRequest::Grant(source, id) => RpcResponse::Granted(self.grants(host, &source, id)),
         })
     }
 
     /// Handles an RPC response, or `None` if the call failed.
-    pub fn handle_answer(&mut self, host: Host, call: u64, answer: Option<Answer>) {
+    pub fn handle_response(&mut self, host: Host, call: u64, answer: Option<RpcResponse>) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
             return;
@@ -469,16 +473,16 @@ impl World {
             return;
         };
         match (waits, answer) {
-            (Waits::Node(number), answer) => {
+            (PendingCall::Node(number), answer) => {
                 let answer = match answer {
-                    Some(Answer::Node(answer)) => Some(answer),
+                    Some(RpcResponse::Node(answer)) => Some(answer),
                     _ => None,
                 };
-                process.node.handle_answer(number, answer, now);
+                process.node.handle_response(number, answer, now);
             }
-            (Waits::Runs(source), answer) => {
+            (PendingCall::Runs(source), answer) => {
                 let theirs = answer.and_then(|answer| {
-                    if let Answer::Runs(ledger) = answer {
+                    if let RpcResponse::Runs(ledger) = answer {
                         ledger
                     } else {
                         None
@@ -486,11 +490,11 @@ impl World {
                 });
                 self.work_schedule(host, &source, Input::Fetched(theirs));
             }
-            (Waits::Grant(source, id), answer) => {
-                let is_granted = matches!(answer, Some(Answer::Granted(true)));
+            (PendingCall::Grant(source, id), answer) => {
+                let is_granted = matches!(answer, Some(RpcResponse::Granted(true)));
                 self.work_schedule(host, &source, Input::Vote(id, is_granted));
             }
         }
-        self.turn(host);
+        self.tick(host);
     }
 }

@@ -3,12 +3,12 @@
 use maelstrom::crdt::writer::{Commit, Output};
 use maelstrom::crdt::{Key, Row};
 
+use super::simulation::Simulation;
 use super::wire::Message;
-use super::world::World;
 use crate::net::Host;
-use crate::registry::model::{self, Made};
+use crate::registry::model::{self, PendingWrite};
 
-impl World {
+impl Simulation {
     /// Writes rows on this host, as a request of an operator does. Returns true if the edit was
     /// acknowledged.
     pub fn write(&mut self, host: Host, rows: Vec<(Key, Option<Row>)>) -> bool {
@@ -54,14 +54,14 @@ impl World {
                     process.acknowledged += edits.len();
                     keys.iter().for_each(|key| self.define(host, key));
                 }
-                Output::Undone { keys, edits } => self.judge_undone(host, &keys, edits.len()),
+                Output::Undone { keys, edits } => self.check_undone(host, &keys, edits.len()),
             }
         }
         has_worked
     }
 
     /// Returns whether the commit is durable. A hung disk counts as a failed write.
-    fn commit(&mut self, host: Host, commit: &Commit<Vec<Made>>) -> bool {
+    fn commit(&mut self, host: Host, commit: &Commit<Vec<PendingWrite>>) -> bool {
         if self.machines[host].hangs.is_some() {
             self.seen.note("the disk hung");
             return false;
@@ -83,7 +83,7 @@ impl World {
         false
     }
 
-    fn judge_undone(&mut self, host: Host, keys: &[Key], edits: usize) {
+    fn check_undone(&mut self, host: Host, keys: &[Key], edits: usize) {
         if edits > 1 {
             self.seen.note("several edits were undone");
         }

@@ -7,11 +7,11 @@ use crate::base::time::Mono;
 
 /// Time a connection stays open after its instance begins to stop, so clients can finish their
 /// work.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The grace period of one connection.
 #[derive(Debug, Default)]
-pub struct Grace {
+pub struct GracePeriod {
     /// Start of the grace period. Reset by each frame of an event stream.
     since: Option<Mono>,
     /// Time at which the instance was first observed stopping.
@@ -19,7 +19,7 @@ pub struct Grace {
     frames: Option<u64>,
 }
 
-impl Grace {
+impl GracePeriod {
     /// Whether to close the connection now. Poll about once a second. `frames` is the number of
     /// frames an event stream has sent, or `None` for a WebSocket.
     ///
@@ -38,9 +38,9 @@ impl Grace {
             *self.stops_since.get_or_insert(now),
         );
         if endpoint.disconnects_now() {
-            frames.is_none() || now.since(stops_since) >= GRACE
+            frames.is_none() || now.since(stops_since) >= GRACE_PERIOD
         } else {
-            now.since(since) >= GRACE
+            now.since(since) >= GRACE_PERIOD
         }
     }
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
-use crate::observe::metrics::{Meter, Sums};
+use crate::observe::metrics::{Meter, MetricCounters};
 
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -129,7 +129,7 @@ impl Endpoint {
     }
 
     /// Acquires a permit for an existing sticky session, even if the instance is retiring.
-    pub fn try_acquire_again(&self) -> bool {
+    pub fn try_acquire_sticky(&self) -> bool {
         self.acquire_unless(CLOSED)
     }
 
@@ -160,7 +160,7 @@ impl Endpoint {
 
     /// Releases the claim on a job instance whose event was never delivered, so it can accept
     /// another.
-    pub fn give_back(&self) {
+    pub fn release_claim(&self) {
         self.is_taken.store(false, Ordering::Release);
     }
 
@@ -375,7 +375,7 @@ impl EndpointSet {
 
     /// Drains all meters, passing each fingerprint and its counters to `each`, and drops
     /// unreferenced meters.
-    pub fn take_sums(&self, mut each: impl FnMut(&str, Sums)) {
+    pub fn take_counters(&self, mut each: impl FnMut(&str, MetricCounters)) {
         let mut meters = self.meters.lock();
         meters.retain(|meter| {
             let is_held = Arc::strong_count(meter) > 1;
@@ -456,7 +456,7 @@ impl EndpointSet {
     ) -> Option<(Arc<Endpoint>, bool)> {
         let endpoint = self.find(instance)?;
         let is_connection = connections.is_some_and(|limit| endpoint.try_connect(limit));
-        let has_permit = is_connection || (self.waiting() == 0 && endpoint.try_acquire_again());
+        let has_permit = is_connection || (self.waiting() == 0 && endpoint.try_acquire_sticky());
         has_permit.then_some((endpoint, is_connection))
     }
 
@@ -477,7 +477,7 @@ impl EndpointSet {
         self.acquire_any(random).or_else(|| {
             let live = self.live.load();
             let mut live = live.iter().filter(|endpoint| !endpoint.is_ending());
-            let found = live.find(|endpoint| endpoint.try_acquire_again());
+            let found = live.find(|endpoint| endpoint.try_acquire_sticky());
             found.map(Arc::clone)
         })
     }

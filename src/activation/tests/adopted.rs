@@ -3,12 +3,12 @@
 use super::*;
 
 #[test]
-fn an_adopted_instance_answers_instead_of_a_new_one() {
-    let mut world = World::new(|_| {});
+fn adopted_instance_serves_without_new_start() {
+    let mut world = Harness::new(|_| {});
     let name: ComponentName = "api".parse().expect("a name");
     let id = InstanceId::new(&name, 9);
     let address = ([127, 0, 0, 1], 5).into();
-    world.fact(Fact::Found {
+    world.handle_input(ActivationInput::Found {
         id: id.clone(),
         fingerprint: "v1".into(),
         address,
@@ -18,7 +18,7 @@ fn an_adopted_instance_answers_instead_of_a_new_one() {
     });
     world.wait(1);
     assert!(world.starts().is_empty());
-    world.fact(Fact::Ready(id.clone()));
+    world.handle_input(ActivationInput::Ready(id.clone()));
     assert_eq!(
         world
             .grants()
@@ -29,12 +29,12 @@ fn an_adopted_instance_answers_instead_of_a_new_one() {
 }
 
 #[test]
-fn a_node_to_which_all_events_for_a_job_come_soon_takes_the_share_of_the_others() {
-    let mut world = World::new(|component| {
+fn node_receiving_all_job_events_takes_over_other_quotas() {
+    let mut world = Harness::new(|component| {
         component.kind = Kind::Job;
         component.concurrency = std::num::NonZeroU32::MIN;
     });
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 4,
         ..NodeTarget::default()
@@ -42,18 +42,18 @@ fn a_node_to_which_all_events_for_a_job_come_soon_takes_the_share_of_the_others(
     (0..9).for_each(|ticket| world.wait(ticket));
     assert_eq!(world.starts().len(), 1);
     world.now.mono = world.now.mono.after(Duration::from_secs(1));
-    world.fact(Fact::Tick);
-    world.fact(Fact::Tick);
+    world.handle_input(ActivationInput::Tick);
+    world.handle_input(ActivationInput::Tick);
     assert_eq!(world.starts().len(), 3);
 }
 
 #[test]
-fn one_event_for_a_job_starts_one_instance_even_if_the_plan_still_counts_an_ended_one() {
-    let mut world = World::new(|component| {
+fn job_event_starts_one_instance_despite_stale_plan() {
+    let mut world = Harness::new(|component| {
         component.kind = Kind::Job;
         component.concurrency = std::num::NonZeroU32::MIN;
     });
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,
         placed_total: 2,
         ..NodeTarget::default()
@@ -63,14 +63,14 @@ fn one_event_for_a_job_starts_one_instance_even_if_the_plan_still_counts_an_ende
 }
 
 #[test]
-fn an_adopted_job_gets_an_event_only_if_it_says_that_it_has_none() {
-    let mut world = World::new(|component| {
+fn adopted_job_gets_event_only_after_reporting_idle() {
+    let mut world = Harness::new(|component| {
         component.kind = Kind::Job;
         component.max_instances = std::num::NonZeroU32::MIN;
     });
     let name: ComponentName = "api".parse().expect("a name");
     let id = InstanceId::new(&name, 9);
-    world.fact(Fact::Found {
+    world.handle_input(ActivationInput::Found {
         id: id.clone(),
         fingerprint: "v1".into(),
         address: ([127, 0, 0, 1], 5).into(),
@@ -80,7 +80,7 @@ fn an_adopted_job_gets_an_event_only_if_it_says_that_it_has_none() {
     });
     world.wait(1);
     assert!(world.starts().is_empty() && world.grants().is_empty());
-    world.fact(Fact::Ready(id.clone()));
+    world.handle_input(ActivationInput::Ready(id.clone()));
     let granted = world.grants().pop();
     assert_eq!(
         granted.map(|(_, endpoint)| endpoint.instance.clone()),
@@ -90,9 +90,9 @@ fn an_adopted_job_gets_an_event_only_if_it_says_that_it_has_none() {
 
 #[test]
 fn an_adopted_job_without_an_event_is_stopped_if_its_definition_is_old() {
-    let mut world = World::new(|component| component.kind = Kind::Job);
+    let mut world = Harness::new(|component| component.kind = Kind::Job);
     let id = InstanceId::new(&"api".parse().expect("a name"), 9);
-    world.fact(Fact::Found {
+    world.handle_input(ActivationInput::Found {
         id: id.clone(),
         fingerprint: "v0".into(),
         address: ([127, 0, 0, 1], 5).into(),
@@ -101,6 +101,6 @@ fn an_adopted_job_without_an_event_is_stopped_if_its_definition_is_old() {
         used_until: Mono(0),
     });
     assert!(world.stops().is_empty(), "it may have one");
-    world.fact(Fact::Ready(id.clone()));
+    world.handle_input(ActivationInput::Ready(id.clone()));
     assert_eq!(world.stops(), [id]);
 }

@@ -3,10 +3,10 @@
 use super::*;
 
 /// Sets up two idle instances, the second one frozen.
-fn one_frozen_of_two() -> (World, [InstanceId; 2]) {
+fn one_frozen_of_two() -> (Harness, [InstanceId; 2]) {
     let (mut world, ids) = several(2, |_| {});
     let [first, second] = ids.try_into().expect("two");
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,
         warm: 1,
         placed_total: 2,
@@ -18,18 +18,18 @@ fn one_frozen_of_two() -> (World, [InstanceId; 2]) {
         _ => None,
     };
     let id = world.out.iter().find_map(frozen).expect("one is frozen");
-    world.fact(Fact::Frozen(id.clone(), Ok(())));
+    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
     world.out.clear();
     let other = if id == first { second } else { first };
     (world, [other, id])
 }
 
 #[test]
-fn a_client_comes_back_to_its_instance_even_if_that_is_frozen_and_another_is_free() {
+fn sticky_client_returns_to_frozen_instance_despite_free_one() {
     let (mut world, [_, frozen]) = one_frozen_of_two();
     world.wait_for(1, &frozen);
     assert!(world.grants().is_empty());
-    world.fact(Fact::Thawed(frozen.clone(), Ok(())));
+    world.handle_input(ActivationInput::Thawed(frozen.clone(), Ok(())));
     let grants = world.grants();
     assert_eq!(grants[0].1.instance, frozen);
     world.wait_for(2, &"api-gone0000".parse().expect("an id"));
@@ -54,7 +54,7 @@ fn a_client_whose_instance_is_full_takes_another_one_after_ten_seconds() {
 }
 
 #[test]
-fn an_instance_beyond_the_target_with_open_pages_takes_no_new_clients_and_ends_with_the_last() {
+fn surplus_instance_retires_until_last_connection_closes() {
     let (mut world, ids) = several(2, |_| {});
     let endpoints = Arc::clone(world.activation.endpoints());
     for id in &ids {
@@ -66,9 +66,9 @@ fn an_instance_beyond_the_target_with_open_pages_takes_no_new_clients_and_ends_w
     let live = endpoints.live();
     let retiring: Vec<_> = live.iter().filter(|one| one.is_retiring()).collect();
     assert_eq!(retiring.len(), 1);
-    assert!(!retiring[0].try_acquire() && retiring[0].try_acquire_again());
+    assert!(!retiring[0].try_acquire() && retiring[0].try_acquire_sticky());
     retiring[0].release(world.now.mono);
     retiring[0].disconnect(world.now.mono);
-    world.fact(Fact::Freed);
+    world.handle_input(ActivationInput::PermitReleased);
     assert_eq!(world.stops(), [retiring[0].instance.clone()]);
 }

@@ -3,14 +3,14 @@
 use super::*;
 
 #[test]
-fn a_changed_definition_starts_the_new_instance_before_the_old_one_goes() {
-    let (mut world, old) = World::warm(|_| {});
+fn update_starts_new_instance_before_stopping_old() {
+    let (mut world, old) = Harness::warm(|_| {});
     let held = world
         .activation
         .endpoints()
         .try_acquire(0)
         .expect("a permit");
-    world.fact(Fact::Define(component(|_| {}), "v2".into()));
+    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     let new = world.starts().pop().expect("a start");
     assert!(
         world
@@ -30,20 +30,20 @@ fn a_changed_definition_starts_the_new_instance_before_the_old_one_goes() {
     assert!(world.stops().is_empty(), "it still holds two events");
     held.release(world.now.mono);
     held.release(world.now.mono);
-    world.fact(Fact::Freed);
+    world.handle_input(ActivationInput::PermitReleased);
     assert_eq!(world.stops(), [old]);
 }
 
 #[test]
-fn what_ends_on_an_old_instance_does_not_wake_the_new_one() {
-    let (mut world, _) = World::warm(|_| {});
+fn draining_requests_do_not_thaw_new_instance() {
+    let (mut world, _) = Harness::warm(|_| {});
     let held = world
         .activation
         .endpoints()
         .try_acquire(0)
         .expect("a permit");
     let soon = Duration::from_secs(2);
-    world.fact(Fact::Define(
+    world.handle_input(ActivationInput::Define(
         component(|c| c.freeze_after = Some(soon)),
         "v2".into(),
     ));
@@ -52,7 +52,7 @@ fn what_ends_on_an_old_instance_does_not_wake_the_new_one() {
     world.pass(soon * 2);
     assert!(world.freezes(), "{:?}", world.out);
     world.out.clear();
-    world.fact(Fact::Frozen(new, Ok(())));
+    world.handle_input(ActivationInput::Frozen(new, Ok(())));
     world.pass(soon);
     assert!(!world.thaws(), "{:?}", world.out);
     assert_eq!(held.in_flight(), 1);
@@ -60,12 +60,12 @@ fn what_ends_on_an_old_instance_does_not_wake_the_new_one() {
 
 #[test]
 fn a_changed_definition_that_does_not_start_leaves_the_old_instance_serving() {
-    let (mut world, old) = World::warm(|_| {});
-    world.fact(Fact::Define(component(|_| {}), "v2".into()));
+    let (mut world, old) = Harness::warm(|_| {});
+    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     for _ in 0..5 {
         for id in world.starts() {
             let reason = "no such image".to_owned();
-            world.fact(Fact::StartFailed {
+            world.handle_input(ActivationInput::StartFailed {
                 id,
                 phase: Phase::Pull,
                 reason,
@@ -86,8 +86,8 @@ fn a_changed_definition_that_does_not_start_leaves_the_old_instance_serving() {
 
 #[test]
 fn with_stop_first_two_instances_never_run_at_once() {
-    let (mut world, old) = World::warm(|_| {});
-    world.fact(Fact::Define(
+    let (mut world, old) = Harness::warm(|_| {});
+    world.handle_input(ActivationInput::Define(
         component(|c| c.restart_order = RestartOrder::StopFirst),
         "v2".into(),
     ));
@@ -95,31 +95,31 @@ fn with_stop_first_two_instances_never_run_at_once() {
     assert_eq!(world.stops(), std::slice::from_ref(&old));
     world.wait(5);
     assert!(world.starts().is_empty(), "the old one is not gone yet");
-    world.fact(Fact::Stopped(old, Ok(())));
+    world.handle_input(ActivationInput::Stopped(old, Ok(())));
     assert_eq!(world.starts().len(), 1);
 }
 
 #[test]
-fn a_removed_component_refuses_who_waits_and_leaves_nothing() {
-    let (mut world, id) = World::warm(|c| c.concurrency = std::num::NonZeroU32::MIN);
-    world.fact(Fact::Remove);
+fn removed_component_rejects_queued_events_and_cleans_up() {
+    let (mut world, id) = Harness::warm(|c| c.concurrency = std::num::NonZeroU32::MIN);
+    world.handle_input(ActivationInput::Remove);
     assert_eq!(world.stops(), std::slice::from_ref(&id));
     world.wait(3);
     assert!(matches!(
-        world.refusals()[..],
+        world.rejections()[..],
         [(3, Failure::NoComponent(_))]
     ));
-    world.fact(Fact::Stopped(id, Ok(())));
+    world.handle_input(ActivationInput::Stopped(id, Ok(())));
     assert!(world.activation.is_gone());
 }
 
 #[test]
-fn an_old_instance_serves_its_open_pages_until_they_are_closed_and_new_clients_get_the_new_one() {
-    let (mut world, old) = World::warm(|_| {});
+fn old_instance_keeps_open_connections_while_new_clients_use_new_one() {
+    let (mut world, old) = Harness::warm(|_| {});
     let endpoints = Arc::clone(world.activation.endpoints());
     let endpoint = endpoints.find(&old).expect("it is ready");
     assert!(endpoint.try_connect(10));
-    world.fact(Fact::Define(component(|_| {}), "v2".into()));
+    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     world.target(1, 0);
     let new = world.starts().pop().expect("a successor");
     world.up(&new);
@@ -127,10 +127,10 @@ fn an_old_instance_serves_its_open_pages_until_they_are_closed_and_new_clients_g
     assert!(world.stops().is_empty() && !endpoint.try_connect(10));
     let granted = endpoints.try_acquire(0).expect("the new one is free");
     assert_eq!(granted.instance, new);
-    let again = endpoints.find(&old).filter(|one| one.try_acquire_again());
+    let again = endpoints.find(&old).filter(|one| one.try_acquire_sticky());
     again.expect("its page comes back").release(world.now.mono);
     endpoint.disconnect(world.now.mono);
-    world.fact(Fact::Freed);
+    world.handle_input(ActivationInput::PermitReleased);
     assert_eq!(world.stops(), std::slice::from_ref(&old));
     assert!(endpoints.find(&old).is_none());
 }
@@ -138,7 +138,7 @@ fn an_old_instance_serves_its_open_pages_until_they_are_closed_and_new_clients_g
 #[test]
 fn old_instances_go_one_by_one_as_new_ones_take_over() {
     let (mut world, old) = several(3, |_| {});
-    world.fact(Fact::Define(component(|_| {}), "v2".into()));
+    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     let new = world.starts();
     assert!(new.len() == 3 && world.stops().is_empty());
     for (index, id) in new.iter().enumerate() {
@@ -152,13 +152,13 @@ fn old_instances_go_one_by_one_as_new_ones_take_over() {
 }
 
 #[test]
-fn an_old_instance_that_is_unused_goes_and_is_not_counted_as_a_new_one() {
+fn idle_old_instance_stops_and_does_not_count_as_current() {
     let (mut world, old) = several(1, |component| {
         component.idle_timeout = Duration::from_secs(5)
     });
     world.pass(Duration::from_secs(6));
     assert!(world.stops().is_empty(), "it is wanted");
-    world.fact(Fact::Define(
+    world.handle_input(ActivationInput::Define(
         component(|new| new.idle_timeout = Duration::from_secs(5)),
         "v2".into(),
     ));
@@ -168,7 +168,7 @@ fn an_old_instance_that_is_unused_goes_and_is_not_counted_as_a_new_one() {
 }
 
 #[test]
-fn before_its_turn_a_node_keeps_its_old_instances_and_starts_no_new_ones() {
+fn held_rollout_keeps_old_instances_and_starts_none() {
     let (mut world, old) = several(2, |_| {});
     let target = NodeTarget {
         count: 2,
@@ -176,10 +176,10 @@ fn before_its_turn_a_node_keeps_its_old_instances_and_starts_no_new_ones() {
         keep_old: true,
         ..NodeTarget::default()
     };
-    world.fact(Fact::SetTarget(target));
-    world.fact(Fact::Define(component(|_| {}), "v2".into()));
+    world.handle_input(ActivationInput::SetTarget(target));
+    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     assert!(world.starts().is_empty() && world.stops().is_empty());
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         keep_old: false,
         ..target
     }));
@@ -187,7 +187,7 @@ fn before_its_turn_a_node_keeps_its_old_instances_and_starts_no_new_ones() {
 }
 
 #[test]
-fn a_new_definition_waits_until_the_plan_knows_it() {
+fn new_definition_waits_for_updated_plan() {
     let (mut world, _) = several(1, |_| {});
     let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes());
     let target = NodeTarget {
@@ -196,10 +196,10 @@ fn a_new_definition_waits_until_the_plan_knows_it() {
         fingerprint_hash: of("v1"),
         ..NodeTarget::default()
     };
-    world.fact(Fact::SetTarget(target));
-    world.fact(Fact::Define(component(|_| {}), "v2".into()));
+    world.handle_input(ActivationInput::SetTarget(target));
+    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     assert!(world.starts().is_empty() && world.stops().is_empty());
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         fingerprint_hash: of("v2"),
         ..target
     }));
@@ -207,43 +207,50 @@ fn a_new_definition_waits_until_the_plan_knows_it() {
 }
 
 #[test]
-fn an_exclusive_instance_is_not_started_while_another_still_stops_whatever_the_plan_knows() {
-    let (mut world, old) = World::warm(|c| c.restart_order = RestartOrder::StopFirst);
+fn exclusive_instance_never_starts_while_another_is_stopping() {
+    let (mut world, old) = Harness::warm(|c| c.restart_order = RestartOrder::StopFirst);
     let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes()).max(1);
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,
         fingerprint_hash: of("v1"),
         ..NodeTarget::default()
     }));
-    world.fact(Fact::Suspect(old.clone()));
+    world.handle_input(ActivationInput::Suspect(old.clone()));
     for _ in 0..3 {
-        world.fact(Fact::Checked(old.clone(), Err("no answer".into())));
+        world.handle_input(ActivationInput::Checked(
+            old.clone(),
+            Err("no answer".into()),
+        ));
     }
     assert_eq!(
         world.stops(),
         std::slice::from_ref(&old),
         "it is sick and goes"
     );
-    world.fact(Fact::Define(
+    world.handle_input(ActivationInput::Define(
         component(|c| c.restart_order = RestartOrder::StopFirst),
         "v2".into(),
     ));
     assert!(world.starts().is_empty(), "the old one is not gone yet");
-    world.fact(Fact::Stopped(old, Ok(())));
+    world.handle_input(ActivationInput::Stopped(old, Ok(())));
     assert_eq!(world.starts().len(), 1);
 }
 
 #[test]
 fn an_old_instance_becomes_the_standby_unless_it_is_frozen() {
     for is_frozen in [false, true] {
-        let (mut world, old) = World::warm(|_| {});
-        world.activation.endpoints().meter("v1").note_visitor();
+        let (mut world, old) = Harness::warm(|_| {});
+        world
+            .activation
+            .endpoints()
+            .meter("v1")
+            .record_client_traffic();
         if is_frozen {
             world.pass(Duration::from_secs(31));
             assert!(world.freezes());
         }
-        world.fact(Fact::Define(component(|_| {}), "v2".into()));
+        world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
         world.wait(1);
         let new = world.starts().pop().expect("a start");
         world.up(&new);

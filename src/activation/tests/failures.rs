@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use super::*;
 
 #[test]
-fn a_failed_start_answers_all_who_wait_with_the_reason_and_the_last_lines() {
-    let mut world = World::new(|_| {});
+fn failed_start_rejects_queued_events_with_reason_and_log_tail() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     world.wait(2);
     let id = world.starts().pop().expect("a start");
     let log = vec!["no such file: config.json".to_owned()];
-    world.fact(Fact::Exited {
+    world.handle_input(ActivationInput::Exited {
         id: id.clone(),
         how: "exited with code 3".into(),
         is_success: false,
         log: log.clone(),
     });
-    let refusals = world.refusals();
+    let refusals = world.rejections();
     assert_eq!(refusals.len(), 2);
     match &refusals[0].1 {
         Failure::NotStarted {
@@ -28,37 +28,37 @@ fn a_failed_start_answers_all_who_wait_with_the_reason_and_the_last_lines() {
         }
         other => panic!("{other}"),
     }
-    world.fact(Fact::StartFailed {
+    world.handle_input(ActivationInput::StartFailed {
         id,
         phase: Phase::Ready,
         reason: "late".into(),
         log: Vec::new(),
     });
-    assert!(world.refusals().is_empty(), "a ticket is answered once");
+    assert!(world.rejections().is_empty(), "a ticket is answered once");
 }
 
 #[test]
-fn an_instance_that_never_becomes_ready_is_stopped_and_its_end_changes_no_answer() {
-    let mut world = World::new(|_| {});
+fn never_ready_instance_is_stopped_and_its_exit_keeps_the_error() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     let id = world.starts().pop().expect("a start");
-    world.fact(Fact::Started(
+    world.handle_input(ActivationInput::Started(
         id.clone(),
         ([127, 0, 0, 1], 1).into(),
         "1".into(),
     ));
     let reason = "nothing accepts connections".to_owned();
-    world.fact(Fact::StartFailed {
+    world.handle_input(ActivationInput::StartFailed {
         id: id.clone(),
         phase: Phase::Ready,
         reason,
         log: Vec::new(),
     });
     assert!(
-        matches!(&world.refusals()[..], [(1, Failure::NotStarted { reason, .. })] if reason.contains("accepts"))
+        matches!(&world.rejections()[..], [(1, Failure::NotStarted { reason, .. })] if reason.contains("accepts"))
     );
     assert_eq!(world.stops(), std::slice::from_ref(&id));
-    world.fact(Fact::Exited {
+    world.handle_input(ActivationInput::Exited {
         id,
         how: "killed by signal 15".into(),
         is_success: false,
@@ -74,15 +74,15 @@ fn an_instance_that_never_becomes_ready_is_stopped_and_its_end_changes_no_answer
 }
 
 #[test]
-fn starts_that_keep_failing_are_spaced_out_and_events_meanwhile_are_refused_with_the_reason() {
-    let mut world = World::new(|_| {});
+fn repeated_start_failures_back_off_and_fail_fast() {
+    let mut world = Harness::new(|_| {});
     let mut failures = 0;
     for round in 0..8 {
         world.wait(round);
         for id in world.starts() {
             failures += 1;
             let reason = "no such image".to_owned();
-            world.fact(Fact::StartFailed {
+            world.handle_input(ActivationInput::StartFailed {
                 id,
                 phase: Phase::Pull,
                 reason,
@@ -92,21 +92,21 @@ fn starts_that_keep_failing_are_spaced_out_and_events_meanwhile_are_refused_with
         world.pass(Duration::from_millis(300));
     }
     assert!((2..=5).contains(&failures), "{failures} starts in 2.4 s");
-    assert!(world.refusals().len() >= 7);
+    assert!(world.rejections().len() >= 7);
     world.pass(Duration::from_secs(40));
     world.wait(99);
     assert_eq!(world.starts().len(), 1, "tried again after the wait");
 }
 
 #[test]
-fn starts_without_a_runtime_are_spaced_out_too_and_are_not_held_against_the_definition() {
-    let mut world = World::new(|_| {});
+fn runtime_outage_backs_off_without_counting_against_definition() {
+    let mut world = Harness::new(|_| {});
     let mut tries = 0;
     for round in 0..8 {
         world.wait(round);
         for id in world.starts() {
             tries += 1;
-            world.fact(Fact::NoRuntime(
+            world.handle_input(ActivationInput::NoRuntime(
                 id,
                 Phase::Start,
                 "Docker does not answer".to_owned(),
@@ -125,59 +125,59 @@ fn starts_without_a_runtime_are_spaced_out_too_and_are_not_held_against_the_defi
 }
 
 #[test]
-fn what_keeps_a_start_from_ending_is_shown_until_it_ends_and_is_no_failure() {
-    let mut world = World::new(|_| {});
+fn blocked_start_is_reported_but_not_counted_as_failure() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     let id = world.starts().pop().expect("a start");
     let address = ([127, 0, 0, 1], 1).into();
-    world.fact(Fact::Started(id.clone(), address, "1".into()));
+    world.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
     let reason = "the program listens on port 8000".to_owned();
-    world.fact(Fact::Obstacle(id.clone(), reason.clone()));
+    world.handle_input(ActivationInput::NotReady(id.clone(), reason.clone()));
     let problem = world.activation.problem().map(|one| one.reason.clone());
     assert_eq!((problem, world.activation.failures()), (Some(reason), 0));
-    world.fact(Fact::Ready(id));
+    world.handle_input(ActivationInput::Ready(id));
     assert_eq!(world.activation.problem(), None);
 }
 
 #[test]
-fn a_start_that_was_given_up_for_a_better_one_refuses_nobody() {
-    let mut world = World::new(|_| {});
+fn superseded_start_rejects_no_events() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     let id = world.starts().pop().expect("a start");
-    world.fact(Fact::Stopped(id.clone(), Ok(())));
-    assert!(world.refusals().is_empty());
+    world.handle_input(ActivationInput::Stopped(id.clone(), Ok(())));
+    assert!(world.rejections().is_empty());
     let again = world.starts();
     assert!(again.len() == 1 && again[0] != id);
     assert_eq!(world.activation.failures(), 0);
 }
 
 #[test]
-fn nobody_waits_for_an_instance_that_no_event_can_reach() {
-    let mut world = World::new(|_| {});
+fn unreachable_instance_fails_fast() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     let id = world.starts().pop().expect("a start");
     let address = ([127, 0, 0, 1], 1).into();
-    world.fact(Fact::Started(id.clone(), address, "1".into()));
+    world.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
     let reason = "the program listens inside its container".to_owned();
-    world.fact(Fact::Unreachable(id.clone(), reason.clone()));
+    world.handle_input(ActivationInput::Unreachable(id.clone(), reason.clone()));
     world.wait(2);
     let is_told = |failure: &Failure| matches!(failure, Failure::NotStarted { reason: told, .. } if *told == reason);
-    let refused = world.refusals();
+    let refused = world.rejections();
     assert_eq!(refused.len(), 2);
     assert!(refused.iter().all(|(_, failure)| is_told(failure)));
     // A database may be unreachable during first-time initialization.
-    world.fact(Fact::Ready(id));
+    world.handle_input(ActivationInput::Ready(id));
     world.wait(3);
-    assert!(world.refusals().is_empty());
+    assert!(world.rejections().is_empty());
 }
 
 #[test]
-fn an_instance_that_worked_ends_a_row_of_failures() {
-    let mut world = World::new(|_| {});
+fn healthy_instance_resets_failure_count() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     let id = world.starts().pop().expect("a start");
     let reason = "no such image".to_owned();
-    world.fact(Fact::StartFailed {
+    world.handle_input(ActivationInput::StartFailed {
         id,
         phase: Phase::Pull,
         reason,
@@ -187,14 +187,14 @@ fn an_instance_that_worked_ends_a_row_of_failures() {
     world.pass(Duration::from_secs(1));
     world.wait(2);
     let id = world.starts().pop().expect("another start");
-    world.fact(Fact::Started(
+    world.handle_input(ActivationInput::Started(
         id.clone(),
         ([127, 0, 0, 1], 1).into(),
         "1".into(),
     ));
-    world.fact(Fact::Ready(id.clone()));
+    world.handle_input(ActivationInput::Ready(id.clone()));
     world.pass(Duration::from_secs(11));
-    world.fact(Fact::Exited {
+    world.handle_input(ActivationInput::Exited {
         id,
         how: "exited with code 1".into(),
         is_success: false,
@@ -205,9 +205,9 @@ fn an_instance_that_worked_ends_a_row_of_failures() {
 
 #[test]
 fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
-    let (mut world, unhealthy) = World::warm(|c| c.max_instances = std::num::NonZeroU32::MIN);
+    let (mut world, unhealthy) = Harness::warm(|c| c.max_instances = std::num::NonZeroU32::MIN);
     for _ in 0..3 {
-        world.fact(Fact::Checked(
+        world.handle_input(ActivationInput::Checked(
             unhealthy.clone(),
             Err("GET / answered 500".into()),
         ));
@@ -223,7 +223,7 @@ fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
                 endpoint.instance == unhealthy
             })
     );
-    world.fact(Fact::StartFailed {
+    world.handle_input(ActivationInput::StartFailed {
         id: new,
         phase: Phase::Ready,
         reason: "500".into(),
@@ -240,22 +240,25 @@ fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
 }
 
 #[test]
-fn a_stuck_instance_is_given_up_and_does_not_keep_its_successor_waiting() {
+fn stuck_instance_does_not_block_its_replacement() {
     for (is_busy, waits) in [(false, 30), (true, 60)] {
         let (mut world, stuck) =
-            World::warm(|component| component.restart_order = RestartOrder::StopFirst);
+            Harness::warm(|component| component.restart_order = RestartOrder::StopFirst);
         let endpoint = world.activation.endpoints().try_acquire(0);
         let endpoint = endpoint.expect("a permit");
         world.pass(Duration::from_secs(20));
         let processor = Duration::from_secs(if is_busy { 15 } else { 0 });
-        let usage = Usage {
+        let usage = ResourceUsage {
             processor,
             memory: 0,
         };
-        world.fact(Fact::Used(stuck.clone(), usage));
+        world.handle_input(ActivationInput::UsageSampled(stuck.clone(), usage));
         assert!(!endpoint.is_given_up());
         for _ in 0..3 {
-            world.fact(Fact::Checked(stuck.clone(), Err("no answer".into())));
+            world.handle_input(ActivationInput::Checked(
+                stuck.clone(),
+                Err("no answer".into()),
+            ));
         }
         assert!(endpoint.is_given_up() && endpoint.is_closed());
         world.pass(Duration::from_secs(waits - 1));
@@ -263,7 +266,7 @@ fn a_stuck_instance_is_given_up_and_does_not_keep_its_successor_waiting() {
         world.pass(Duration::from_secs(2));
         assert_eq!(world.stops(), std::slice::from_ref(&stuck));
         assert!(world.starts().is_empty(), "never two at once");
-        world.fact(Fact::Stopped(stuck, Ok(())));
+        world.handle_input(ActivationInput::Stopped(stuck, Ok(())));
         world.wait(1);
         assert_eq!(world.starts().len(), 1);
     }
@@ -272,12 +275,15 @@ fn a_stuck_instance_is_given_up_and_does_not_keep_its_successor_waiting() {
 #[test]
 fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
     let (world, ids) = &mut several(2, |_| {});
-    let fail = |world: &mut World, id: &InstanceId| {
+    let fail = |world: &mut Harness, id: &InstanceId| {
         for _ in 0..3 {
-            world.fact(Fact::Checked(id.clone(), Err("no answer".into())));
+            world.handle_input(ActivationInput::Checked(
+                id.clone(),
+                Err("no answer".into()),
+            ));
         }
     };
-    let used = |world: &World| {
+    let used = |world: &Harness| {
         let mut used = BTreeSet::new();
         for random in 0..20 {
             let endpoint = world.activation.endpoints().acquire_waiting(random);

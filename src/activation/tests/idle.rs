@@ -4,22 +4,22 @@ use super::*;
 
 #[test]
 fn an_unused_instance_freezes_then_stops() {
-    let (mut world, id) = World::warm(|_| {});
+    let (mut world, id) = Harness::warm(|_| {});
     world.pass(Duration::from_secs(29));
     assert_eq!(world.states(), [InstanceState::Ready]);
-    world.fact(Fact::Checked(id.clone(), Ok(())));
+    world.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
     world.pass(Duration::from_secs(2));
     assert!(world.freezes(), "{:?}", world.out);
     assert!(
         world.activation.endpoints().try_acquire(0).is_none(),
         "closed before it freezes"
     );
-    world.fact(Fact::Frozen(id.clone(), Ok(())));
+    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
     world.pass(Duration::from_secs(260));
     assert!(world.stops().is_empty());
     world.pass(Duration::from_secs(15));
     assert_eq!(world.stops(), std::slice::from_ref(&id));
-    world.fact(Fact::Stopped(id, Ok(())));
+    world.handle_input(ActivationInput::Stopped(id, Ok(())));
     assert!(world.states().is_empty());
     assert_eq!(
         world.activation.poll_timeout(),
@@ -30,32 +30,32 @@ fn an_unused_instance_freezes_then_stops() {
 
 #[test]
 fn an_event_thaws_a_frozen_instance_rather_than_starting_another() {
-    let (mut world, id) = World::warm(|_| {});
+    let (mut world, id) = Harness::warm(|_| {});
     world.pass(Duration::from_secs(31));
-    world.fact(Fact::Frozen(id.clone(), Ok(())));
+    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
     world.wait(7);
     assert!(world.starts().is_empty());
     assert!(world.thaws());
-    world.fact(Fact::Thawed(id, Ok(())));
+    world.handle_input(ActivationInput::Thawed(id, Ok(())));
     assert_eq!(world.grants().len(), 1);
 }
 
 #[test]
-fn a_frozen_instance_wakes_to_take_over_from_one_that_has_its_place_here() {
-    let (mut world, id) = World::warm(|_| {});
+fn frozen_instance_thaws_to_take_over_from_remote_instance() {
+    let (mut world, id) = Harness::warm(|_| {});
     world.target(1, 0);
     world.pass(Duration::from_secs(31));
-    world.fact(Fact::Frozen(id.clone(), Ok(())));
+    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
     world.out.clear();
     // Another node serves with an old definition until this one is ready.
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,
         serving_elsewhere: 1,
         ..NodeTarget::default()
     }));
     assert!(world.thaws(), "{:?}", world.out);
-    world.fact(Fact::Thawed(id, Ok(())));
+    world.handle_input(ActivationInput::Thawed(id, Ok(())));
     world.out.clear();
     world.pass(Duration::from_secs(60));
     assert_eq!(
@@ -69,20 +69,20 @@ fn a_frozen_instance_wakes_to_take_over_from_one_that_has_its_place_here() {
 }
 
 #[test]
-fn an_event_that_comes_while_the_instance_freezes_is_answered_by_it() {
-    let (mut world, id) = World::warm(|_| {});
+fn event_arriving_during_freeze_is_served_by_same_instance() {
+    let (mut world, id) = Harness::warm(|_| {});
     world.pass(Duration::from_secs(31));
     world.wait(7);
-    world.fact(Fact::Frozen(id.clone(), Ok(())));
+    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
     assert!(world.thaws());
-    world.fact(Fact::Thawed(id, Ok(())));
+    world.handle_input(ActivationInput::Thawed(id, Ok(())));
     assert_eq!(world.grants().len(), 1);
     assert!(world.starts().is_empty());
 }
 
 #[test]
 fn an_open_stream_keeps_its_instance_warm() {
-    let (mut world, id) = World::warm(|_| {});
+    let (mut world, id) = Harness::warm(|_| {});
     let endpoint = world
         .activation
         .endpoints()
@@ -90,18 +90,18 @@ fn an_open_stream_keeps_its_instance_warm() {
         .expect("a permit");
     for _ in 0..100 {
         world.pass(Duration::from_secs(10));
-        world.fact(Fact::Checked(id.clone(), Ok(())));
+        world.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
     }
     assert_eq!(world.states(), [InstanceState::Ready]);
     endpoint.release(world.now.mono);
-    world.fact(Fact::Freed);
+    world.handle_input(ActivationInput::PermitReleased);
     world.pass(Duration::from_secs(31));
     assert!(world.freezes());
 }
 
 #[test]
-fn an_instance_that_events_need_beside_another_is_not_frozen_again_and_again() {
-    let mut world = World::new(|c| {
+fn needed_instance_is_not_refrozen_repeatedly() {
+    let mut world = Harness::new(|c| {
         c.concurrency = std::num::NonZeroU32::new(10).expect("not zero");
         c.concurrency_target = std::num::NonZeroU32::new(2).expect("not zero");
     });
@@ -139,8 +139,8 @@ fn an_instance_that_events_need_beside_another_is_not_frozen_again_and_again() {
 }
 
 #[test]
-fn what_is_always_warm_is_started_without_demand_and_never_frozen() {
-    let mut world = World::new(|c| c.min_instances = 2);
+fn warm_minimum_starts_without_demand_and_never_freezes() {
+    let mut world = Harness::new(|c| c.min_instances = 2);
     world.target(2, 2);
     let ids = world.starts();
     assert_eq!(ids.len(), 2);
@@ -150,14 +150,14 @@ fn what_is_always_warm_is_started_without_demand_and_never_frozen() {
     for _ in 0..100 {
         world.pass(Duration::from_secs(10));
         for id in &ids {
-            world.fact(Fact::Checked(id.clone(), Ok(())));
+            world.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
         }
     }
     assert_eq!(world.states(), [InstanceState::Ready, InstanceState::Ready]);
 }
 
 #[test]
-fn what_computes_is_not_stopped_as_idle_for_a_day_at_most() {
+fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
     let seconds = Duration::from_secs;
     let (mut world, ids) = several(1, |component| {
         (component.freeze_after, component.idle_timeout) = (None, seconds(60));
@@ -167,11 +167,11 @@ fn what_computes_is_not_stopped_as_idle_for_a_day_at_most() {
     for step in 1..20_000_u32 {
         world.pass(seconds(10));
         spent += seconds(if step < 30 { 2 } else { 0 });
-        let usage = Usage {
+        let usage = ResourceUsage {
             processor: spent,
             memory: 1,
         };
-        world.fact(Fact::Used(ids[0].clone(), usage));
+        world.handle_input(ActivationInput::UsageSampled(ids[0].clone(), usage));
         if world.stops().contains(&ids[0]) {
             stopped_after = Some(step);
             break;
@@ -198,12 +198,12 @@ fn instances_beyond_the_target_stop_only_when_they_are_not_needed_and_the_least_
         .expect("it is live");
     assert!(busy.try_acquire());
     // The component is rescheduled to another node, which has no serving instance yet.
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 3,
         ..NodeTarget::default()
     }));
     assert!(world.stops().is_empty(), "{:?}", world.states());
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 3,
         serving_elsewhere: 2,
         ..NodeTarget::default()
@@ -213,19 +213,19 @@ fn instances_beyond_the_target_stop_only_when_they_are_not_needed_and_the_least_
         stopped.len() == 2 && !stopped.contains(&ids[1]),
         "{stopped:?}"
     );
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 3,
         serving_elsewhere: 3,
         ..NodeTarget::default()
     }));
     assert!(world.stops().is_empty(), "it has an event");
     busy.release(world.now.mono);
-    world.fact(Fact::Freed);
+    world.handle_input(ActivationInput::PermitReleased);
     assert_eq!(world.stops(), [ids[1].clone()]);
 }
 
 #[test]
-fn what_nobody_wants_any_more_stays_for_its_idle_timeout_unless_the_node_is_to_be_empty() {
+fn unplanned_instance_stays_until_idle_timeout_unless_node_drains() {
     let (mut world, ids) = several(2, |c| c.freeze_after = None);
     world.target(0, 0);
     world.pass(Duration::from_secs(299));
@@ -233,7 +233,7 @@ fn what_nobody_wants_any_more_stays_for_its_idle_timeout_unless_the_node_is_to_b
     world.pass(Duration::from_secs(2));
     assert_eq!(world.stops().len(), 2);
     let (mut world, _) = several(2, |_| {});
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         draining: true,
         ..NodeTarget::default()
     }));

@@ -3,14 +3,14 @@
 use super::*;
 
 /// A strict singleton that is placed here and has a lease for five seconds.
-fn strict() -> (World, InstanceId) {
-    let mut world = World::new(strictly);
+fn strict() -> (Harness, InstanceId) {
+    let mut world = Harness::new(strictly);
     world.target(1, 0);
     assert!(
         world.starts().is_empty() && world.claims() == [true],
         "it asks first"
     );
-    world.fact(Fact::LeaseExtended(
+    world.handle_input(ActivationInput::LeaseExtended(
         world.now.mono.after(Duration::from_secs(5)),
     ));
     let id = world.starts().pop().expect("a start");
@@ -24,7 +24,7 @@ fn strictly(component: &mut Component) {
     component.restart_order = RestartOrder::StopFirst;
 }
 
-impl World {
+impl Harness {
     fn claims(&mut self) -> Vec<bool> {
         let claims = self.out.iter().filter_map(|effect| match effect {
             Effect::RequestLease(is_claimed) => Some(*is_claimed),
@@ -38,37 +38,35 @@ impl World {
 }
 
 #[test]
-fn an_event_alone_starts_no_strict_singleton_and_is_refused_with_a_reason_where_too_few_nodes_are_seen()
- {
-    let mut world = World::new(strictly);
+fn event_alone_starts_no_strict_singleton_and_is_rejected_without_quorum() {
+    let mut world = Harness::new(strictly);
     world.wait(1);
-    world.fact(Fact::LeaseExtended(
+    world.handle_input(ActivationInput::LeaseExtended(
         world.now.mono.after(Duration::from_secs(5)),
     ));
     assert!(
         world.starts().is_empty() && world.claims().is_empty(),
         "the plan has no place for it here"
     );
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         lacks_majority: true,
         ..NodeTarget::default()
     }));
-    let refused = world.refusals();
+    let refused = world.rejections();
     assert!(
         matches!(&refused[..], [(1, Failure::Nowhere { reason, .. })] if reason.contains("half of the nodes"))
     );
     world.wait(2);
-    assert_eq!(world.refusals().len(), 1, "and so does who comes later");
+    assert_eq!(world.rejections().len(), 1, "and so does who comes later");
 }
 
 #[test]
-fn a_strict_singleton_whose_lease_has_ended_is_stopped_soon_even_if_busy_and_wants_the_lease_until_it_is_gone()
- {
+fn lease_expiry_stops_busy_singleton_and_lease_is_requested_until_exit() {
     let (mut world, id) = strict();
     world.wait(1);
     assert_eq!(world.grants().len(), 1, "it has an event");
     world.pass(Duration::from_secs(4));
-    world.fact(Fact::LeaseExtended(
+    world.handle_input(ActivationInput::LeaseExtended(
         world.now.mono.after(Duration::from_secs(5)),
     ));
     world.pass(Duration::from_secs(4));
@@ -88,18 +86,18 @@ fn a_strict_singleton_whose_lease_has_ended_is_stopped_soon_even_if_busy_and_wan
         world.notes
     );
     assert!(world.claims().is_empty() && world.starts().is_empty());
-    world.fact(Fact::Stopped(id, Ok(())));
+    world.handle_input(ActivationInput::Stopped(id, Ok(())));
     assert!(world.starts().is_empty(), "still without consent");
-    world.fact(Fact::LeaseExtended(
+    world.handle_input(ActivationInput::LeaseExtended(
         world.now.mono.after(Duration::from_secs(5)),
     ));
     assert_eq!(world.starts().len(), 1);
 }
 
 #[test]
-fn a_strict_singleton_leaves_a_place_that_is_not_its_own_before_it_runs_elsewhere() {
+fn strict_singleton_stops_before_moving_to_another_node() {
     let (mut world, id) = strict();
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 1,
         ..NodeTarget::default()
     }));
@@ -108,6 +106,6 @@ fn a_strict_singleton_leaves_a_place_that_is_not_its_own_before_it_runs_elsewher
         (vec![id.clone()], vec![]),
         "nothing serves elsewhere yet"
     );
-    world.fact(Fact::Stopped(id, Ok(())));
+    world.handle_input(ActivationInput::Stopped(id, Ok(())));
     assert_eq!(world.claims(), [false], "now another may have it");
 }

@@ -3,11 +3,11 @@
 use super::*;
 
 #[test]
-fn events_of_a_job_that_get_no_instance_here_go_where_the_plan_has_room() {
-    let mut world = World::new(|component| component.kind = Kind::Job);
+fn excess_job_events_are_forwarded_to_nodes_with_capacity() {
+    let mut world = Harness::new(|component| component.kind = Kind::Job);
     (1..=4).for_each(|ticket| world.wait(ticket));
     assert_eq!((world.starts().len(), world.forwards().len()), (1, 0));
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,
         placed_total: 4,
         permits_elsewhere: 3,
@@ -18,7 +18,7 @@ fn events_of_a_job_that_get_no_instance_here_go_where_the_plan_has_room() {
 
 #[test]
 fn a_thousand_cold_events_start_one_instance_and_all_get_a_permit() {
-    let mut world = World::new(|c| {
+    let mut world = Harness::new(|c| {
         c.concurrency = std::num::NonZeroU32::new(1000).expect("not zero");
         c.concurrency_target = std::num::NonZeroU32::new(700).expect("not zero");
         c.max_instances = std::num::NonZeroU32::MIN;
@@ -40,8 +40,8 @@ fn a_thousand_cold_events_start_one_instance_and_all_get_a_permit() {
 }
 
 #[test]
-fn the_first_instance_has_a_processor_until_it_is_ready_and_then_a_moment_to_serve_everybody() {
-    let mut world = World::new(|_| {});
+fn first_instance_gets_reserved_cpu_and_head_start() {
+    let mut world = Harness::new(|_| {});
     for ticket in 0..25 {
         world.wait(ticket);
     }
@@ -59,21 +59,21 @@ fn the_first_instance_has_a_processor_until_it_is_ready_and_then_a_moment_to_ser
 }
 
 #[test]
-fn a_first_instance_that_waits_for_something_else_holds_no_other_one_back() {
-    let mut world = World::new(|_| {});
+fn slow_first_start_does_not_block_other_starts() {
+    let mut world = Harness::new(|_| {});
     world.wait(0);
     assert_eq!(world.starts().len(), 1);
     world.free_starts = 1;
     world.target(2, 0);
-    world.pass(START_SHARE);
+    world.pass(START_SLOT_DURATION);
     assert_eq!(world.starts().len(), 1);
 }
 
 #[test]
-fn the_first_instance_of_a_node_has_no_processor_to_itself_while_other_nodes_serve() {
-    let mut world = World::new(|_| {});
+fn no_head_start_while_other_nodes_serve() {
+    let mut world = Harness::new(|_| {});
     world.free_starts = 2;
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 3,
         placed_total: 4,
         serving_elsewhere: 1,
@@ -84,7 +84,7 @@ fn the_first_instance_of_a_node_has_no_processor_to_itself_while_other_nodes_ser
 
 #[test]
 fn an_event_starts_one_instance_at_once_and_the_plan_the_others() {
-    let mut world = World::new(|_| {});
+    let mut world = Harness::new(|_| {});
     for ticket in 0..25 {
         world.wait(ticket);
     }
@@ -97,7 +97,7 @@ fn an_event_starts_one_instance_at_once_and_the_plan_the_others() {
 
 #[test]
 fn events_beyond_the_concurrency_wait_and_follow_as_permits_are_released() {
-    let (mut world, _) = World::warm(|c| {
+    let (mut world, _) = Harness::warm(|c| {
         c.concurrency = std::num::NonZeroU32::MIN;
         c.concurrency_target = std::num::NonZeroU32::MIN;
         c.max_instances = std::num::NonZeroU32::MIN;
@@ -111,7 +111,7 @@ fn events_beyond_the_concurrency_wait_and_follow_as_permits_are_released() {
         "nobody overtakes ticket 2"
     );
     first[0].1.release(world.now.mono);
-    world.fact(Fact::Freed);
+    world.handle_input(ActivationInput::PermitReleased);
     assert_eq!(
         world
             .grants()
@@ -123,14 +123,14 @@ fn events_beyond_the_concurrency_wait_and_follow_as_permits_are_released() {
 }
 
 #[test]
-fn an_event_past_its_deadline_is_refused_with_the_phase_in_which_the_time_went() {
-    let mut world = World::new(|_| {});
+fn expired_event_is_rejected_with_blocking_phase() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     let id = world.starts().pop().expect("a start");
-    world.fact(Fact::Pulling(id));
+    world.handle_input(ActivationInput::Pulling(id));
     world.pass(Duration::from_secs(61));
     assert!(matches!(
-        world.refusals()[..],
+        world.rejections()[..],
         [(
             1,
             Failure::Deadline {
@@ -146,10 +146,10 @@ fn an_event_past_its_deadline_is_refused_with_the_phase_in_which_the_time_went()
 }
 
 #[test]
-fn where_no_further_instance_may_start_the_default_limit_holds_nobody_back_for_long() {
+fn default_concurrency_limit_grows_at_max_instances() {
     let at_most_one = |c: &mut Component| c.max_instances = std::num::NonZeroU32::MIN;
     for (limit, granted) in [(80, 200), (79, 79)] {
-        let (mut world, _) = World::warm(|c| {
+        let (mut world, _) = Harness::warm(|c| {
             at_most_one(c);
             c.concurrency = std::num::NonZeroU32::new(limit).expect("not zero");
         });
@@ -160,21 +160,21 @@ fn where_no_further_instance_may_start_the_default_limit_holds_nobody_back_for_l
 }
 
 #[test]
-fn events_that_could_be_taken_elsewhere_at_once_look_for_their_way_again() {
-    let (mut world, _) = World::warm(|_| {});
+fn queued_events_are_forwarded_when_peers_have_permits() {
+    let (mut world, _) = Harness::warm(|_| {});
     (0..40).for_each(|ticket| world.wait(ticket));
     let waiting = world.activation.waiting();
-    world.fact(Fact::SetTarget(NodeTarget {
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         permits_elsewhere: 7,
         ..NodeTarget::default()
     }));
     assert_eq!(world.forwards().len(), 7);
-    world.fact(Fact::Tick);
+    world.handle_input(ActivationInput::Tick);
     assert!(
         world.forwards().is_empty(),
         "no more are on their way at one moment"
     );
-    world.fact(Fact::ForwardEnded);
+    world.handle_input(ActivationInput::ForwardEnded);
     assert_eq!(
         (world.forwards().len(), world.activation.waiting()),
         (1, waiting - 8)
@@ -182,9 +182,9 @@ fn events_that_could_be_taken_elsewhere_at_once_look_for_their_way_again() {
 }
 
 #[test]
-fn an_event_starts_nothing_where_the_component_has_all_it_may_have_elsewhere() {
-    let mut world = World::new(|_| {});
-    world.fact(Fact::SetTarget(NodeTarget {
+fn event_starts_nothing_when_max_instances_run_elsewhere() {
+    let mut world = Harness::new(|_| {});
+    world.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 1,
         serving_elsewhere: 1,
         full_elsewhere: true,
@@ -196,10 +196,9 @@ fn an_event_starts_nothing_where_the_component_has_all_it_may_have_elsewhere() {
 }
 
 #[test]
-fn what_was_started_for_an_event_without_another_way_is_kept_for_the_next_ones_while_others_serve()
-{
+fn last_resort_instance_is_retained_while_other_nodes_serve() {
     let target = |serving_elsewhere| {
-        Fact::SetTarget(NodeTarget {
+        ActivationInput::SetTarget(NodeTarget {
             placed_total: 1,
             serving_elsewhere,
             ..NodeTarget::default()
@@ -213,13 +212,13 @@ fn what_was_started_for_an_event_without_another_way_is_kept_for_the_next_ones_w
         (0, 0, true, 0),
         (1, 0, true, 0),
     ] {
-        let mut world = World::new(|_| {});
-        world.fact(target(before));
+        let mut world = Harness::new(|_| {});
+        world.handle_input(target(before));
         let (since, deadline) = (
             world.now.mono,
             world.now.mono.after(Duration::from_secs(60)),
         );
-        world.fact(Fact::Wait(Waiter {
+        world.handle_input(ActivationInput::Wait(Waiter {
             ticket: 1,
             since,
             deadline,
@@ -234,9 +233,9 @@ fn what_was_started_for_an_event_without_another_way_is_kept_for_the_next_ones_w
         world.up(&id);
         let (_, endpoint) = world.grants().pop().expect("a permit");
         endpoint.release(world.now.mono);
-        world.fact(target(after));
+        world.handle_input(target(after));
         // The planned instance is ready.
-        world.fact(target(1));
+        world.handle_input(target(1));
         world.pass(Duration::from_secs(25));
         assert_eq!(
             world.activation.instance_count() - world.stops().len(),
@@ -253,12 +252,12 @@ fn what_was_started_for_an_event_without_another_way_is_kept_for_the_next_ones_w
 }
 
 #[test]
-fn draining_refuses_who_waits_and_starts_nothing() {
-    let mut world = World::new(|_| {});
+fn draining_rejects_queued_events_and_starts_nothing() {
+    let mut world = Harness::new(|_| {});
     world.wait(1);
     world.starts();
-    world.fact(Fact::Drain);
+    world.handle_input(ActivationInput::Drain);
     world.wait(2);
-    assert_eq!(world.refusals().len(), 2);
+    assert_eq!(world.rejections().len(), 2);
     assert!(world.starts().is_empty());
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::ApiError;
-use crate::model::authority::Authority;
+use crate::model::authority::CaPublicKey;
 
 const PREFIX: &str = "maelapi1-";
 
@@ -33,7 +33,7 @@ pub enum Role {
 pub struct ApiToken {
     pub secret: [u8; 32],
     /// The CA that signs the nodes' admin API certificates.
-    pub authority: Authority,
+    pub authority: CaPublicKey,
     /// TLS endpoints of the admin API, as `HOST:PORT`.
     pub addresses: Vec<String>,
 }
@@ -75,13 +75,13 @@ impl FromStr for ApiToken {
                 .collect();
             Some(Self {
                 secret: *secret,
-                authority: Authority(*authority),
+                authority: CaPublicKey(*authority),
                 addresses,
             })
         };
         parse().ok_or_else(|| {
             ApiError::new(
-                super::Code::Unauthorized,
+                super::ErrorCode::Unauthorized,
                 format!("this is no token of the admin API, which begins with `{PREFIX}`"),
             )
             .hint("copy the whole line that `maelctl token create` prints")

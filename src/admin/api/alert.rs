@@ -63,7 +63,7 @@ pub struct AlertView {
 
 /// Result of a successfully delivered test notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct AlertTested {
+pub struct AlertTestResult {
     pub name: String,
     /// The name of the sending node.
     pub node: String,

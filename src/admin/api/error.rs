@@ -5,12 +5,12 @@ use std::fmt;
 use serde::{Deserialize, Serialize, de};
 use utoipa::ToSchema;
 
-use crate::model::{FieldError, Invalid};
+use crate::model::{FieldError, ValidationErrors};
 
 /// A machine-readable error code. Scripts should match on this instead of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Code {
+pub enum ErrorCode {
     /// The request is invalid.
     Invalid,
     /// The client is not authenticated or not authorized.
@@ -34,7 +34,7 @@ pub enum Code {
     Internal,
 }
 
-impl Code {
+impl ErrorCode {
     /// The HTTP status for this code.
     pub fn status(self) -> http::StatusCode {
         match self {
@@ -56,7 +56,7 @@ impl Code {
 /// is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ApiError {
-    pub code: Code,
+    pub code: ErrorCode,
     /// A human-readable description of the error.
     pub message: String,
     /// A suggested fix.
@@ -76,7 +76,7 @@ pub struct ApiError {
 
 impl ApiError {
     /// Creates an error without a hint.
-    pub fn new(code: Code, message: impl Into<String>) -> Self {
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,
             message: message.into(),
@@ -89,11 +89,11 @@ impl ApiError {
 
     /// Creates an invalid-request error.
     pub fn invalid(message: impl Into<String>) -> Self {
-        Self::new(Code::Invalid, message)
+        Self::new(ErrorCode::Invalid, message)
     }
 
     /// Creates a validation error for the definition of `what`, such as `component api`.
-    pub fn fields(what: &str, invalid: Invalid) -> Self {
+    pub fn fields(what: &str, invalid: ValidationErrors) -> Self {
         let count = invalid.0.len();
         let message = format!(
             "{what} is invalid ({count} {})",
@@ -114,7 +114,7 @@ impl ApiError {
         Self {
             suggestion,
             hint,
-            ..Self::new(Code::NotFound, format!("{kind} {name} does not exist"))
+            ..Self::new(ErrorCode::NotFound, format!("{kind} {name} does not exist"))
         }
     }
 
@@ -124,7 +124,7 @@ impl ApiError {
         Self {
             current: current.map(Into::into),
             hint,
-            ..Self::new(Code::Conflict, message)
+            ..Self::new(ErrorCode::Conflict, message)
         }
     }
 
@@ -159,11 +159,11 @@ mod tests {
     fn an_unknown_code_of_a_newer_node_reads_as_internal() {
         let error: ApiError =
             serde_json::from_str(r#"{"code":"brand_new","message":"m"}"#).expect("an error");
-        assert_eq!(error.code, Code::Internal);
+        assert_eq!(error.code, ErrorCode::Internal);
     }
 
     #[test]
-    fn a_name_that_does_not_exist_proposes_the_nearest_that_does() {
+    fn not_found_suggests_closest_name() {
         let error = ApiError::not_found("component", "ap", ["api", "web"]);
         assert_eq!(error.suggestion.as_deref(), Some("api"));
         assert_eq!(error.to_string(), "component ap does not exist");

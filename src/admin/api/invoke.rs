@@ -27,7 +27,7 @@ pub(crate) const CALL: HeaderName = HeaderName::from_static("maelstrom-call");
 /// Media type of Docker's multiplexed stream, in which a job can send both stdout and stderr. Each
 /// frame has a stream id (1 or 2; 3 for the final exit code), three zero bytes, a big-endian 32-bit
 /// length and the payload.
-pub const OUTPUTS: &str = "application/vnd.docker.multiplexed-stream";
+pub const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
 
 /// The value of [`ARGUMENTS`].
 pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
@@ -49,7 +49,7 @@ pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
 
 /// A manual invocation.
 #[derive(Debug, Clone, Default)]
-pub struct Invoke {
+pub struct InvokeRequest {
     pub method: http::Method,
     /// Path and query, starts with `/`.
     pub path: String,
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_that_were_packed_come_out_as_they_were() {
+    fn packed_headers_round_trip() {
         let mut headers = HeaderMap::new();
         headers.append("x-a", HeaderValue::from_static("1: 2"));
         headers.append("x-a", HeaderValue::from_static("3"));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_with_any_letters_fit_into_a_header() {
+    fn non_ascii_arguments_encode_as_header_value() {
         let words = ["--name", "J\u{fc}rgen \u{1f600}", "a\nb \"c\" \\", ""].map(str::to_owned);
         let header = arguments(&words);
         let text = header.to_str().expect("visible ASCII");
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_without_a_colon_is_refused() {
+    fn header_without_colon_is_rejected() {
         let mut packed = HeaderMap::new();
         packed.append(HEADER, HeaderValue::from_static("nothing"));
         assert!(unpack(&packed).is_err());

@@ -264,7 +264,7 @@ pub struct EventSummary {
 
 /// Metrics time series for one component or the aggregate of all.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct History {
+pub struct MetricsHistory {
     /// The step length, which may exceed the requested one.
     pub step_ms: u64,
     /// Data points, oldest first. Intervals in which nothing ran are omitted.

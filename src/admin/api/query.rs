@@ -67,7 +67,7 @@ pub struct VolumeQuery {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
-pub struct NextQuery {
+pub struct NextRunsQuery {
     /// Number of scheduled times to list. Defaults to 5.
     #[param(maximum = 100)]
     #[serde(deserialize_with = "at_most::<NEXT_MAX, _>")]

@@ -47,7 +47,7 @@ pub struct QueueView {
 
 /// The result of peeking at a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Peeked {
+pub struct PeekResponse {
     /// The name of the queue.
     pub queue: String,
     /// The messages, in the order received.
@@ -81,7 +81,7 @@ pub struct MessageView {
 
 /// The result of redriving a dead-letter queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Redriven {
+pub struct RedriveResponse {
     /// The name of the destination queue.
     pub queue: String,
     /// The name of the dead-letter queue.
@@ -96,7 +96,7 @@ pub struct Redriven {
 
 /// The result of purging a queue. Some messages may still be received for up to a minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Purged {
+pub struct PurgeResponse {
     /// The name of the queue.
     pub queue: String,
     /// Approximate number of messages before the purge.

@@ -39,12 +39,12 @@ pub struct RolloutView {
     pub updated_at: String,
     /// Response statistics during the bake time, in which errors can trigger a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<TrialView>,
+    pub trial: Option<BakeView>,
 }
 
 /// Response statistics of a revision during its bake time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct TrialView {
+pub struct BakeView {
     pub answers: u64,
     /// Number of responses that were 5xx, aborted or timed out.
     pub failed: u64,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::source::cron::history::{Cause, RunState};
+use crate::source::cron::history::{RunState, RunTrigger};
 
 /// A run of a schedule, or one attempt at it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -14,7 +14,7 @@ pub struct RunView {
     pub planned_at: String,
     /// The attempt number, starting at 1.
     pub attempt: u32,
-    pub cause: Cause,
+    pub cause: RunTrigger,
     pub status: RunState,
     /// When the request was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +41,7 @@ pub struct RunView {
 
 /// The upcoming runs of a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct NextView {
+pub struct NextRunsView {
     /// The name of the event source.
     pub name: String,
     /// The cron expression.

@@ -53,7 +53,7 @@ pub enum Change {
 
 /// The result of writing a definition or setting. The change is durable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PutAnswer {
+pub struct PutResponse {
     pub name: String,
     /// The current version.
     pub version: String,
@@ -67,7 +67,7 @@ pub struct PutAnswer {
 
 /// The result of a deletion. The change is durable; instances stop asynchronously.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Removed {
+pub struct DeleteResponse {
     /// The name of the component.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
@@ -121,7 +121,7 @@ pub struct ComponentView {
     pub stopped: bool,
     /// The node that the component is bound to by its volumes or a constraint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub home: Option<HomeView>,
+    pub home: Option<NodeBindingView>,
     /// Names of the nodes where the process listens on all interfaces, so other machines can bypass
     /// the proxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -131,7 +131,7 @@ pub struct ComponentView {
     pub updated_at: String,
     /// The last start failure. Cleared once an instance is ready.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<Problem>,
+    pub problem: Option<StartFailureView>,
     /// Recent related events, oldest first. Omitted in list responses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<EventView>,
@@ -165,7 +165,7 @@ pub struct VolumeView {
 
 /// The node to which a component is bound.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct HomeView {
+pub struct NodeBindingView {
     /// The ID of the node.
     pub id: String,
     /// The node's current or last known name.
@@ -190,7 +190,7 @@ pub struct ConflictView {
 
 /// A failed start of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Problem {
+pub struct StartFailureView {
     /// The error message.
     pub message: String,
     pub phase: Phase,

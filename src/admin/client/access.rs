@@ -5,7 +5,8 @@ use serde_json::json;
 
 use super::{Client, ClientError};
 use crate::admin::api::{
-    Expect, List, NodeChange, NodeView, RotationSpec, RotationView, TokenSpec, TokenView,
+    List, NodeChange, NodeView, RotationSpec, RotationView, TokenSpec, TokenView,
+    VersionPrecondition,
 };
 
 /// A method for each request. All of them fail with a [`ClientError`].
@@ -24,14 +25,20 @@ impl Client {
             &["tokens", name],
             &(),
             json!(spec).to_string(),
-            &Expect::Any,
+            &VersionPrecondition::Any,
         )
         .await
     }
 
     pub async fn revoke_token(&self, name: &str) -> Result<TokenView, ClientError> {
-        self.edit(Method::DELETE, &["tokens", name], &(), "", &Expect::Any)
-            .await
+        self.edit(
+            Method::DELETE,
+            &["tokens", name],
+            &(),
+            "",
+            &VersionPrecondition::Any,
+        )
+        .await
     }
 
     pub async fn rotation(&self) -> Result<RotationView, ClientError> {
@@ -44,7 +51,7 @@ impl Client {
             &["rotation"],
             &(),
             json!(spec).to_string(),
-            &Expect::Any,
+            &VersionPrecondition::Any,
         )
         .await
     }
@@ -59,7 +66,7 @@ impl Client {
             &["nodes", name],
             &(),
             json!(change).to_string(),
-            &Expect::Any,
+            &VersionPrecondition::Any,
         )
         .await
     }

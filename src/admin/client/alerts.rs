@@ -3,7 +3,9 @@
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::admin::api::{AlertSpec, AlertTested, AlertView, Expect, List, PutAnswer};
+use crate::admin::api::{
+    AlertSpec, AlertTestResult, AlertView, List, PutResponse, VersionPrecondition,
+};
 
 /// A method for each request. All of them fail with a [`ClientError`].
 impl Client {
@@ -15,8 +17,8 @@ impl Client {
         &self,
         name: &str,
         spec: &AlertSpec,
-        expect: &Expect,
-    ) -> Result<PutAnswer, ClientError> {
+        expect: &VersionPrecondition,
+    ) -> Result<PutResponse, ClientError> {
         let body = serde_json::json!(spec).to_string();
         self.edit(Method::PUT, &["alerts", name], &(), body, expect)
             .await
@@ -24,11 +26,17 @@ impl Client {
 
     /// Deletes an alert and returns it.
     pub async fn delete_alert(&self, name: &str) -> Result<AlertView, ClientError> {
-        self.edit(Method::DELETE, &["alerts", name], &(), "", &Expect::Any)
-            .await
+        self.edit(
+            Method::DELETE,
+            &["alerts", name],
+            &(),
+            "",
+            &VersionPrecondition::Any,
+        )
+        .await
     }
 
-    pub async fn test_alert(&self, name: &str) -> Result<AlertTested, ClientError> {
+    pub async fn test_alert(&self, name: &str) -> Result<AlertTestResult, ClientError> {
         self.post(&["alerts", name, "test"], &()).await
     }
 }

@@ -3,7 +3,7 @@
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::admin::api::{CertificateSpec, CertificateView, Expect, List, PutAnswer};
+use crate::admin::api::{CertificateSpec, CertificateView, List, PutResponse, VersionPrecondition};
 
 /// A method for each request. All of them fail with a [`ClientError`].
 impl Client {
@@ -15,14 +15,14 @@ impl Client {
         &self,
         name: &str,
         spec: &CertificateSpec,
-    ) -> Result<PutAnswer, ClientError> {
+    ) -> Result<PutResponse, ClientError> {
         let body = serde_json::json!(spec).to_string();
         self.edit(
             Method::PUT,
             &["certificates", name],
             &(),
             body,
-            &Expect::Any,
+            &VersionPrecondition::Any,
         )
         .await
     }
@@ -34,7 +34,7 @@ impl Client {
             &["certificates", name],
             &(),
             "",
-            &Expect::Any,
+            &VersionPrecondition::Any,
         )
         .await
     }

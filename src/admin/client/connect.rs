@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::admin::api::ApiToken;
 use crate::admin::client::{ClientError, Target, port_owner, ssh};
-use crate::model::authority::{self, Authority};
+use crate::model::authority::{self, CaPublicKey};
 
 /// Connect timeout. Ample for a worst-case round trip of a third of a second. Waiting out three SYN
 /// retransmissions (7 s) would be too slow for a CLI.
@@ -69,7 +69,7 @@ async fn tcp(
         (false, _) => return port_owner::check(peer).map(|()| Box::new(stream) as _),
     };
     let roots = vec![TrustAnchor {
-        subject: Authority::subject(authority::API).into(),
+        subject: CaPublicKey::subject(authority::API).into(),
         subject_public_key_info: authority.public_key_info().into(),
         name_constraints: None,
     }];

@@ -18,21 +18,21 @@ use serde::de::DeserializeOwned;
 
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
-use crate::admin::api::{ApiError, ApiToken, CALL, Code, Expect};
+use crate::admin::api::{ApiError, ApiToken, CALL, ErrorCode, VersionPrecondition};
 use crate::base::id::CallId;
 use crate::model::failure::with_causes;
 
 /// Timeout for a complete response: the server's timeout plus a network margin.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(35);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Timeout before a read fails over to the next node.
-const NEXT_TIMEOUT: Duration = Duration::from_secs(5);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for component updates, project updates and uploads.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum response size in bytes: 100,000 components at 0.5 KiB each.
-const ANSWER_MAX: usize = 64 * 1024 * 1024;
+const MAX_RESPONSE_SIZE: usize = 64 * 1024 * 1024;
 
 /// Percent-encoding set for path segments. Leaves only unreserved characters unescaped.
 const UNESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -104,13 +104,13 @@ impl Client {
         // A hung node accepts connections but never responds.
         for _ in 1..self.targets.len() {
             let request = self.request(Method::GET, path, query, "")?;
-            match self.ask(request, NEXT_TIMEOUT).await {
+            match self.request_json(request, FAILOVER_TIMEOUT).await {
                 Err(ClientError::Timeout { .. }) => self.current.fetch_add(1, Ordering::Relaxed),
                 answer => return answer,
             };
         }
         let request = self.request(Method::GET, path, query, "")?;
-        self.ask(request, ANSWER_TIMEOUT).await
+        self.request_json(request, RESPONSE_TIMEOUT).await
     }
 
     /// Fetches a dashboard asset or API resource. `target` is a path and query.
@@ -122,12 +122,12 @@ impl Client {
         let invalid = |_| ApiError::invalid(format!("{target:?} is not a path"));
         *request.uri_mut() = target.parse().map_err(invalid)?;
         for _ in 1..self.targets.len() {
-            match self.send(request.clone(), NEXT_TIMEOUT).await {
+            match self.send(request.clone(), FAILOVER_TIMEOUT).await {
                 Err(ClientError::Timeout { .. }) => self.current.fetch_add(1, Ordering::Relaxed),
                 answer => return answer,
             };
         }
-        self.send(request, ANSWER_TIMEOUT).await
+        self.send(request, RESPONSE_TIMEOUT).await
     }
 
     pub(super) async fn post<T: DeserializeOwned>(
@@ -136,7 +136,7 @@ impl Client {
         query: &impl Serialize,
     ) -> Result<T, ClientError> {
         let request = self.request(Method::POST, path, query, "")?;
-        self.ask(request, ANSWER_TIMEOUT).await
+        self.request_json(request, RESPONSE_TIMEOUT).await
     }
 
     /// Sends a write with the version precondition `expect`.
@@ -146,29 +146,29 @@ impl Client {
         path: &[&str],
         query: &impl Serialize,
         body: impl Into<Bytes>,
-        expect: &Expect,
+        expect: &VersionPrecondition,
     ) -> Result<T, ClientError> {
         let limit = match (&method, path) {
             // A job may run before the change.
             (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
             // Images are replicated to a second node first.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
-            _ => ANSWER_TIMEOUT,
+            _ => RESPONSE_TIMEOUT,
         };
         let mut request = self.request(method, path, query, body)?;
         let headers = request.headers_mut();
         match expect {
-            Expect::Any => {}
-            Expect::Absent => {
+            VersionPrecondition::Any => {}
+            VersionPrecondition::Absent => {
                 headers.insert(http::header::IF_NONE_MATCH, HeaderValue::from_static("*"));
             }
-            Expect::Version(version) => {
+            VersionPrecondition::Version(version) => {
                 let tag = HeaderValue::from_str(&format!("\"{version}\""))
                     .map_err(|_| ApiError::invalid(format!("{version:?} is not a version")))?;
                 headers.insert(http::header::IF_MATCH, tag);
             }
         }
-        self.ask(request, limit).await
+        self.request_json(request, limit).await
     }
 
     pub(super) async fn stream<T: DeserializeOwned>(
@@ -177,7 +177,7 @@ impl Client {
         query: &impl Serialize,
     ) -> Result<LineStream<T>, ClientError> {
         let request = self.request(Method::GET, path, query, "")?;
-        let response = self.send(request, ANSWER_TIMEOUT).await?;
+        let response = self.send(request, RESPONSE_TIMEOUT).await?;
         let body = BodyStream::new(self.target().clone(), response.into_body());
         Ok(LineStream::new(body))
     }
@@ -233,7 +233,7 @@ impl Client {
     }
 
     /// Sends a request and deserializes the JSON response.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(super) async fn request_json<T: DeserializeOwned>(
         &self,
         request: Request<impl RequestBody>,
         limit: Duration,
@@ -242,7 +242,7 @@ impl Client {
         let stream = self.connect().await?;
         let answer = async {
             let response = self.send_over(stream, request, limit).await?;
-            let body = self.whole(response.into_body()).await?;
+            let body = self.read_body(response.into_body()).await?;
             serde_json::from_slice(&body).map_err(|error| {
                 self.protocol(format!(
                     "cannot read the answer; maelctl and the node may have different versions: \
@@ -284,13 +284,13 @@ impl Client {
         }
         let status = response.status();
         let body = self
-            .within(ANSWER_TIMEOUT, self.whole(response.into_body()))
+            .within(RESPONSE_TIMEOUT, self.read_body(response.into_body()))
             .await?;
         match serde_json::from_slice::<ApiError>(&body) {
             Ok(error) => Err(error.into()),
             Err(_) if status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN => {
                 Err(ApiError::new(
-                    Code::Unauthorized,
+                    ErrorCode::Unauthorized,
                     format!(
                         "node {} denied access ({status}): {:.300}",
                         self.target(),
@@ -328,8 +328,8 @@ impl Client {
         Err(failed.unwrap_or_else(|| unreachable!("a client has at least one node")))
     }
 
-    async fn whole(&self, body: Incoming) -> Result<Bytes, ClientError> {
-        let whole = Limited::new(body, ANSWER_MAX).collect().await;
+    async fn read_body(&self, body: Incoming) -> Result<Bytes, ClientError> {
+        let whole = Limited::new(body, MAX_RESPONSE_SIZE).collect().await;
         whole
             .map(http_body_util::Collected::to_bytes)
             .map_err(|error| {
@@ -369,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_leave_its_place_in_the_path() {
+    fn path_segments_are_percent_encoded() {
         assert_eq!(
             path_of(&["components", "a/../b?c#d"]),
             "/v1/components/a%2F..%2Fb%3Fc%23d"

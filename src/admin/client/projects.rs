@@ -14,13 +14,14 @@ use tokio::sync::watch;
 use super::http_client::CHANGE_TIMEOUT;
 use super::{Client, ClientError};
 use crate::admin::api::{
-    BlobList, Expect, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseView,
+    BlobList, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseView,
+    VersionPrecondition,
 };
 use crate::model::blob::Digest;
 
 /// Timeout for an upload that makes no progress. Also covers the node's disk write after the last
 /// byte.
-const STALL: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Read buffer size for blob uploads, in bytes.
 const CHUNK: u64 = 256 * 1024;
@@ -60,20 +61,33 @@ impl Client {
             ),
             None => (Method::POST, vec!["projects", name, "undo"], String::new()),
         };
-        self.edit(method, &path, query, body, &Expect::Any).await
+        self.edit(method, &path, query, body, &VersionPrecondition::Any)
+            .await
     }
 
     /// Deletes a project and the resources it created, and returns the deleted project.
     pub async fn remove_project(&self, name: &str) -> Result<ProjectView, ClientError> {
-        self.edit(Method::DELETE, &["projects", name], &(), "", &Expect::Any)
-            .await
+        self.edit(
+            Method::DELETE,
+            &["projects", name],
+            &(),
+            "",
+            &VersionPrecondition::Any,
+        )
+        .await
     }
 
     /// Returns the subset of `blobs` that the cluster lacks.
     pub async fn missing_blobs(&self, blobs: &BlobList) -> Result<BlobList, ClientError> {
         let body = serde_json::json!(blobs).to_string();
-        self.edit(Method::POST, &["blobs", "missing"], &(), body, &Expect::Any)
-            .await
+        self.edit(
+            Method::POST,
+            &["blobs", "missing"],
+            &(),
+            body,
+            &VersionPrecondition::Any,
+        )
+        .await
     }
 
     /// Uploads the next `size` bytes of `from` as a blob, calling `progress` with the bytes sent so
@@ -92,15 +106,19 @@ impl Client {
         request
             .headers_mut()
             .insert(http::header::CONTENT_LENGTH, size.into());
-        let answer = self.ask::<BlobList>(request.map(|_| Upload { from, left }), CHANGE_TIMEOUT);
+        let answer =
+            self.request_json::<BlobList>(request.map(|_| Upload { from, left }), CHANGE_TIMEOUT);
         let stalled = async {
-            while tokio::time::timeout(STALL, changes.changed()).await.is_ok() {
+            while tokio::time::timeout(STALL_TIMEOUT, changes.changed())
+                .await
+                .is_ok()
+            {
                 progress(size - *changes.borrow());
             }
         };
         tokio::select! {
             answer = answer => answer.map(drop),
-            () = stalled => Err(ClientError::Timeout { target: self.target().clone(), limit: STALL }),
+            () = stalled => Err(ClientError::Timeout { target: self.target().clone(), limit: STALL_TIMEOUT }),
         }
     }
 }

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_read_and_written_in_full() {
+    fn address_round_trips() {
         for (given, full) in [
             ("http://127.0.0.1:8374", "http://127.0.0.1:8374"),
             ("http://a.example/", "http://a.example:8374"),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_what_is_allowed() {
+    fn invalid_address_error_lists_allowed_forms() {
         for bad in [
             "",
             "http://",

@@ -6,7 +6,7 @@
 use http::Method;
 use http::header::{HOST, HeaderMap, ORIGIN};
 
-use crate::admin::api::{ApiError, Code};
+use crate::admin::api::{ApiError, ErrorCode};
 
 /// Rejects cross-site browser requests.
 ///
@@ -23,7 +23,7 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
         let hint = "use an IP address or localhost in the URL; names are refused because any web page can make one \
                     point here";
         return Err(ApiError::new(
-            Code::Unauthorized,
+            ErrorCode::Unauthorized,
             format!("the request is for host {host:?}"),
         )
         .hint(hint));
@@ -65,7 +65,8 @@ pub(super) fn check_public(method: &Method, headers: &HeaderMap) -> Result<(), A
 
 fn cross_site(what: &str) -> ApiError {
     let message = format!("the request comes from a web page of another site ({what})");
-    ApiError::new(Code::Unauthorized, message).hint("use maelctl, curl or a program of your own")
+    ApiError::new(ErrorCode::Unauthorized, message)
+        .hint("use maelctl, curl or a program of your own")
 }
 
 /// Whether `host` is `localhost` or an IP literal, and thus immune to DNS rebinding.
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_public_api_answers_programs_and_links_but_no_script_of_a_web_page() {
+    fn public_api_allows_clients_and_navigation_but_rejects_scripts() {
         let (site, mode) = (
             ("sec-fetch-site", "cross-site"),
             ("sec-fetch-mode", "navigate"),
@@ -114,7 +115,7 @@ mod tests {
         }
     }
 
-    fn verdict(headers: &[(&str, &str)]) -> Option<Code> {
+    fn verdict(headers: &[(&str, &str)]) -> Option<ErrorCode> {
         let header = |(name, value): &(&str, &str)| {
             let (name, value) = (name.parse(), value.parse());
             (name.expect("a name"), value.expect("a value"))
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_this_machine_are_let_in() {
+    fn local_clients_are_allowed() {
         for host in [
             "localhost",
             "localhost:8374",
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_dns_could_point_here_is_refused() {
+    fn rebindable_host_name_is_rejected() {
         for host in [
             "evil.example",
             "localhost.evil.example:8374",
@@ -155,15 +156,15 @@ mod tests {
         ] {
             assert_eq!(
                 verdict(&[("host", host)]),
-                Some(Code::Unauthorized),
+                Some(ErrorCode::Unauthorized),
                 "{host}"
             );
         }
-        assert_eq!(verdict(&[]), Some(Code::Invalid));
+        assert_eq!(verdict(&[]), Some(ErrorCode::Invalid));
     }
 
     #[test]
-    fn a_page_of_another_site_is_refused() {
+    fn cross_site_request_is_rejected() {
         for (name, value) in [
             ("origin", "https://evil.example"),
             ("origin", "null"),
@@ -173,7 +174,7 @@ mod tests {
         ] {
             assert_eq!(
                 verdict(&[("host", "localhost:1"), (name, value)]),
-                Some(Code::Unauthorized),
+                Some(ErrorCode::Unauthorized),
                 "{name}: {value}"
             );
         }

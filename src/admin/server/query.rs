@@ -28,14 +28,14 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
         let pairs = serde_urlencoded::from_str(query).map_err(|error| {
             ApiError::invalid(format!("cannot read the query of the URL: {error}"))
         })?;
-        T::deserialize(Parameters(pairs)).map(Self)
+        T::deserialize(QueryDeserializer(pairs)).map(Self)
     }
 }
 
 /// Deserializer over the remaining name-value pairs.
-struct Parameters(Vec<(String, String)>);
+struct QueryDeserializer(Vec<(String, String)>);
 
-impl<'de> Deserializer<'de> for Parameters {
+impl<'de> Deserializer<'de> for QueryDeserializer {
     type Error = ApiError;
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -83,7 +83,7 @@ fn unknown(name: &str, known: &'static [&'static str]) -> ApiError {
     }
 }
 
-impl<'de> MapAccess<'de> for Parameters {
+impl<'de> MapAccess<'de> for QueryDeserializer {
     type Error = ApiError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -97,16 +97,17 @@ impl<'de> MapAccess<'de> for Parameters {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ApiError> {
         let (name, value) = self.0.pop().unwrap_or_default();
-        seed.deserialize(Text(&value)).map_err(|error| {
-            ApiError::invalid(format!("query parameter {name}: {value:?} {error}"))
-        })
+        seed.deserialize(ValueDeserializer(&value))
+            .map_err(|error| {
+                ApiError::invalid(format!("query parameter {name}: {value:?} {error}"))
+            })
     }
 }
 
 /// Deserializer for one parameter value.
-struct Text<'a>(&'a str);
+struct ValueDeserializer<'a>(&'a str);
 
-impl Text<'_> {
+impl ValueDeserializer<'_> {
     fn number<N: FromStr>(&self, max: impl Display) -> Result<N, ApiError> {
         let wrong =
             |_| de::Error::custom(format!("is invalid; use a whole number from 0 to {max}"));
@@ -114,7 +115,7 @@ impl Text<'_> {
     }
 }
 
-impl<'de> Deserializer<'de> for Text<'_> {
+impl<'de> Deserializer<'de> for ValueDeserializer<'_> {
     type Error = ApiError;
 
     /// A parameter without a value, such as `?follow`, is true.
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_names_the_parameter_and_what_is_allowed() {
+    async fn error_names_parameter_and_allowed_values() {
         for (query, parts) in [
             ("tial=5", ["tial", "did you mean tail?"]),
             ("x=5", ["\"x\"", "use one of: component, node"]),

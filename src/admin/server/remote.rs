@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 
 #[derive(Debug, Clone)]
-pub struct Remote {
+pub struct RemoteConnection {
     pub origin: Origin,
     /// Cancel to abort the connection, even after an upgrade. Also cancelled when the connection
     /// closes.
@@ -28,14 +28,14 @@ pub enum Origin {
     Tls(SocketAddr),
 }
 
-/// A stream that fails once [`Remote::end`] is cancelled.
-pub(super) struct Cuttable<S> {
+/// A stream that fails once [`RemoteConnection::end`] is cancelled.
+pub(super) struct AbortableStream<S> {
     stream: S,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _end: DropGuard,
 }
 
-impl<S: Unpin> Cuttable<S> {
+impl<S: Unpin> AbortableStream<S> {
     pub(super) fn new(stream: S, end: &CancellationToken) -> Self {
         Self {
             stream,
@@ -52,7 +52,7 @@ impl<S: Unpin> Cuttable<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Cuttable<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AbortableStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -62,7 +62,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Cuttable<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Cuttable<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AbortableStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

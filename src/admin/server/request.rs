@@ -14,7 +14,7 @@ use serde_json::Value;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::{IntoParams, PartialSchema as _};
 
-use crate::admin::api::{ApiError, BODY_MAX, Code, Expect};
+use crate::admin::api::{ApiError, BODY_MAX, ErrorCode, VersionPrecondition};
 
 /// The `{name}` in the path.
 #[derive(Debug)]
@@ -39,16 +39,16 @@ where
 
 /// A body of at most `MAX` bytes.
 #[derive(Debug)]
-pub struct Content<const MAX: usize>(pub Bytes);
+pub struct LimitedBody<const MAX: usize>(pub Bytes);
 
-impl<S: Sync, const MAX: usize> FromRequest<S> for Content<MAX> {
+impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         match Limited::new(request.into_body(), MAX).collect().await {
             Ok(whole) => Ok(Self(whole.to_bytes())),
             Err(error) if error.is::<LengthLimitError>() => Err(ApiError::new(
-                Code::TooLarge,
+                ErrorCode::TooLarge,
                 format!("the request body is larger than {MAX} bytes"),
             )),
             Err(error) => Err(ApiError::invalid(format!(
@@ -60,9 +60,9 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for Content<MAX> {
 
 /// A body that is a JSON document.
 #[derive(Debug)]
-pub struct Document(pub Value);
+pub struct JsonBody(pub Value);
 
-impl Document {
+impl JsonBody {
     /// Deserializes the document.
     ///
     /// # Errors
@@ -73,11 +73,11 @@ impl Document {
     }
 }
 
-impl<S: Sync> FromRequest<S> for Document {
+impl<S: Sync> FromRequest<S> for JsonBody {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let Content(bytes) = Content::<BODY_MAX>::from_request(request, state).await?;
+        let LimitedBody(bytes) = LimitedBody::<BODY_MAX>::from_request(request, state).await?;
         if bytes.is_empty() {
             return Err(ApiError::invalid("the request has no body")
                 .hint("send the definition as a JSON object"));
@@ -88,7 +88,7 @@ impl<S: Sync> FromRequest<S> for Document {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Expect {
+impl<S: Sync> FromRequestParts<S> for VersionPrecondition {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
@@ -119,7 +119,7 @@ impl<S: Sync> FromRequestParts<S> for Expect {
     }
 }
 
-impl IntoParams for Expect {
+impl IntoParams for VersionPrecondition {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let header = |name: &str, text: &str| {
             ParameterBuilder::new()

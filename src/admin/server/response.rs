@@ -5,7 +5,7 @@ use http::header::{CONTENT_TYPE, ETAG, HeaderName};
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 
-use crate::admin::api::{ApiError, Change, Code, PutAnswer};
+use crate::admin::api::{ApiError, Change, ErrorCode, PutResponse};
 
 /// A single-line JSON response.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub fn etag(version: &str) -> [(HeaderName, String); 1] {
     [(ETAG, format!("\"{version}\""))]
 }
 
-impl IntoResponse for PutAnswer {
+impl IntoResponse for PutResponse {
     fn into_response(self) -> Response {
         let status = match self.changed {
             Change::Created => StatusCode::CREATED,
@@ -44,7 +44,7 @@ impl IntoResponse for PutAnswer {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        if self.code == Code::Internal {
+        if self.code == ErrorCode::Internal {
             tracing::error!(error = %self, "an admin request failed");
         }
         (self.code.status(), Json(self)).into_response()

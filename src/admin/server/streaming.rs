@@ -15,54 +15,57 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::LASTING_MAX;
-use crate::admin::api::{ApiError, Code};
+use super::MAX_STREAMS;
+use crate::admin::api::{ApiError, ErrorCode};
 
 /// Limits a server's concurrent long-running requests. Attached to every request as an extension.
 #[derive(Debug, Clone)]
-pub(super) struct LastingLimit {
+pub(super) struct StreamLimit {
     permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl LastingLimit {
+impl StreamLimit {
     pub(super) fn new(stop: CancellationToken) -> Self {
-        let permits = Arc::new(Semaphore::new(LASTING_MAX));
+        let permits = Arc::new(Semaphore::new(MAX_STREAMS));
         Self { permits, stop }
     }
 }
 
 /// Extracts a permit for a long-running request, rejecting the request if none is free. The handler
-/// must respond via [`Lasting::lines`] or [`Lasting::body`], which hold the permit until the
+/// must respond via [`StreamPermit::lines`] or [`StreamPermit::body`], which hold the permit until the
 /// response ends.
 #[derive(Debug)]
-pub struct Lasting {
+pub struct StreamPermit {
     permit: OwnedSemaphorePermit,
     stop: CancellationToken,
 }
 
-impl<S: Sync> FromRequestParts<S> for Lasting {
+impl<S: Sync> FromRequestParts<S> for StreamPermit {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let limit = parts.extensions.get::<LastingLimit>().cloned();
-        let LastingLimit { permits, stop } = limit.ok_or_else(|| {
-            ApiError::new(Code::Internal, "the server did not prepare the request")
+        let limit = parts.extensions.get::<StreamLimit>().cloned();
+        let StreamLimit { permits, stop } = limit.ok_or_else(|| {
+            ApiError::new(
+                ErrorCode::Internal,
+                "the server did not prepare the request",
+            )
         })?;
         match permits.try_acquire_owned() {
             Ok(permit) => Ok(Self { permit, stop }),
             Err(_) => {
                 let message = format!(
-                    "this node already has {LASTING_MAX} requests for invoke, exec, port-forward, logs and events, the maximum"
+                    "this node already has {MAX_STREAMS} requests for invoke, exec, port-forward, logs and events, the maximum"
                 );
-                Err(ApiError::new(Code::Unavailable, message)
+                Err(ApiError::new(ErrorCode::Unavailable, message)
                     .hint("end some of them, or use another node"))
             }
         }
     }
 }
 
-impl Lasting {
+impl StreamPermit {
     /// Streams values as JSON Lines until the channel closes or the server stops.
     pub fn lines<T: Serialize + Send + 'static>(self, values: mpsc::Receiver<T>) -> Response {
         self.framed(values, "application/jsonl", ["", "\n"])

@@ -10,14 +10,14 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio::sync::oneshot;
 
-use super::Lasting;
-use crate::admin::api::{ApiError, Code};
+use super::StreamPermit;
+use crate::admin::api::{ApiError, ErrorCode};
 use crate::base::telemetry;
 
-/// Extractor for an upgrade request. Holds a [`Lasting`].
+/// Extractor for an upgrade request. Holds a [`StreamPermit`].
 #[derive(Debug)]
 pub struct Upgrade {
-    lasting: Lasting,
+    permit: StreamPermit,
     wanted: Option<(HeaderValue, OnUpgrade)>,
 }
 
@@ -28,7 +28,7 @@ impl<S: Sync> FromRequestParts<S> for Upgrade {
         let protocol = parts.headers.get(UPGRADE).cloned();
         Ok(Self {
             wanted: protocol.zip(parts.extensions.remove()),
-            lasting: Lasting::from_request_parts(parts, state).await?,
+            permit: StreamPermit::from_request_parts(parts, state).await?,
         })
     }
 }
@@ -42,16 +42,18 @@ impl Upgrade {
     pub async fn serve<F: Future<Output = ()> + Send + 'static>(
         self,
         protocol: &'static str,
-        serve: impl FnOnce(Pending) -> F,
+        serve: impl FnOnce(PendingUpgrade) -> F,
     ) -> Result<Response, ApiError> {
         let Some((_, upgraded)) = self.wanted.filter(|(wanted, _)| wanted == protocol) else {
             let hint = format!("send the headers `Connection: upgrade` and `Upgrade: {protocol}`");
             return Err(ApiError::invalid("the request asks for no upgrade").hint(hint));
         };
         let (answer, answered) = oneshot::channel();
-        let served = self.lasting.during(serve(Pending { answer, upgraded }));
+        let served = self
+            .permit
+            .during(serve(PendingUpgrade { answer, upgraded }));
         telemetry::spawn("upgraded connection", served);
-        let stopping = |_| ApiError::new(Code::Unavailable, "this node is stopping");
+        let stopping = |_| ApiError::new(ErrorCode::Unavailable, "this node is stopping");
         answered.await.map_err(stopping)??;
         let headers = [(CONNECTION, "upgrade"), (UPGRADE, protocol)];
         Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
@@ -60,19 +62,19 @@ impl Upgrade {
 
 /// An upgrade that has not been accepted or rejected yet.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingUpgrade {
     answer: oneshot::Sender<Result<(), ApiError>>,
     upgraded: OnUpgrade,
 }
 
-impl Pending {
+impl PendingUpgrade {
     /// Accepts the upgrade. Returns `None` if the client has disconnected.
     pub async fn accept(self) -> Option<TokioIo<Upgraded>> {
         self.answer.send(Ok(())).ok()?;
         self.upgraded.await.ok().map(TokioIo::new)
     }
 
-    pub fn refuse(self, error: ApiError) {
+    pub fn reject(self, error: ApiError) {
         // Fails only if the client has disconnected.
         let _ = self.answer.send(Err(error));
     }

@@ -10,16 +10,16 @@ use parking_lot::Mutex;
 /// The key for per-client limits: an IPv4 address or an IPv6 /64 prefix, since one subscriber
 /// controls a whole /64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Client(IpAddr);
+pub struct ClientKey(IpAddr);
 
-impl Client {
+impl ClientKey {
     /// The IPv4 address or IPv6 network address.
     pub fn address(self) -> IpAddr {
         self.0
     }
 }
 
-impl From<IpAddr> for Client {
+impl From<IpAddr> for ClientKey {
     fn from(address: IpAddr) -> Self {
         Self(match address.to_canonical() {
             IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -28,7 +28,7 @@ impl From<IpAddr> for Client {
     }
 }
 
-impl fmt::Display for Client {
+impl fmt::Display for ClientKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             IpAddr::V4(address) => address.fmt(f),
@@ -41,27 +41,27 @@ impl fmt::Display for Client {
 /// may be a load balancer or a whole office. The second half is reserved for clients holding at
 /// most 1/32 of the total.
 #[derive(Debug)]
-pub struct Share {
+pub struct Quota {
     limit: u64,
-    used: Mutex<Used>,
+    used: Mutex<QuotaUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Used {
+struct QuotaUsage {
     all: u64,
-    by: BTreeMap<Client, u64>,
+    by: BTreeMap<ClientKey, u64>,
 }
 
-impl Share {
+impl Quota {
     pub fn new(limit: u64) -> Arc<Self> {
         let used = Mutex::default();
         Arc::new(Self { limit, used })
     }
 
     /// Creates an empty permit for a client.
-    pub fn open(self: &Arc<Self>, client: Client) -> Taken {
-        Taken {
-            share: Arc::clone(self),
+    pub fn open(self: &Arc<Self>, client: ClientKey) -> QuotaPermit {
+        QuotaPermit {
+            quota: Arc::clone(self),
             client,
             amount: 0,
         }
@@ -73,18 +73,18 @@ impl Share {
     }
 }
 
-/// One request's allocation from a [`Share`]. Released on drop.
+/// One request's allocation from a [`Quota`]. Released on drop.
 #[derive(Debug)]
-pub struct Taken {
-    share: Arc<Share>,
-    client: Client,
+pub struct QuotaPermit {
+    quota: Arc<Quota>,
+    client: ClientKey,
     amount: u64,
 }
 
-impl Taken {
+impl QuotaPermit {
     /// Grows the allocation. Returns false, changing nothing, if that would exceed the quota.
     pub fn grow(&mut self, more: u64) -> bool {
-        let (limit, mut used) = (self.share.limit, self.share.used.lock());
+        let (limit, mut used) = (self.quota.limit, self.quota.used.lock());
         let own = used.by.get(&self.client).copied().unwrap_or(0) + more;
         let all = used.all + more;
         if all > limit / 2 && (all > limit || own > limit / 32) {
@@ -97,9 +97,9 @@ impl Taken {
     }
 }
 
-impl Drop for Taken {
+impl Drop for QuotaPermit {
     fn drop(&mut self) {
-        let mut used = self.share.used.lock();
+        let mut used = self.quota.used.lock();
         used.all -= self.amount;
         let own = used.by.remove(&self.client).unwrap_or(0) - self.amount;
         if own > 0 {
@@ -112,7 +112,7 @@ impl Drop for Taken {
 mod tests {
     use super::*;
 
-    fn client(text: &str) -> Client {
+    fn client(text: &str) -> ClientKey {
         text.parse::<IpAddr>().expect("an address").into()
     }
 
@@ -125,16 +125,16 @@ mod tests {
 
     #[test]
     fn a_greedy_client_gets_half_and_leaves_the_rest_to_others() {
-        let share = Share::new(320);
-        let mut greedy = share.open(client("192.0.2.1"));
+        let quota = Quota::new(320);
+        let mut greedy = quota.open(client("192.0.2.1"));
         assert!(greedy.grow(160));
-        assert!(!share.open(client("192.0.2.1")).grow(1));
-        let mut other = share.open(client("192.0.2.2"));
+        assert!(!quota.open(client("192.0.2.1")).grow(1));
+        let mut other = quota.open(client("192.0.2.2"));
         assert!(other.grow(10));
         assert!(!other.grow(1));
         drop(greedy);
         assert!(other.grow(100));
         drop(other);
-        assert!(share.used() == 0 && share.used.lock().by.is_empty());
+        assert!(quota.used() == 0 && quota.used.lock().by.is_empty());
     }
 }

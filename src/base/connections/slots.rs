@@ -10,14 +10,14 @@ use std::task::Poll;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use super::Client;
+use super::ClientKey;
 
 /// Number of a client's oldest connections scanned for eviction. Bounds the lock hold time.
-const COMPARED_MAX: usize = 128;
+const EVICTION_SCAN_MAX: usize = 128;
 
 /// Activity counters and eviction signal of one connection.
 #[derive(Debug, Default)]
-pub struct Usage {
+pub struct ConnectionActivity {
     /// Requests in progress.
     pub active: AtomicU64,
     /// Activity counter, used to detect stalls without reading the clock on every change.
@@ -26,7 +26,7 @@ pub struct Usage {
     waker: AtomicWaker,
 }
 
-impl Usage {
+impl ConnectionActivity {
     /// Marks a request as active until the returned guard is dropped.
     pub fn begin(self: &Arc<Self>) -> ActiveRequest {
         self.active.fetch_add(1, Ordering::AcqRel);
@@ -54,7 +54,7 @@ impl Usage {
 
 /// A request in progress.
 #[derive(Debug)]
-pub struct ActiveRequest(Arc<Usage>);
+pub struct ActiveRequest(Arc<ConnectionActivity>);
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
@@ -65,7 +65,7 @@ impl Drop for ActiveRequest {
 
 /// The open connections of a server, by client.
 #[derive(Debug)]
-pub struct Seats {
+pub struct ConnectionSlots {
     limit: usize,
     state: Mutex<State>,
 }
@@ -74,31 +74,31 @@ pub struct Seats {
 struct State {
     taken: usize,
     arrivals: u64,
-    clients: BTreeMap<Client, Holder>,
-    by_count: BTreeSet<(usize, Client)>,
+    clients: BTreeMap<ClientKey, ClientSlots>,
+    by_count: BTreeSet<(usize, ClientKey)>,
 }
 
 #[derive(Debug, Default)]
-struct Holder {
+struct ClientSlots {
     /// Connections in arrival order, each with its `changes` value at the last eviction scan.
-    open: BTreeMap<u64, (Arc<Usage>, u64)>,
+    open: BTreeMap<u64, (Arc<ConnectionActivity>, u64)>,
     is_proxy: bool,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// One connection's slot. Released on drop.
 #[derive(Debug)]
-pub struct Seat {
-    seats: Arc<Seats>,
-    client: Client,
+pub struct ConnectionSlot {
+    slots: Arc<ConnectionSlots>,
+    client: ClientKey,
     arrival: u64,
     /// Per-client lock that serializes expensive work across its connections.
     pub turn: Arc<tokio::sync::Mutex<()>>,
     /// The client whose connection was evicted to admit this one.
-    pub displaced: Option<Client>,
+    pub displaced: Option<ClientKey>,
 }
 
-impl Seats {
+impl ConnectionSlots {
     pub fn new(limit: usize) -> Arc<Self> {
         let state = Mutex::default();
         Arc::new(Self { limit, state })
@@ -106,13 +106,18 @@ impl Seats {
 
     /// The accept limit for `limit` slots. Includes headroom, because a connection must be accepted
     /// before it can evict another.
-    pub const fn room(limit: usize) -> usize {
+    pub const fn accept_limit(limit: usize) -> usize {
         limit + limit / 16 + 1
     }
 
     /// Acquires a slot, evicting another connection if at the limit. With `is_proxy`, the address
     /// may represent many clients, so its active requests are never aborted.
-    pub fn take(self: &Arc<Self>, client: Client, is_proxy: bool, usage: &Arc<Usage>) -> Seat {
+    pub fn take(
+        self: &Arc<Self>,
+        client: ClientKey,
+        is_proxy: bool,
+        usage: &Arc<ConnectionActivity>,
+    ) -> ConnectionSlot {
         let mut state = self.state.lock();
         let displaced = (state.taken >= self.limit).then(|| state.close_one(self.limit));
         (state.taken, state.arrivals) = (state.taken + 1, state.arrivals + 1);
@@ -123,8 +128,8 @@ impl Seats {
         let (count, turn) = (holder.open.len(), Arc::clone(&holder.turn));
         state.by_count.remove(&(count - 1, client));
         state.by_count.insert((count, client));
-        Seat {
-            seats: Arc::clone(self),
+        ConnectionSlot {
+            slots: Arc::clone(self),
             client,
             arrival,
             turn,
@@ -136,12 +141,12 @@ impl Seats {
 impl State {
     /// Evicts one connection. An active request is aborted only if its client holds more than 1/16
     /// of the slots.
-    fn close_one(&mut self, limit: usize) -> Option<Client> {
+    fn close_one(&mut self, limit: usize) -> Option<ClientKey> {
         let mut greediest = self.by_count.iter().rev().take(8);
         let (client, arrival) = greediest.find_map(|&(count, client)| {
             let holder = self.clients.get_mut(&client)?;
             let may_cut = !holder.is_proxy && count > limit / 16;
-            let oldest = holder.open.iter_mut().take(COMPARED_MAX);
+            let oldest = holder.open.iter_mut().take(EVICTION_SCAN_MAX);
             let ranked = oldest.map(|(arrival, (usage, seen))| {
                 let changes = usage.changes.load(Ordering::Acquire);
                 let was_used = std::mem::replace(seen, changes) != changes;
@@ -156,7 +161,7 @@ impl State {
         Some(client)
     }
 
-    fn remove(&mut self, client: Client, arrival: u64) -> Option<Arc<Usage>> {
+    fn remove(&mut self, client: ClientKey, arrival: u64) -> Option<Arc<ConnectionActivity>> {
         let holder = self.clients.get_mut(&client)?;
         let (usage, _) = holder.open.remove(&arrival)?;
         let count = holder.open.len();
@@ -171,9 +176,9 @@ impl State {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.seats.state.lock().remove(self.client, self.arrival);
+        self.slots.state.lock().remove(self.client, self.arrival);
     }
 }
 
@@ -183,36 +188,40 @@ mod tests {
 
     use super::*;
 
-    fn open(seats: &Arc<Seats>, client: u8, is_proxy: bool) -> (Seat, Arc<Usage>) {
+    fn open(
+        slots: &Arc<ConnectionSlots>,
+        client: u8,
+        is_proxy: bool,
+    ) -> (ConnectionSlot, Arc<ConnectionActivity>) {
         let (client, usage) = (IpAddr::from([192, 0, 2, client]), Arc::default());
-        (seats.take(client.into(), is_proxy, &usage), usage)
+        (slots.take(client.into(), is_proxy, &usage), usage)
     }
 
-    fn closed(all: &[(Seat, Arc<Usage>)]) -> Vec<usize> {
+    fn closed(all: &[(ConnectionSlot, Arc<ConnectionActivity>)]) -> Vec<usize> {
         let is_closed = |at: &usize| all[*at].1.is_closed.load(Ordering::Acquire);
         (0..all.len()).filter(is_closed).collect()
     }
 
     #[test]
     fn the_idlest_connection_of_the_client_with_most_is_closed() {
-        let seats = Seats::new(4);
-        let mut all = Vec::from([1, 2, 2, 2].map(|client| open(&seats, client, false)));
+        let slots = ConnectionSlots::new(4);
+        let mut all = Vec::from([1, 2, 2, 2].map(|client| open(&slots, client, false)));
         let _busy = all[1].1.begin();
         drop(all[2].1.begin());
-        all.push(open(&seats, 3, false));
+        all.push(open(&slots, 3, false));
         assert_eq!(closed(&all), [3]);
         all.clear();
-        let state = seats.state.lock();
+        let state = slots.state.lock();
         assert!(state.taken == 0 && state.clients.is_empty() && state.by_count.is_empty());
     }
 
     #[test]
     fn the_requests_of_a_greedy_client_are_cut_off_and_those_of_a_proxy_are_not() {
         for (is_proxy, expected) in [(false, &[0][..]), (true, &[])] {
-            let seats = Seats::new(2);
-            let mut all = Vec::from([1, 1].map(|client| open(&seats, client, is_proxy)));
+            let slots = ConnectionSlots::new(2);
+            let mut all = Vec::from([1, 1].map(|client| open(&slots, client, is_proxy)));
             let _busy = [all[0].1.begin(), all[1].1.begin()];
-            all.push(open(&seats, 2, false));
+            all.push(open(&slots, 2, false));
             assert_eq!(closed(&all), expected);
         }
     }

@@ -23,8 +23,8 @@ fn put(
     registry: &mut Registry,
     name: &str,
     text: &str,
-    expect: Expect,
-) -> Result<Written, PutError> {
+    expect: WritePrecondition,
+) -> Result<WriteReceipt, PutError> {
     registry.put(Kind::COMPONENT, name, row(text), expect, NOW)
 }
 
@@ -44,9 +44,9 @@ fn sync(from: &Registry, to: &mut Registry) {
 }
 
 #[test]
-fn a_put_is_read_back_and_says_what_must_become_durable() {
+fn put_is_readable_and_returns_changes_to_persist() {
     let mut registry = registry(1);
-    let written = put(&mut registry, "api", "v1", Expect::Absent).expect("a put");
+    let written = put(&mut registry, "api", "v1", WritePrecondition::Absent).expect("a put");
     assert_eq!(text(&registry, "api").as_deref(), Some("v1"));
     let [change] = &written.changed[..] else {
         panic!("{written:?}")
@@ -64,25 +64,36 @@ fn a_put_is_read_back_and_says_what_must_become_durable() {
 #[test]
 fn the_same_put_again_changes_nothing() {
     let mut registry = registry(1);
-    let first = put(&mut registry, "api", "v1", Expect::Any).expect("a put");
+    let first = put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
     let root = registry.root();
-    let again = put(&mut registry, "api", "v1", Expect::Any).expect("a put");
+    let again = put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
     assert!(again.is_unchanged() && !first.is_unchanged());
     assert_eq!((again.version, registry.root()), (first.version, root));
 }
 
 #[test]
-fn a_stale_version_is_refused_and_names_both() {
+fn stale_version_is_rejected_with_both_versions() {
     let mut registry = registry(1);
-    let first = put(&mut registry, "api", "v1", Expect::Any)
+    let first = put(&mut registry, "api", "v1", WritePrecondition::Any)
         .expect("a put")
         .version
         .expect("there");
-    let second = put(&mut registry, "api", "v2", Expect::Version(first))
-        .expect("a put")
-        .version
-        .expect("there");
-    let error = put(&mut registry, "api", "v3", Expect::Version(first)).expect_err("stale");
+    let second = put(
+        &mut registry,
+        "api",
+        "v2",
+        WritePrecondition::Version(first),
+    )
+    .expect("a put")
+    .version
+    .expect("there");
+    let error = put(
+        &mut registry,
+        "api",
+        "v3",
+        WritePrecondition::Version(first),
+    )
+    .expect_err("stale");
     assert_eq!(
         error.to_string(),
         format!(
@@ -95,15 +106,21 @@ fn a_stale_version_is_refused_and_names_both() {
 #[test]
 fn a_row_that_must_be_absent_or_present_is_checked() {
     let mut registry = registry(1);
-    let version = put(&mut registry, "api", "v1", Expect::Any)
+    let version = put(&mut registry, "api", "v1", WritePrecondition::Any)
         .expect("a put")
         .version
         .expect("there");
     assert!(matches!(
-        put(&mut registry, "api", "v2", Expect::Absent),
+        put(&mut registry, "api", "v2", WritePrecondition::Absent),
         Err(PutError::Exists { .. })
     ));
-    let error = put(&mut registry, "web", "v1", Expect::Version(version)).expect_err("absent");
+    let error = put(
+        &mut registry,
+        "web",
+        "v1",
+        WritePrecondition::Version(version),
+    )
+    .expect_err("absent");
     assert_eq!(
         error.to_string(),
         format!("component web does not exist; expected was version {version}")
@@ -115,42 +132,42 @@ fn a_deleted_row_is_gone_can_be_deleted_again_and_made_again() {
     let mut registry = registry(1);
     assert!(
         registry
-            .delete(Kind::COMPONENT, "api", Expect::Any, NOW)
+            .delete(Kind::COMPONENT, "api", WritePrecondition::Any, NOW)
             .expect("nothing to do")
             .is_unchanged()
     );
-    put(&mut registry, "api", "v1", Expect::Any).expect("a put");
+    put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
     assert!(
         !registry
-            .delete(Kind::COMPONENT, "api", Expect::Any, NOW)
+            .delete(Kind::COMPONENT, "api", WritePrecondition::Any, NOW)
             .expect("a delete")
             .is_unchanged()
     );
     assert!(
         registry
-            .delete(Kind::COMPONENT, "api", Expect::Any, NOW)
+            .delete(Kind::COMPONENT, "api", WritePrecondition::Any, NOW)
             .expect("nothing to do")
             .is_unchanged()
     );
     assert_eq!((text(&registry, "api"), registry.len()), (None, 1));
-    put(&mut registry, "api", "v1", Expect::Absent).expect("a put");
+    put(&mut registry, "api", "v1", WritePrecondition::Absent).expect("a put");
     assert_eq!(text(&registry, "api").as_deref(), Some("v1"));
 }
 
 #[test]
 fn a_batch_with_one_stale_write_changes_nothing() {
     let mut registry = registry(1);
-    put(&mut registry, "api", "v1", Expect::Any).expect("a put");
+    put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
     let (root, hlc) = (registry.root(), registry.hlc());
     let good = Write {
         key: key(Kind::SOURCE, "web"),
         row: Some(row("s")),
-        expect: Expect::Any,
+        expect: WritePrecondition::Any,
     };
     let bad = Write {
         key: key(Kind::COMPONENT, "api"),
         row: None,
-        expect: Expect::Absent,
+        expect: WritePrecondition::Absent,
     };
     assert!(matches!(
         registry.write(vec![good.clone(), bad], NOW),
@@ -164,7 +181,7 @@ fn a_batch_with_one_stale_write_changes_nothing() {
 }
 
 #[test]
-fn a_component_and_its_sources_go_in_one_change() {
+fn component_and_sources_are_deleted_atomically() {
     let mut registry = registry(1);
     let keys = [
         key(Kind::COMPONENT, "api"),
@@ -176,7 +193,7 @@ fn a_component_and_its_sources_go_in_one_change() {
             .map(|key| Write {
                 key: key.clone(),
                 row: row.clone(),
-                expect: Expect::Any,
+                expect: WritePrecondition::Any,
             })
             .collect::<Vec<_>>()
     };
@@ -205,10 +222,10 @@ fn a_component_and_its_sources_go_in_one_change() {
 #[test]
 fn a_write_that_could_not_be_made_durable_is_reverted() {
     let mut registry = registry(1);
-    put(&mut registry, "api", "v1", Expect::Any).expect("a put");
+    put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
     let root = registry.root();
-    let changed = put(&mut registry, "api", "v2", Expect::Any).expect("a put");
-    let made = put(&mut registry, "web", "v1", Expect::Any).expect("a put");
+    let changed = put(&mut registry, "api", "v2", WritePrecondition::Any).expect("a put");
+    let made = put(&mut registry, "web", "v1", WritePrecondition::Any).expect("a put");
     registry.undo(made);
     registry.undo(changed);
     assert_eq!(
@@ -224,8 +241,8 @@ fn a_write_that_could_not_be_made_durable_is_reverted() {
 #[test]
 fn concurrent_puts_are_a_conflict_on_both_nodes_until_a_re_put_settles_it() {
     let (mut a, mut b) = (registry(1), registry(2));
-    put(&mut a, "api", "from a", Expect::Any).expect("a put");
-    put(&mut b, "api", "from b", Expect::Any).expect("a put");
+    put(&mut a, "api", "from a", WritePrecondition::Any).expect("a put");
+    put(&mut b, "api", "from b", WritePrecondition::Any).expect("a put");
     sync(&a.clone(), &mut b);
     sync(&b, &mut a);
     assert_eq!(
@@ -239,7 +256,7 @@ fn concurrent_puts_are_a_conflict_on_both_nodes_until_a_re_put_settles_it() {
     );
     // Rewriting the winning value is not a no-op, because it resolves the conflict.
     assert!(
-        !put(&mut a, "api", "from b", Expect::Any)
+        !put(&mut a, "api", "from b", WritePrecondition::Any)
             .expect("a put")
             .is_unchanged()
     );
@@ -250,10 +267,10 @@ fn concurrent_puts_are_a_conflict_on_both_nodes_until_a_re_put_settles_it() {
 #[test]
 fn a_put_at_the_same_time_as_a_delete_is_not_lost() {
     let (mut a, mut b) = (registry(1), registry(2));
-    put(&mut a, "api", "v1", Expect::Any).expect("a put");
+    put(&mut a, "api", "v1", WritePrecondition::Any).expect("a put");
     sync(&a, &mut b);
-    put(&mut a, "api", "v2", Expect::Any).expect("a put");
-    b.delete(Kind::COMPONENT, "api", Expect::Any, NOW)
+    put(&mut a, "api", "v2", WritePrecondition::Any).expect("a put");
+    b.delete(Kind::COMPONENT, "api", WritePrecondition::Any, NOW)
         .expect("a delete");
     sync(&b, &mut a);
     let (_, register) = a.conflicts().next().expect("a conflict");
@@ -264,7 +281,7 @@ fn a_put_at_the_same_time_as_a_delete_is_not_lost() {
             .any(|sibling| sibling.row == Some(row("v2")))
     );
     assert!(matches!(
-        put(&mut a, "api", "v3", Expect::Absent),
+        put(&mut a, "api", "v3", WritePrecondition::Absent),
         Err(PutError::Exists { .. })
     ));
 }
@@ -273,22 +290,28 @@ fn a_put_at_the_same_time_as_a_delete_is_not_lost() {
 fn a_row_from_a_clock_far_ahead_can_be_overwritten_and_does_not_drag_others_along() {
     let (mut a, mut b) = (registry(1), registry(2));
     let ahead = Wall(NOW.0 + 3 * 3_600_000);
-    a.put(Kind::COMPONENT, "api", row("v1"), Expect::Any, ahead)
-        .expect("a put");
+    a.put(
+        Kind::COMPONENT,
+        "api",
+        row("v1"),
+        WritePrecondition::Any,
+        ahead,
+    )
+    .expect("a put");
     // Writes made after the clock is corrected must also become visible.
-    put(&mut a, "web", "v1", Expect::Any).expect("a put");
+    put(&mut a, "web", "v1", WritePrecondition::Any).expect("a put");
     sync(&a, &mut b);
     assert_eq!(
         (text(&b, "api").as_deref(), text(&b, "web").as_deref()),
         (Some("v1"), Some("v1"))
     );
-    put(&mut b, "cron", "v1", Expect::Any).expect("a put");
+    put(&mut b, "cron", "v1", WritePrecondition::Any).expect("a put");
     assert_eq!(
         b.hlc(),
         Hlc::from_wall(NOW),
         "it has overwritten nothing of that clock"
     );
-    put(&mut b, "api", "v2", Expect::Any).expect("a put");
+    put(&mut b, "api", "v2", WritePrecondition::Any).expect("a put");
     sync(&b, &mut a);
     assert_eq!(
         (text(&a, "api").as_deref(), a.conflicts().count(), a.root()),
@@ -297,10 +320,11 @@ fn a_row_from_a_clock_far_ahead_can_be_overwritten_and_does_not_drag_others_alon
 }
 
 #[test]
-fn a_wall_clock_beyond_all_years_is_refused_until_it_is_set() {
+fn out_of_range_wall_clock_rejects_writes_until_corrected() {
     let mut registry = registry(1);
-    let put =
-        |registry: &mut Registry, now| registry.put(Kind::CONFIG, "x", row("v"), Expect::Any, now);
+    let put = |registry: &mut Registry, now| {
+        registry.put(Kind::CONFIG, "x", row("v"), WritePrecondition::Any, now)
+    };
     assert_eq!(
         put(&mut registry, Wall(u64::MAX)).expect_err("no such year"),
         PutError::Clock
@@ -309,9 +333,9 @@ fn a_wall_clock_beyond_all_years_is_refused_until_it_is_set() {
 }
 
 #[test]
-fn a_restarted_node_knows_the_same_and_writes_later() {
+fn restart_preserves_rows_and_clock_monotonicity() {
     let mut before = registry(1);
-    put(&mut before, "api", "v1", Expect::Any).expect("a put");
+    put(&mut before, "api", "v1", WritePrecondition::Any).expect("a put");
     let rows: Vec<(Key, Register)> = before
         .registers()
         .map(|(key, register)| (key.clone(), register.clone()))
@@ -319,7 +343,13 @@ fn a_restarted_node_knows_the_same_and_writes_later() {
     let mut after = Registry::restore(NodeId(1), Hlc::default(), rows);
     assert_eq!(after.root(), before.root());
     after
-        .put(Kind::COMPONENT, "api", row("v2"), Expect::Any, Wall(0))
+        .put(
+            Kind::COMPONENT,
+            "api",
+            row("v2"),
+            WritePrecondition::Any,
+            Wall(0),
+        )
         .expect("a put with a clock that went back");
     sync(&after, &mut before);
     assert_eq!(
@@ -329,9 +359,9 @@ fn a_restarted_node_knows_the_same_and_writes_later() {
 }
 
 #[test]
-fn a_kind_that_nobody_knows_is_stored_and_handed_on() {
+fn unknown_kind_is_stored_and_forwarded() {
     let (mut a, mut b) = (registry(1), registry(2));
-    a.put(Kind(999), "x", row("?"), Expect::Any, NOW)
+    a.put(Kind(999), "x", row("?"), WritePrecondition::Any, NOW)
         .expect("a put");
     sync(&a, &mut b);
     assert_eq!(
@@ -341,28 +371,33 @@ fn a_kind_that_nobody_knows_is_stored_and_handed_on() {
 }
 
 #[test]
-fn only_a_key_with_nothing_but_deletes_is_forgotten() {
+fn only_tombstones_are_collected() {
     let mut registry = registry(1);
-    put(&mut registry, "api", "v1", Expect::Any).expect("a put");
+    put(&mut registry, "api", "v1", WritePrecondition::Any).expect("a put");
     assert!(!registry.forget(&key(Kind::COMPONENT, "api")));
     registry
-        .delete(Kind::COMPONENT, "api", Expect::Any, NOW)
+        .delete(Kind::COMPONENT, "api", WritePrecondition::Any, NOW)
         .expect("a delete");
     assert!(registry.forget(&key(Kind::COMPONENT, "api")));
     assert_eq!((registry.len(), registry.root()), (0, 0));
 }
 
 #[test]
-fn a_row_or_key_over_the_limit_is_refused_with_its_size() {
+fn oversized_row_or_key_is_rejected_with_its_size() {
     let mut registry = registry(1);
-    let error =
-        put(&mut registry, "api", &"x".repeat(ROW_MAX + 1), Expect::Any).expect_err("too long");
+    let error = put(
+        &mut registry,
+        "api",
+        &"x".repeat(ROW_MAX + 1),
+        WritePrecondition::Any,
+    )
+    .expect_err("too long");
     assert_eq!(
         error.to_string(),
         "component api would have 262145 bytes; the limit is 262144"
     );
     assert_eq!(
-        put(&mut registry, "", "x", Expect::Any).expect_err("empty"),
+        put(&mut registry, "", "x", WritePrecondition::Any).expect_err("empty"),
         PutError::Key(KeyError::Empty)
     );
 }

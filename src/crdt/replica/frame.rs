@@ -30,7 +30,7 @@ const OVERHEAD: usize = 64;
 
 /// A frame decoding error. The sender is faulty or runs a newer release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadFrame {
+pub enum FrameError {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// Decoded, but its contents are inconsistent.
@@ -102,12 +102,12 @@ impl Frame {
             .into()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, BadFrame> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         let frame = wire::decode::<Self, FRAME_MAX>(bytes)?;
         frame.check().map(|()| frame)
     }
 
-    fn check(&self) -> Result<(), BadFrame> {
+    fn check(&self) -> Result<(), FrameError> {
         let is_valid = match self {
             Self::Root { .. } | Self::Push { .. } => true,
             Self::Ask { groups, .. } => groups.is_empty() || groups.len() == FAN,
@@ -132,7 +132,7 @@ impl Frame {
         if is_valid {
             Ok(())
         } else {
-            Err(BadFrame::Invalid(
+            Err(FrameError::Invalid(
                 "a list in it has a length or an order that it cannot have",
             ))
         }
@@ -177,11 +177,11 @@ pub(super) fn add_row(rows: &mut Vec<u8>, key: &Key, register: &[u8]) {
 }
 
 /// Iterator over an encoded row list. Stops after the first error.
-pub(super) struct RowsIn<'a>(pub(super) &'a [u8]);
+pub(super) struct RowIter<'a>(pub(super) &'a [u8]);
 
-impl<'a> Iterator for RowsIn<'a> {
+impl<'a> Iterator for RowIter<'a> {
     /// The bytes of the key and of the register.
-    type Item = Result<(&'a [u8], &'a [u8]), BadFrame>;
+    type Item = Result<(&'a [u8], &'a [u8]), FrameError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
@@ -191,11 +191,11 @@ impl<'a> Iterator for RowsIn<'a> {
         if row.is_none() {
             self.0 = &[];
         }
-        Some(row.ok_or(BadFrame::Invalid("a row in it is cut short")))
+        Some(row.ok_or(FrameError::Invalid("a row in it is cut short")))
     }
 }
 
-impl<'a> RowsIn<'a> {
+impl<'a> RowIter<'a> {
     fn split(&mut self) -> Option<(&'a [u8], &'a [u8])> {
         let (len, rest) = self.0.split_first_chunk::<2>()?;
         let (key, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
@@ -207,14 +207,14 @@ impl<'a> RowsIn<'a> {
     }
 }
 
-pub(super) fn context_out(context: &VersionVector) -> Vec<(u64, u64)> {
+pub(super) fn version_vector_to_wire(context: &VersionVector) -> Vec<(u64, u64)> {
     context
         .iter()
         .map(|(writer, at)| (writer.0, at.0))
         .collect()
 }
 
-pub(super) fn context_in(list: &[(u64, u64)]) -> VersionVector {
+pub(super) fn version_vector_from_wire(list: &[(u64, u64)]) -> VersionVector {
     list.iter()
         .map(|(writer, at)| (NodeId(*writer), Hlc(*at)))
         .collect()
@@ -232,7 +232,7 @@ pub struct SyncState {
 impl SyncState {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        wire::encode(&(self.synced.0, context_out(&self.context))).unwrap_or_default()
+        wire::encode(&(self.synced.0, version_vector_to_wire(&self.context))).unwrap_or_default()
     }
 
     /// # Errors
@@ -244,7 +244,7 @@ impl SyncState {
         let (synced, context) = wire::decode::<(u64, Vec<(u64, u64)>), LIMIT>(bytes)?;
         Ok(Self {
             synced: Wall(synced),
-            context: context_in(&context),
+            context: version_vector_from_wire(&context),
         })
     }
 }

@@ -6,7 +6,7 @@ use crate::base::rng::Rng;
 
 /// Tombstone garbage collection policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Collect {
+pub enum TombstoneGc {
     /// Collect once the version vector covers the tombstone, so no older copy can be merged again.
     Proven,
     /// Collect after a fixed grace period. A node that is offline for longer resurrects deleted
@@ -64,7 +64,7 @@ pub struct Options {
     /// Tombstone GC interval. Each round scans all rows, which takes a few milliseconds per
     /// 100,000.
     pub collect_every: Duration,
-    pub collect: Collect,
+    pub collect: TombstoneGc,
 }
 
 impl Default for Options {
@@ -85,13 +85,13 @@ impl Default for Options {
             vouch_after: Duration::from_secs(3600),
             tombstone_age: Duration::from_secs(3600),
             collect_every: Duration::from_secs(60),
-            collect: Collect::Proven,
+            collect: TombstoneGc::Proven,
         }
     }
 }
 
 impl Options {
-    pub(super) fn between_compares(&self, rng: &mut Rng) -> Duration {
+    pub(super) fn anti_entropy_interval(&self, rng: &mut Rng) -> Duration {
         self.compare_min + jitter(self.compare_max.saturating_sub(self.compare_min), rng)
     }
 

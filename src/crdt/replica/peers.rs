@@ -9,7 +9,7 @@ use crate::base::id::NodeId;
 use crate::base::time::{Mono, Wall};
 use crate::crdt::replica::Replica;
 use crate::crdt::replica::frame::Frame;
-use crate::crdt::replica::pull::Pull;
+use crate::crdt::replica::pull::PullSession;
 
 /// Maximum number of tracked peers; well above the largest simulated cluster.
 const PEERS_MAX: usize = 16 * 1024;
@@ -20,7 +20,7 @@ const ABSENCE_FACTOR: u32 = 24;
 
 /// Replication status relative to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Lag {
+pub struct ReplicationLag {
     /// The last time both replicas were in sync.
     pub equal_at: Option<Mono>,
     /// Whether the replicas differed in the last anti-entropy round.
@@ -64,9 +64,9 @@ impl Peer {
 impl Replica {
     /// The last known replication status of a peer.
     #[must_use]
-    pub fn lag(&self, peer: NodeId) -> Lag {
+    pub fn lag(&self, peer: NodeId) -> ReplicationLag {
         let state = self.peers.get(&peer);
-        Lag {
+        ReplicationLag {
             equal_at: state.and_then(|state| state.equal_at),
             differs: state.is_some_and(|state| state.differs),
             is_fetching: self.pull.as_ref().is_some_and(|pull| pull.peer == peer),
@@ -88,13 +88,13 @@ impl Replica {
     /// Extends the version vector over this node's own writes, once that is safe. After a restore
     /// from backup, peers may hold writes by this node that it lacks; covering those too early
     /// would make them look deleted.
-    pub(super) fn vouch(&mut self) {
+    pub(super) fn cover_own_writes(&mut self) {
         let is_heard = |peer: &NodeId| self.peers.get(peer).is_some_and(|peer| peer.is_heard);
         let (time, after) = (self.now.mono.since(self.began), self.options.vouch_after);
         let is_certain =
             time >= after && (time >= after * ABSENCE_FACTOR || self.known.iter().all(is_heard));
-        if !self.vouches && is_certain {
-            self.vouches = true;
+        if !self.covers_own_writes && is_certain {
+            self.covers_own_writes = true;
             if self.own > self.registry.context().seen(self.node) {
                 self.registry.raise_own(self.own);
                 self.is_save_due = true;
@@ -166,7 +166,7 @@ impl Replica {
         } else if !busy && !is_fetching && peer.pull.is_none_or(|(_, seen)| seen != generation) {
             peer.pull = Some((now.mono.after(wait), generation));
         }
-        self.vouch();
+        self.cover_own_writes();
         self.handle_peers();
         if !answer {
             self.send_root(from, true);
@@ -207,7 +207,7 @@ impl Replica {
 
     fn start_pull(&mut self, peer: NodeId) {
         let session = self.rng.next_u64();
-        self.pull = Some(Pull::new(
+        self.pull = Some(PullSession::new(
             peer,
             session,
             self.now.mono.after(self.options.stall),

@@ -21,7 +21,7 @@ const ROWS_PER_WANT: u128 = 3500;
 
 /// One fetch from one peer.
 #[derive(Debug)]
-pub(super) struct Pull {
+pub(super) struct PullSession {
     pub(super) peer: NodeId,
     pub(super) id: u64,
     /// The peer's process id from its first response, used to detect a restart.
@@ -45,7 +45,7 @@ pub(super) struct Pull {
     overwritten: BTreeMap<Key, Vec<Dot>>,
 }
 
-impl Pull {
+impl PullSession {
     pub(super) fn new(peer: NodeId, id: u64, deadline: Mono) -> Self {
         Self {
             peer,
@@ -86,7 +86,7 @@ impl Pull {
             if !is_new {
                 registry
                     .registers()
-                    .for_each(|(key, register)| self.note(key, Some(register), None));
+                    .for_each(|(key, register)| self.record_overwritten(key, Some(register), None));
             }
             return true;
         }
@@ -174,7 +174,7 @@ impl Pull {
 
     /// Records a response, truncated before the key hash `next` if that is set. Returns false if it
     /// is unsolicited or a duplicate.
-    pub(super) fn answered(&mut self, seq: u32, next: Option<u64>) -> bool {
+    pub(super) fn on_response(&mut self, seq: u32, next: Option<u64>) -> bool {
         let Some(ranges) = self.in_flight.remove(&seq) else {
             return false;
         };
@@ -192,7 +192,12 @@ impl Pull {
 
     /// Records the local values of a key that the peer's version vector covers but its register no
     /// longer has.
-    pub(super) fn note(&mut self, key: &Key, ours: Option<&Register>, theirs: Option<&Register>) {
+    pub(super) fn record_overwritten(
+        &mut self,
+        key: &Key,
+        ours: Option<&Register>,
+        theirs: Option<&Register>,
+    ) {
         let (Some(ours), Some(context)) = (ours, &self.context) else {
             return;
         };
@@ -209,7 +214,7 @@ impl Pull {
     pub(super) fn miss(&mut self, registry: &Registry, hashes: impl Iterator<Item = u64>) {
         for hash in hashes {
             for (_, key, register, _) in registry.range(hash, hash) {
-                self.note(key, Some(register), None);
+                self.record_overwritten(key, Some(register), None);
             }
         }
     }
@@ -217,7 +222,7 @@ impl Pull {
     /// Handles a row pushed during the fetch. If the fetched peer's version vector covers it, the
     /// row may have been overwritten in a range that was already compared, so that vector must not
     /// be adopted.
-    pub(super) fn disturb(&mut self, register: &Register, known: &VersionVector) {
+    pub(super) fn on_concurrent_push(&mut self, register: &Register, known: &VersionVector) {
         if let Some(context) = &self.context {
             let mut dots = register.siblings().iter().map(|sibling| sibling.dot);
             self.is_clean &= !dots.any(|dot| context.covers(dot) && !known.covers(dot));
@@ -229,7 +234,7 @@ impl Pull {
     }
 
     /// The local values that the completed fetch showed to be overwritten.
-    pub(super) fn into_gone(self) -> BTreeMap<Key, Vec<Dot>> {
+    pub(super) fn into_overwritten(self) -> BTreeMap<Key, Vec<Dot>> {
         self.overwritten
     }
 }

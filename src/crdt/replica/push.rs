@@ -19,7 +19,7 @@ const RECENT_MAX: usize = 256;
 const RECENT_BYTES: usize = 4 << 20;
 
 /// Resend window for a dead relay's children; anti-entropy covers the rest.
-const RECENT_FOR: Duration = Duration::from_secs(5);
+const RESEND_WINDOW: Duration = Duration::from_secs(5);
 
 /// The children of `node` in the broadcast tree rooted at `origin`. `members` includes both.
 pub(super) fn children(
@@ -63,13 +63,13 @@ struct Push {
 
 /// Recent pushes, kept for deduplication and resending.
 #[derive(Debug, Default)]
-pub(super) struct Recent {
+pub(super) struct RecentPushes {
     pushes: VecDeque<Push>,
     bytes: usize,
 }
 
-impl Recent {
-    pub(super) fn knows(&self, id: u64) -> bool {
+impl RecentPushes {
+    pub(super) fn contains(&self, id: u64) -> bool {
         self.pushes.iter().any(|push| push.id == id)
     }
 
@@ -108,7 +108,7 @@ impl Recent {
         let fresh = self
             .pushes
             .iter()
-            .filter(move |push| now.since(push.at) <= RECENT_FOR && !push.rows.is_empty());
+            .filter(move |push| now.since(push.at) <= RESEND_WINDOW && !push.rows.is_empty());
         fresh.map(|push| (push.origin, push.id, push.depth, &push.rows))
     }
 }

@@ -3,12 +3,14 @@
 use bytes::Bytes;
 
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::Now;
 use crate::crdt::clock::Hlc;
-use crate::crdt::registry::Merged;
-use crate::crdt::replica::frame::{BadFrame, Frame, RowsIn, add_row, context_in, pairs, unpack};
-use crate::crdt::replica::{Replica, answer};
+use crate::crdt::registry::MergeOutcome;
+use crate::crdt::replica::frame::{
+    Frame, FrameError, RowIter, add_row, pairs, unpack, version_vector_from_wire,
+};
+use crate::crdt::replica::{Replica, responder};
 use crate::crdt::row::{Key, Register};
 use crate::crdt::tree::TreeKey;
 
@@ -20,7 +22,7 @@ enum RowOutcome {
     Changed,
     Unchanged,
     /// The row cannot be merged, so this replica is missing data that the sender has.
-    Refused,
+    Rejected,
 }
 
 impl Replica {
@@ -29,18 +31,18 @@ impl Replica {
     /// # Errors
     /// If the frame is invalid, which is also counted. Rows before the invalid part may have been
     /// merged. A row that cannot be decoded is counted and skipped, without an error.
-    pub fn handle_frame(&mut self, from: NodeId, frame: &[u8], now: Now) -> Result<(), BadFrame> {
+    pub fn handle_frame(&mut self, from: NodeId, frame: &[u8], now: Now) -> Result<(), FrameError> {
         self.now = now;
         self.stats.frames_in += 1;
         self.stats.bytes_in += frame.len() as u64;
         let done = Frame::decode(frame).and_then(|frame| self.receive(from, frame));
         if let Err(error) = &done {
-            self.refuse(from, "a frame", error);
+            self.reject(from, "a frame", error);
         }
         done
     }
 
-    fn receive(&mut self, from: NodeId, frame: Frame) -> Result<(), BadFrame> {
+    fn receive(&mut self, from: NodeId, frame: Frame) -> Result<(), FrameError> {
         match frame {
             Frame::Root {
                 root,
@@ -59,7 +61,7 @@ impl Replica {
                 rows,
             } => self.on_push(from, NodeId(origin), id, depth, &rows),
             Frame::Ask { session, groups } => {
-                let frame = answer::digests(&self.registry, session, &groups, self.process);
+                let frame = responder::digests(&self.registry, session, &groups, self.process);
                 self.send(from, frame.encode());
                 Ok(())
             }
@@ -83,7 +85,7 @@ impl Replica {
             } => {
                 let items = pairs(&items);
                 if !items.is_sorted() {
-                    return Err(BadFrame::Invalid("its items are not in order"));
+                    return Err(FrameError::Invalid("its items are not in order"));
                 }
                 let chunk = self.options.chunk;
                 if self.out_bytes + chunk > self.options.queue {
@@ -91,7 +93,7 @@ impl Replica {
                     self.stats.dropped += 1;
                     return Ok(());
                 }
-                let (frame, count) = answer::rows(
+                let (frame, count) = responder::rows(
                     &self.registry,
                     session,
                     seq,
@@ -123,12 +125,12 @@ impl Replica {
         id: u64,
         depth: u8,
         rows: &Bytes,
-    ) -> Result<(), BadFrame> {
-        if self.recent.knows(id) || origin == self.node {
+    ) -> Result<(), FrameError> {
+        if self.recent.contains(id) || origin == self.node {
             return Ok(());
         }
         let mut valid = Vec::with_capacity(rows.len());
-        for row in RowsIn(rows) {
+        for row in RowIter(rows) {
             let (key, register) = row?;
             let Some((key, decoded)) = self.decode_row(from, key, register) else {
                 continue;
@@ -151,7 +153,7 @@ impl Replica {
         (mask, sums): (u64, &Bytes),
     ) {
         let deadline = self.now.mono.after(self.options.stall);
-        let context = context_in(context);
+        let context = version_vector_from_wire(context);
         let own = context.seen(self.node);
         let Some(pull) = self
             .pull
@@ -179,7 +181,7 @@ impl Replica {
         next: Option<u64>,
         absent: &Bytes,
         rows: &Bytes,
-    ) -> Result<(), BadFrame> {
+    ) -> Result<(), FrameError> {
         let deadline = self.now.mono.after(self.options.stall);
         let Some(pull) = self
             .pull
@@ -194,14 +196,14 @@ impl Replica {
             self.end_pull();
             return Ok(());
         }
-        if !pull.answered(seq, next) {
+        if !pull.on_response(seq, next) {
             return Ok(());
         }
         pull.deadline = deadline;
         pull.miss(&self.registry, unpack(absent));
         let mut is_clean = true;
         let mut failed = None;
-        for row in RowsIn(rows) {
+        for row in RowIter(rows) {
             let (key, register) = match row {
                 Ok(row) => row,
                 Err(error) => {
@@ -214,9 +216,12 @@ impl Replica {
                 continue;
             };
             if let Some(pull) = &mut self.pull {
-                pull.note(&key, self.registry.register(&key), Some(&theirs));
+                pull.record_overwritten(&key, self.registry.register(&key), Some(&theirs));
             }
-            is_clean &= !matches!(self.merge_row(from, key, theirs, true), RowOutcome::Refused);
+            is_clean &= !matches!(
+                self.merge_row(from, key, theirs, true),
+                RowOutcome::Rejected
+            );
         }
         if let Some(pull) = &mut self.pull {
             pull.is_clean &= is_clean && failed.is_none();
@@ -252,7 +257,7 @@ impl Replica {
         let context = pull.context.take().filter(|_| pull.is_clean);
         let (peer, mut has_changed) = (pull.peer, pull.has_changed);
         if let Some(context) = context {
-            for (key, gone) in pull.into_gone() {
+            for (key, gone) in pull.into_overwritten() {
                 match self.registry.drop_values(&key, &gone) {
                     Some(Some(change)) => {
                         self.forgotten.remove(&change.key);
@@ -270,7 +275,7 @@ impl Replica {
             if let Some(peer) = self.peers.get_mut(&peer) {
                 peer.is_heard = true;
             }
-            self.vouch();
+            self.cover_own_writes();
         }
         self.after_pull(peer, has_changed);
         self.send_root(peer, false);
@@ -280,11 +285,11 @@ impl Replica {
     /// Decodes a row, or counts it as rejected.
     fn decode_row(&mut self, from: NodeId, key: &[u8], register: &[u8]) -> Option<(Key, Register)> {
         let key = Key::from_bytes(key)
-            .map_err(|error| self.refuse(from, "a key", &error))
+            .map_err(|error| self.reject(from, "a key", &error))
             .ok()?;
         let decoded = Register::decode(register);
         decoded
-            .map_err(|error| self.refuse(from, &key.to_string(), &error))
+            .map_err(|error| self.reject(from, &key.to_string(), &error))
             .ok()
             .map(|register| (key, register))
     }
@@ -292,13 +297,13 @@ impl Replica {
     fn merge_row(&mut self, from: NodeId, key: Key, theirs: Register, by_pull: bool) -> RowOutcome {
         let name = key.clone();
         if let Some(pull) = self.pull.as_mut().filter(|_| !by_pull) {
-            pull.disturb(&theirs, self.registry.context());
+            pull.on_concurrent_push(&theirs, self.registry.context());
         }
         match self.registry.merge(key, theirs) {
-            Merged::Changed(change) => {
+            MergeOutcome::Changed(change) => {
                 self.stats.rows_taken += 1;
                 self.forgotten.remove(&change.key);
-                if mutants::is(Bug::MergeNotKept) {
+                if mutants::is(Mutant::MergeNotKept) {
                     return RowOutcome::Changed;
                 }
                 self.dirty.insert(change.key.into(), change.encoded);
@@ -307,15 +312,15 @@ impl Replica {
                 }
                 RowOutcome::Changed
             }
-            Merged::Unchanged => RowOutcome::Unchanged,
-            Merged::Refused(error) => {
-                self.refuse(from, &name.to_string(), &error);
-                RowOutcome::Refused
+            MergeOutcome::Unchanged => RowOutcome::Unchanged,
+            MergeOutcome::Rejected(error) => {
+                self.reject(from, &name.to_string(), &error);
+                RowOutcome::Rejected
             }
         }
     }
 
-    fn refuse(&mut self, from: NodeId, what: &str, why: &dyn std::fmt::Display) {
+    fn reject(&mut self, from: NodeId, what: &str, why: &dyn std::fmt::Display) {
         self.stats.refused += 1;
         self.stats.last_refused = Some(format!("{what} of node {from}: {why}"));
     }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::rng::Rng;
 use crate::crdt::Register;
-use crate::crdt::registry::Expect;
+use crate::crdt::registry::WritePrecondition;
 use crate::crdt::row::{Dot, Kind, Row};
 
 const WALL: u64 = 1_000_000_000;
@@ -148,7 +148,7 @@ impl Cluster {
         let write = Write {
             key: key(name),
             row,
-            expect: Expect::Any,
+            expect: WritePrecondition::Any,
         };
         let node = &mut self.nodes[node];
         let written = node.write(vec![write], at(self.now).wall).expect("a write");
@@ -220,7 +220,7 @@ fn fifty_nodes_get_one_copy_each_through_relays_and_a_dead_relay_is_replaced() {
 }
 
 #[test]
-fn what_a_repair_costs_grows_with_the_difference_and_not_with_the_registry() {
+fn repair_cost_scales_with_difference_not_registry_size() {
     let mut costs = Vec::new();
     for missing in [0, 1, 10, 100, 1000] {
         let all = rows(10_000, 200);
@@ -262,7 +262,7 @@ fn an_empty_node_gets_a_hundred_thousand_rows_in_few_large_commits() {
 }
 
 #[test]
-fn a_commit_comes_before_every_frame_that_shows_it() {
+fn rows_are_committed_before_they_are_sent() {
     let mut cluster = Cluster::of(2);
     cluster.run_for(Duration::from_secs(1));
     cluster.put(0, "api", Some("v1"));
@@ -283,8 +283,7 @@ fn a_commit_comes_before_every_frame_that_shows_it() {
 }
 
 #[test]
-fn a_node_that_was_away_for_longer_than_deletes_are_kept_loses_its_old_rows_and_keeps_its_new_ones()
-{
+fn node_rejoining_after_tombstone_gc_drops_stale_rows_and_keeps_new_ones() {
     let mut cluster = Cluster::of(3);
     cluster.put(0, "old", Some("x"));
     cluster.put(2, "mine", Some("before"));
@@ -340,7 +339,7 @@ fn a_node_with_a_restored_disk_deletes_nothing_on_the_others() {
 }
 
 #[test]
-fn a_row_that_cannot_be_read_is_counted_does_not_stop_the_rest_and_is_not_asked_for_in_a_loop() {
+fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
     let mut node = replica(1, []);
     let members: BTreeSet<NodeId> = [NodeId(1), NodeId(2)].into();
     node.set_members(members.clone(), members, at(Mono(0)));
@@ -506,13 +505,13 @@ fn seen_after_a_fetch(with_push: bool, process: u64) -> Hlc {
 }
 
 #[test]
-fn an_old_row_that_comes_in_during_a_fetch_spoils_its_proof() {
+fn stale_push_during_fetch_prevents_version_vector_adoption() {
     assert_eq!(seen_after_a_fetch(false, 1), Hlc::from_wall(Wall(WALL)));
     assert_eq!(seen_after_a_fetch(true, 1), Hlc(0));
 }
 
 #[test]
-fn a_restart_of_the_peer_during_a_fetch_spoils_its_proof() {
+fn peer_restart_during_fetch_prevents_version_vector_adoption() {
     assert_eq!(seen_after_a_fetch(false, 2), Hlc(0));
 }
 
@@ -528,7 +527,7 @@ fn a_kind_of_a_newer_release_is_stored_and_sent_on() {
     let write = Write {
         key: key.clone(),
         row: Some(row),
-        expect: Expect::Any,
+        expect: WritePrecondition::Any,
     };
     let written = node.write(vec![write], Wall(WALL)).expect("a write");
     node.publish(&written.changed, at(Mono(0)));
@@ -565,7 +564,7 @@ fn five_idle_nodes_send_little() {
 }
 
 #[test]
-fn a_full_queue_drops_pushes_and_the_repair_brings_them() {
+fn anti_entropy_repairs_pushes_dropped_by_full_queue() {
     let mut cluster = Cluster::of(2);
     cluster.nodes[0].options.queue = 2_000;
     cluster.run_for(Duration::from_secs(1));
@@ -591,7 +590,7 @@ fn a_long_write_is_pushed_in_several_frames_and_a_peer_that_floods_costs_a_bound
     let batch = (0..20).map(|n| Write {
         key: key(&n.to_string()),
         row: Some(row.clone()),
-        expect: Expect::Any,
+        expect: WritePrecondition::Any,
     });
     let written = cluster.nodes[0]
         .write(batch.collect(), Wall(WALL + 1000))
@@ -623,7 +622,7 @@ fn a_long_write_is_pushed_in_several_frames_and_a_peer_that_floods_costs_a_bound
 }
 
 #[test]
-fn the_saved_state_is_read_back_and_every_truncation_of_it_is_refused() {
+fn sync_state_round_trips_and_truncations_are_rejected() {
     let context = (0..300)
         .map(|n| (NodeId(u64::MAX - n), Hlc(n + 1)))
         .collect();
@@ -641,7 +640,7 @@ fn the_saved_state_is_read_back_and_every_truncation_of_it_is_refused() {
 }
 
 #[test]
-fn the_bytes_of_the_frames_are_those_of_earlier_releases() {
+fn frame_encoding_is_stable_across_releases() {
     let root = Frame::Root {
         root: 3,
         context: 4,
@@ -678,7 +677,7 @@ fn frames() -> Vec<(NodeId, NodeId, Bytes)> {
 }
 
 #[test]
-fn a_frame_that_is_cut_short_is_refused_or_harmless_at_every_length() {
+fn truncated_frame_is_rejected_or_harmless() {
     for (from, _, frame) in frames() {
         let mut node = replica(3, rows(5, 20));
         for cut in (0..frame.len()).step_by(1 + frame.len() / 200) {
@@ -693,7 +692,7 @@ fn a_frame_that_is_cut_short_is_refused_or_harmless_at_every_length() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_a_replica_panic(kind in 0..7_u8, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_frames_never_panic(kind in 0..7_u8, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let mut node = replica(1, rows(5, 20));
         let mut frame = vec![1, kind];
         frame.extend(bytes);
@@ -704,7 +703,7 @@ proptest! {
     }
 
     #[test]
-    fn frames_that_are_changed_lost_doubled_and_reordered_do_not_keep_two_nodes_from_ending_equal(seed in any::<u64>()) {
+    fn nodes_converge_despite_corruption_loss_duplication_and_reordering(seed in any::<u64>()) {
         let mut rng = Rng::from_seed(seed);
         let mut cluster = Cluster::new(vec![replica(1, rows(30, 40)), replica(2, rows(25, 40))]);
         cluster.put(0, "api", Some("v1"));

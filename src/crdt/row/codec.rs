@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_register_are_those_of_earlier_releases() {
+    fn register_encoding_is_stable_across_releases() {
         let golden = [
             1, 2, 5, 1, 1, 3, 9, 1, 2, 3, b'n', b'e', b'w', 4, 2, 0, 1, 2, 5, b'o', b't', b'h',
             b'e', b'r',
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_that_breaks_an_invariant_is_refused_and_says_which() {
+    fn decode_reports_violated_invariant() {
         let refused = |bytes: &[u8]| match Register::decode(bytes) {
             Err(RowError::Invalid(why)) => why,
             other => panic!("{other:?}"),
@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_decode_panic(mut bytes in proptest::collection::vec(any::<u8>(), 1..80)) {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 1..80)) {
             bytes[0] = wire::VERSION;
             if let Ok(register) = Register::decode(&bytes) {
                 let again = register.encode().expect("it was decoded");
@@ -206,7 +206,7 @@ mod tests {
         }
 
         #[test]
-        fn no_change_of_one_byte_makes_decode_or_merge_panic(at in 0_usize..24, value in any::<u8>()) {
+        fn single_byte_corruption_never_panics(at in 0_usize..24, value in any::<u8>()) {
             let mut bytes = sample().encode().expect("a register");
             bytes[at] = value;
             if let Ok(other) = Register::decode(&bytes) {

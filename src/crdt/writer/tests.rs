@@ -3,7 +3,7 @@
 use super::*;
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
-use crate::crdt::{Expect, Kind, Options, Registry, Row};
+use crate::crdt::{Kind, Options, Registry, Row, WritePrecondition};
 
 const ME: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
@@ -37,7 +37,7 @@ fn put(writer: &mut Writer<&'static str>, value: &'static str) -> Result<Vec<Key
             format: 1,
             bytes: value.into(),
         }),
-        expect: Expect::Any,
+        expect: WritePrecondition::Any,
     };
     writer.write(vec![write], at(0), |_, _| value)
 }
@@ -94,7 +94,7 @@ fn edits_share_one_commit_and_are_sent_and_acknowledged_after_it() {
 }
 
 #[test]
-fn edits_that_the_disk_refuses_leave_nothing_behind_even_one_that_changed_nothing() {
+fn failed_commit_rolls_back_all_edits_including_no_ops() {
     let mut writer = writer(ME);
     put(&mut writer, "old").expect("written");
     run(&mut writer, true, at(0));
@@ -123,7 +123,7 @@ fn a_frame_waits_until_the_edits_are_published_or_undone() {
 }
 
 #[test]
-fn rows_of_a_peer_block_everything_until_the_disk_takes_them() {
+fn remote_rows_block_writer_until_committed() {
     let mut writer = writer(ME);
     writer.handle_frame(PEER, pushed("theirs"));
     assert_eq!(run(&mut writer, false, at(0)), ["commit 0"]);

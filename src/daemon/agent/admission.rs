@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use super::task::{MESSAGES, Message};
-use crate::activation::Fact;
+use crate::activation::ActivationInput;
 use crate::activation::queue::Waiter;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
@@ -22,8 +22,10 @@ use crate::model::failure::Failure;
 use crate::model::node_mode::NodeMode;
 use crate::node::ClusterView;
 use crate::placement::scheduler;
-use crate::proxy::admission::{Admission, Destination, Outstanding, PermitRequest, WaitResult};
-use crate::proxy::components::Components as _;
+use crate::proxy::admission::{
+    Admission, Destination, OutstandingRequest, PermitRequest, WaitResult,
+};
+use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
 
 /// The data plane's handle to the node task.
@@ -80,8 +82,8 @@ impl AdmissionHandle {
         })
     }
 
-    fn send(&self, component: &ComponentName, fact: Fact) {
-        let message = Message::Fact(component.clone(), fact);
+    fn send(&self, component: &ComponentName, fact: ActivationInput) {
+        let message = Message::Input(component.clone(), fact);
         if self.messages.try_send(message).is_err() {
             self.missed.store(true, Ordering::Release);
         }
@@ -113,7 +115,9 @@ impl Drop for QueuedRequest<'_> {
             Ok(Err(_)) => {}
             // If the node task's queue is full, a later grant finds no receiver, and the
             // node task takes the permit back.
-            Err(_) => self.core.send(self.component, Fact::Cancel(self.ticket)),
+            Err(_) => self
+                .core
+                .send(self.component, ActivationInput::Cancel(self.ticket)),
         }
     }
 }
@@ -219,7 +223,7 @@ impl Admission for AdmissionHandle {
             .destination(&definition, avoid, is_sent, self.random())
     }
 
-    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<Outstanding> {
+    fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<OutstandingRequest> {
         Some(self.view.status().routes.begin(component, node))
     }
 
@@ -232,19 +236,22 @@ impl Admission for AdmissionHandle {
     }
 
     fn forward_ended(&self, component: &ComponentName) {
-        self.send(component, Fact::ForwardEnded);
+        self.send(component, ActivationInput::ForwardEnded);
     }
 
     fn too_large(&self, component: &ComponentName) {
-        self.send(component, Fact::TooLarge);
+        self.send(component, ActivationInput::TooLarge);
     }
 
     fn freed(&self, component: &ComponentName) {
-        self.send(component, Fact::Freed);
+        self.send(component, ActivationInput::PermitReleased);
     }
 
     fn suspect(&self, instance: &InstanceId, reason: &str) {
         tracing::info!(%instance, reason, "cannot reach an instance");
-        self.send(&instance.component(), Fact::Suspect(instance.clone()));
+        self.send(
+            &instance.component(),
+            ActivationInput::Suspect(instance.clone()),
+        );
     }
 }

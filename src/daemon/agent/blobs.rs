@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::moves::error::StepTimeout;
-use super::moves::{STALL, within};
+use super::moves::{STALL_TIMEOUT, within};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::NodeId;
@@ -25,7 +25,7 @@ use crate::placement::replicas;
 use crate::proxy::PeerStream;
 use crate::registry::catalog::Catalog;
 use crate::runtime::blobs::{BlobError, BlobStore};
-use crate::runtime::{Blobs, BoxFuture, OnProgress, Progress, RuntimeError};
+use crate::runtime::{BlobFetcher, BoxFuture, Progress, ProgressCallback, RuntimeError};
 
 pub(crate) mod repair;
 
@@ -75,7 +75,7 @@ pub(crate) struct ClusterBlobs {
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-impl Blobs for ClusterBlobs {
+impl BlobFetcher for ClusterBlobs {
     fn store(&self) -> &BlobStore {
         &self.store
     }
@@ -83,7 +83,7 @@ impl Blobs for ClusterBlobs {
     fn fetch(
         &self,
         artifact: Artifact,
-        progress: OnProgress,
+        progress: ProgressCallback,
     ) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(async move {
             let fetched = self.fetch_all(artifact, &progress).await;
@@ -135,10 +135,10 @@ impl ClusterBlobs {
     }
 
     /// Ensures `bytes` of free disk space, evicting unreferenced blobs if necessary.
-    pub(crate) async fn make_room(&self, bytes: u64) -> Result<(), TransferError> {
-        let check = || self.on_disk(move |store| store.check_room(bytes));
+    pub(crate) async fn ensure_free_space(&self, bytes: u64) -> Result<(), TransferError> {
+        let check = || self.on_disk(move |store| store.check_free_space(bytes));
         if check().await.is_err() {
-            self.sweep(crate::runtime::blobs::KEPT_AT_LEAST).await;
+            self.sweep(crate::runtime::blobs::BLOB_RETENTION_MIN).await;
         }
         check().await
     }
@@ -150,7 +150,7 @@ impl ClusterBlobs {
         from: &mut (impl AsyncRead + Unpin),
         mut arrived: impl FnMut(u64),
     ) -> Result<(), TransferError> {
-        self.make_room(size).await?;
+        self.ensure_free_space(size).await?;
         let (mut new, mut left) = (self.on_disk(move |store| store.create(size)).await?, size);
         while left > 0 {
             let (mut bytes, mut filled) = (vec![0; left.min(CHUNK) as usize], 0);
@@ -160,7 +160,7 @@ impl ClusterBlobs {
                         .await
                         .map_err(TransferError::Disconnected)
                 };
-                match within(STALL, "a part of a blob", read).await? {
+                match within(STALL_TIMEOUT, "a part of a blob", read).await? {
                     0 => return Err(TransferError::Truncated(digest)),
                     read => filled += read,
                 }
@@ -176,7 +176,7 @@ impl ClusterBlobs {
     async fn fetch_all(
         &self,
         artifact: Artifact,
-        progress: &OnProgress,
+        progress: &ProgressCallback,
     ) -> Result<(), TransferError> {
         let mut done = 0;
         let mut arrived = |bytes| {
@@ -217,7 +217,7 @@ impl ClusterBlobs {
                 let size = stream.receive.read_u64().await?;
                 Ok::<_, TransferError>((size, stream))
             };
-            let Ok((size, mut stream)) = within(STALL, "the answer", offered).await else {
+            let Ok((size, mut stream)) = within(STALL_TIMEOUT, "the answer", offered).await else {
                 continue;
             };
             let received = self.receive((digest, size), &mut stream.receive, &mut *arrived);
@@ -239,7 +239,8 @@ impl ClusterBlobs {
             stream.send.write_u64(file.metadata().await?.len()).await?;
             let mut buffer = vec![0; CHUNK as usize / 4];
             while let read @ 1.. = file.read(&mut buffer).await? {
-                tokio::time::timeout(STALL, stream.send.write_all(&buffer[..read])).await??;
+                tokio::time::timeout(STALL_TIMEOUT, stream.send.write_all(&buffer[..read]))
+                    .await??;
             }
             stream.send.shutdown().await
         };

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::base::clock::Clock;
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, SourceName};
-use crate::crdt::Expect;
+use crate::crdt::WritePrecondition;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::RpcError;
 use crate::daemon::rpc::cron::{GetRuns, GrantRun, WarmUp};
@@ -25,14 +25,14 @@ use crate::registry::edit::EditError;
 use crate::registry::rows::runs::RunClaim;
 use crate::registry::rows::{runs, sources};
 use crate::registry::writer::RegistryWriter;
-use crate::source::cron::Ledger;
+use crate::source::cron::RunHistory;
 use crate::source::cron::driver::{BoxFuture, CronRecords};
 use crate::source::cron::history::RunId;
-use crate::source::cron::worker::{Call, Facts, Input};
+use crate::source::cron::worker::{AsyncOperation, Input, WorkerContext};
 use crate::source::event_sender::EventSender;
 
 /// Readiness timeout for an instance prewarmed ahead of a run.
-pub(crate) const WARM: Duration = Duration::from_secs(60);
+pub(crate) const PREWARM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cron workers' interface to the registry and to peers.
 #[derive(Debug)]
@@ -55,9 +55,9 @@ impl CronStore {
     }
 
     /// Updates the run history by compare-and-swap.
-    async fn record(&self, source: &SourceName, old: Ledger, new: Ledger) -> Input {
+    async fn record(&self, source: &SourceName, old: RunHistory, new: RunHistory) -> Input {
         let (sender, is_current) = oneshot::channel();
-        let act = move |ledger: &mut Ledger| {
+        let act = move |ledger: &mut RunHistory| {
             let is_current = *ledger == old;
             if is_current {
                 *ledger = new;
@@ -105,7 +105,7 @@ impl CronStore {
 }
 
 impl CronRecords for CronStore {
-    fn facts(&self, source: &Source) -> Facts {
+    fn worker_context(&self, source: &Source) -> WorkerContext {
         let cluster = self.cluster.members.load();
         let members = cluster.all.iter().map(|member| {
             let start = member.state.is_live().then_some(member.peer.start);
@@ -113,11 +113,11 @@ impl CronRecords for CronStore {
         });
         let component = self.event_sender.component(&source.component);
         let now = self.clock.now();
-        Facts {
+        WorkerContext {
             now,
             // Read after `now`, so a stall between the two reads cannot go unnoticed.
             current_since: self.event_sender.current_since(),
-            ledger: self.catalog.read().ledger(&source.name),
+            ledger: self.catalog.read().run_history(&source.name),
             members: members.collect(),
             known: cluster.known.others.clone(),
             kind: component.map_or(Kind::Service, |component| component.kind),
@@ -126,7 +126,7 @@ impl CronRecords for CronStore {
     }
 
     fn changes(&self, source: &SourceName) -> watch::Receiver<u64> {
-        self.catalog.run_news(source)
+        self.catalog.run_updates(source)
     }
 
     fn store_dead_letter<'a>(
@@ -151,7 +151,7 @@ impl CronRecords for CronStore {
             let stored = match source {
                 Ok(source) => {
                     self.registry_writer
-                        .edit(sources::put(source, Expect::Absent))
+                        .edit(sources::put(source, WritePrecondition::Absent))
                         .await
                 }
                 Err(invalid) => Err(EditError::Invalid(invalid)),
@@ -165,7 +165,11 @@ impl CronRecords for CronStore {
         })
     }
 
-    fn call(self: Arc<Self>, source: Arc<Source>, call: Call) -> BoxFuture<'static, Input> {
+    fn call(
+        self: Arc<Self>,
+        source: Arc<Source>,
+        call: AsyncOperation,
+    ) -> BoxFuture<'static, Input> {
         Box::pin(async move {
             let claim = |id: RunId| RunClaim {
                 source: source.name.clone(),
@@ -173,20 +177,20 @@ impl CronRecords for CronStore {
                 planned: id.planned,
             };
             match call {
-                Call::FetchRuns(node) => {
+                AsyncOperation::FetchRuns(node) => {
                     let runs = self.cluster.call(node, &GetRuns(source.name.clone())).await;
                     // Merging restores the invariants of a peer's data.
-                    Input::Fetched(runs.ok().flatten().map(|runs| Ledger::merge([runs])))
+                    Input::Fetched(runs.ok().flatten().map(|runs| RunHistory::merge([runs])))
                 }
-                Call::Record { old, new } => self.record(&source.name, old, new).await,
-                Call::Grant(id) => Input::Vote(id, self.grant(claim(id)).await),
-                Call::RequestGrant(node, id) => {
+                AsyncOperation::Record { old, new } => self.record(&source.name, old, new).await,
+                AsyncOperation::Grant(id) => Input::Vote(id, self.grant(claim(id)).await),
+                AsyncOperation::RequestGrant(node, id) => {
                     // A node that does not respond does not count towards the majority.
                     let vote = self.cluster.call(node, &GrantRun(claim(id))).await;
                     Input::Vote(id, vote == Ok(true))
                 }
-                Call::StartInstance => {
-                    let result = self.warm(&source.component, WARM).await;
+                AsyncOperation::StartInstance => {
+                    let result = self.warm(&source.component, PREWARM_TIMEOUT).await;
                     Input::InstanceReady(result.is_ok())
                 }
             }

@@ -16,19 +16,19 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::instances::FindJob;
 use crate::model::component::Kind;
 use crate::proxy::Timing;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
-use crate::runtime::delivery::{self, EndSignal, JobState};
-use crate::source::delivery::{Deliveries, Found, SEARCH};
-use crate::source::event_sender::Answer;
+use crate::runtime::delivery::{self, JobState, TerminationSignal};
+use crate::source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH};
+use crate::source::event_sender::EventResponse;
 
 /// Maximum concurrent queries to local jobs. Each uses a connection and completes within a
 /// millisecond.
-const ASKED_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_QUERIES: usize = 64;
 
 /// The job instance that received the event.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct FoundJob {
+pub(crate) struct JobLocation {
     pub(crate) instance: InstanceId,
     pub(crate) state: JobState,
     /// Whether an operator terminated the job.
@@ -36,7 +36,7 @@ pub(crate) struct FoundJob {
     pub(crate) is_stopped: bool,
 }
 
-impl FoundJob {
+impl JobLocation {
     pub(crate) fn is_running(&self) -> bool {
         self.state == JobState::Running
     }
@@ -52,7 +52,7 @@ pub(crate) struct JobSearch {
 
 impl JobSearch {
     /// Searches this node's jobs.
-    pub(crate) async fn find_here(&self, call: &FindJob) -> Option<FoundJob> {
+    pub(crate) async fn find_here(&self, call: &FindJob) -> Option<JobLocation> {
         let names: Vec<ComponentName> = match &call.component {
             Some(name) => vec![name.clone()],
             None => {
@@ -68,22 +68,22 @@ impl JobSearch {
             .iter()
             .flat_map(|list| list.iter())
             .map(|endpoint| async move {
-                let state = delivery::ask(endpoint.address, &call.id, call.end).await?;
-                Some(FoundJob {
+                let state = delivery::query_job(endpoint.address, &call.id, call.end).await?;
+                Some(JobLocation {
                     instance: endpoint.instance.clone(),
                     state,
                     is_stopped: endpoint.is_ended(),
                 })
             })
             .collect();
-        let answers = stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
+        let answers = stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES);
         let answers: Vec<_> = answers.collect().await;
         answers.into_iter().flatten().next()
     }
 
     /// Searches all nodes. The flag is true if the result is inconclusive, because a node that may
     /// have the job did not respond.
-    pub(crate) async fn find(&self, call: &FindJob) -> (Option<FoundJob>, bool) {
+    pub(crate) async fn find(&self, call: &FindJob) -> (Option<JobLocation>, bool) {
         let here = self.find_here(call).await;
         if here.is_some() {
             return (here, false);
@@ -109,8 +109,12 @@ impl JobSearch {
     }
 }
 
-impl Deliveries for JobSearch {
-    fn find<'a>(&'a self, component: &'a ComponentName, id: &'a str) -> BoxFuture<'a, Found> {
+impl DeliveryLookup for JobSearch {
+    fn find<'a>(
+        &'a self,
+        component: &'a ComponentName,
+        id: &'a str,
+    ) -> BoxFuture<'a, DeliveryStatus> {
         let call = FindJob {
             component: Some(component.clone()),
             id: id.to_owned(),
@@ -118,15 +122,15 @@ impl Deliveries for JobSearch {
         };
         Box::pin(async move {
             match self.find(&call).await {
-                (None, true) => Found::Unclear,
-                (None, false) => Found::Nowhere,
+                (None, true) => DeliveryStatus::Unknown,
+                (None, false) => DeliveryStatus::NotFound,
                 (Some(found), _) => match found.state {
                     // A terminated job may still have succeeded.
                     JobState::Ended(code, output) if code == 0 || !found.is_stopped => {
-                        Found::Ended(Box::new(answer(found.instance, code, output)))
+                        DeliveryStatus::Ended(Box::new(job_response(found.instance, code, output)))
                     }
-                    JobState::Running if !found.is_stopped => Found::Running,
-                    JobState::Running | JobState::Ended(..) => Found::Stopped,
+                    JobState::Running if !found.is_stopped => DeliveryStatus::Running,
+                    JobState::Running | JobState::Ended(..) => DeliveryStatus::Stopped,
                 },
             }
         })
@@ -136,15 +140,15 @@ impl Deliveries for JobSearch {
         let call = FindJob {
             component: Some(component.clone()),
             id: id.to_owned(),
-            end: Some(EndSignal::Terminate),
+            end: Some(TerminationSignal::Terminate),
         };
         Box::pin(async move { drop(self.find(&call).await) })
     }
 }
 
 /// Synthesizes a job's response from its exit code and output.
-fn answer(instance: InstanceId, code: i32, output: String) -> Answer {
-    Answer {
+fn job_response(instance: InstanceId, code: i32, output: String) -> EventResponse {
+    EventResponse {
         status: match code {
             0 => StatusCode::OK,
             _ => StatusCode::INTERNAL_SERVER_ERROR,

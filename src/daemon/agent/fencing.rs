@@ -23,16 +23,16 @@ use crate::base::time::Mono;
 use crate::daemon::DaemonError;
 use crate::placement::lease::{HOLD, TERM};
 use crate::runtime::docker::DockerRuntime;
-use crate::runtime::logs::LogBook;
+use crate::runtime::logs::LogStore;
 use crate::runtime::process::{self, ProcessRuntime};
-use crate::runtime::{Owner, Runtime as _, RuntimeEvent};
+use crate::runtime::{InstanceOwner, Runtime as _, RuntimeEvent};
 
 /// The `maelstromd` subcommand that runs a fencing watchdog.
 pub const COMMAND: &str = "guard";
 
 /// The watchdog's positional arguments, in order.
 #[derive(Debug, Clone)]
-pub struct GuardConfig {
+pub struct WatchdogConfig {
     pub data_dir: PathBuf,
     /// `docker` or `process`.
     pub runtime: String,
@@ -43,9 +43,9 @@ pub struct GuardConfig {
     pub cluster: ClusterId,
 }
 
-impl GuardConfig {
-    fn owner(&self) -> Owner {
-        Owner {
+impl WatchdogConfig {
+    fn owner(&self) -> InstanceOwner {
+        InstanceOwner {
             node: self.node,
             cluster: self.cluster,
         }
@@ -62,8 +62,8 @@ const MESSAGES: usize = 4;
 const EVENTS: usize = 1024;
 
 #[derive(Debug)]
-pub(crate) struct Guards {
-    post: GuardConfig,
+pub(crate) struct FencingWatchdogs {
+    config: WatchdogConfig,
     clock: Clock,
     state: Mutex<State>,
 }
@@ -76,10 +76,10 @@ struct State {
     until: BTreeMap<ComponentName, Mono>,
 }
 
-impl Guards {
-    pub(crate) fn new(post: GuardConfig, clock: Clock) -> Arc<Self> {
+impl FencingWatchdogs {
+    pub(crate) fn new(config: WatchdogConfig, clock: Clock) -> Arc<Self> {
         Arc::new(Self {
-            post,
+            config,
             clock,
             state: Mutex::default(),
         })
@@ -87,13 +87,13 @@ impl Guards {
 
     /// Spawns the watchdog for an instance that is about to start.
     pub(crate) fn begin(&self, id: &InstanceId) -> std::io::Result<()> {
-        let GuardConfig {
+        let WatchdogConfig {
             data_dir,
             runtime,
             docker_host,
             node,
             cluster,
-        } = &self.post;
+        } = &self.config;
         // Refers to the running binary, even if an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         command
@@ -172,8 +172,8 @@ fn send_time_left(mut input: &ChildStdin, until: Mono, now: Mono) -> std::io::Re
 ///
 /// # Errors
 /// The instance could not be killed.
-pub fn guard(
-    post: &GuardConfig,
+pub fn run_watchdog(
+    config: &WatchdogConfig,
     id: &InstanceId,
     daemon: impl Read + Send + 'static,
 ) -> Result<(), DaemonError> {
@@ -208,7 +208,7 @@ pub fn guard(
         .map_err(&failed)?;
     let mut last = std::io::Error::other("not tried");
     for _ in 0..KILL_RETRY.0 {
-        match runtime.block_on(kill(post, id)) {
+        match runtime.block_on(kill(config, id)) {
             Ok(()) => return Ok(()),
             Err(error) => last = error,
         }
@@ -217,21 +217,22 @@ pub fn guard(
     Err(failed(last))
 }
 
-async fn kill(post: &GuardConfig, id: &InstanceId) -> std::io::Result<()> {
-    let logs = Arc::new(LogBook::open(&post.data_dir)?);
+async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
+    let logs = Arc::new(LogStore::open(&config.data_dir)?);
     let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENTS);
-    if post.runtime != "docker" {
-        let opened = ProcessRuntime::open(&post.data_dir, post.owner(), logs, events)
+    if config.runtime != "docker" {
+        let opened = ProcessRuntime::open(&config.data_dir, config.owner(), logs, events)
             .map_err(std::io::Error::other)?;
         return opened.kill(id).await.map_err(std::io::Error::other);
     }
     // Kill the processes directly, in case Docker hangs. Still call Docker afterwards, because only
     // root sees all processes.
-    let (owner, instance) = (post.owner(), id.clone());
+    let (owner, instance) = (config.owner(), id.clone());
     let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
     killed.await?;
-    let host = Some(&*post.docker_host).filter(|host| !host.is_empty());
-    let connected = DockerRuntime::connect(host, &post.data_dir, post.owner(), logs, events).await;
+    let host = Some(&*config.docker_host).filter(|host| !host.is_empty());
+    let connected =
+        DockerRuntime::connect(host, &config.data_dir, config.owner(), logs, events).await;
     let docker = connected.map_err(std::io::Error::other)?;
     docker
         .stop(id, "SIGKILL", Duration::ZERO)

@@ -19,7 +19,7 @@ use crate::node::status::GlobalRun;
 use crate::placement::scheduler::needs;
 
 /// Poll interval for due jobs.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Backoff after failed runs.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(600));
@@ -30,13 +30,13 @@ pub(crate) async fn run(services: Arc<Services>, file: PathBuf, stop: Cancellati
         let path = file.clone();
         let read = on_disk(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok());
         let mut ran: BTreeMap<ComponentName, GlobalRun> = read.await.flatten().unwrap_or_default();
-        let (mut told, mut failures) = (BTreeMap::new(), BTreeMap::<_, (u32, Mono)>::new());
+        let (mut published, mut failures) = (BTreeMap::new(), BTreeMap::<_, (u32, Mono)>::new());
         loop {
-            if ran != told {
+            if ran != published {
                 services.publish_runs(&ran, file.clone()).await;
-                told.clone_from(&ran);
+                published.clone_from(&ran);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let jobs = services.global_jobs();
             ran.retain(|name, _| jobs.iter().any(|(job, _)| job.name == *name));
             failures.retain(|name, _| ran.get(name).is_some_and(|run| run.problem.is_some()));
@@ -76,8 +76,11 @@ impl Services {
 
     fn may_run(&self, job: &Component) -> bool {
         let is_current = self.view.current_since(self.clock.now()).is_some();
-        let refusal = self.view.placement().refusal(self.me.node, &needs(job));
-        is_current && refusal.is_none() && !job.orders.is_stopped
+        let refusal = self
+            .view
+            .placement()
+            .ineligibility_reason(self.me.node, &needs(job));
+        is_current && refusal.is_none() && !job.overrides.is_stopped
     }
 
     /// Persists the run results and publishes them to peers.

@@ -20,12 +20,12 @@ use crate::model::event_kind::EventKind;
 use crate::runtime::listening;
 
 /// Maximum number of exposed components reported, to keep the node status small.
-const NAMED_MAX: usize = 100;
+const MAX_REPORTED: usize = 100;
 
 #[derive(Debug, Default)]
 pub(crate) struct HostPorts {
     /// Components that bind their port on the wildcard address.
-    greedy: Mutex<BTreeSet<ComponentName>>,
+    wildcard_binders: Mutex<BTreeSet<ComponentName>>,
     /// The last externally reachable address of each component.
     exposed: Mutex<BTreeMap<ComponentName, SocketAddr>>,
     /// Instances for which the node has released their component's port.
@@ -34,7 +34,7 @@ pub(crate) struct HostPorts {
 
 impl HostPorts {
     pub(crate) fn starts(&self, id: &InstanceId) {
-        if self.greedy.lock().contains(&id.component()) {
+        if self.wildcard_binders.lock().contains(&id.component()) {
             (self.yielded).send_modify(|all| _ = all.insert(id.clone()));
         }
     }
@@ -46,7 +46,7 @@ impl HostPorts {
             line.contains("already in use") || line.contains("eaddrinuse")
         };
         if component.host_port().is_some() && log.iter().any(says_so) {
-            self.greedy.lock().insert(component.name.clone());
+            self.wildcard_binders.lock().insert(component.name.clone());
         }
     }
 
@@ -82,16 +82,16 @@ pub(crate) async fn inspect(
     let open = open.copied().min_by_key(|at| at.port() != address.port());
     let (ports, name) = (&context.host_ports, &component.name);
     if open.is_some() && open.map(|at| at.port()) == component.host_port().map(u16::from) {
-        ports.greedy.lock().insert(name.clone());
+        ports.wildcard_binders.lock().insert(name.clone());
     } else {
-        ports.greedy.lock().remove(name);
+        ports.wildcard_binders.lock().remove(name);
         ports.forget(id);
     }
     let exposed = {
         let mut all = ports.exposed.lock();
         let was_open = all.remove(name).is_some();
         all.retain(|name, _| context.catalog.read().component(name).is_some());
-        let open = open.filter(|_| all.len() < NAMED_MAX);
+        let open = open.filter(|_| all.len() < MAX_REPORTED);
         all.extend(open.map(|at| (name.clone(), at)));
         if was_open == open.is_some() {
             return;
@@ -102,7 +102,7 @@ pub(crate) async fn inspect(
         let text = format!("it listens on {open}, {ADVICE}");
         context
             .event_log
-            .note_instance(EventKind::Exposed, id, &text);
+            .record_instance_event(EventKind::Exposed, id, &text);
     }
     let change = InfoChange(Box::new(|info| info.exposed = exposed));
     // The channel is only closed when the daemon stops.

@@ -13,12 +13,12 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::blobs::ClusterBlobs;
-use super::fencing::Guards;
+use super::fencing::FencingWatchdogs;
 use super::host_ports::{self, HostPorts};
-use super::moves::Moves;
+use super::moves::VolumeMover;
 use super::task::Message;
 use super::volume_guard::VolumeGuard;
-use crate::activation::Fact;
+use crate::activation::ActivationInput;
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, InstanceId};
@@ -31,18 +31,19 @@ use crate::model::blob::Artifact;
 use crate::model::component::{Kind, PORT_VARIABLE, Singleton, Workload};
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
-use crate::model::volume_move::{Access, VolumeMove};
+use crate::model::volume_move::{VolumeAccess, VolumeMove};
 use crate::node::ClusterView;
 use crate::proxy::Forwarder;
 use crate::registry::catalog::{Catalog, SettingError};
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::{components, image_volumes};
 use crate::registry::writer::RegistryWriter;
-use crate::runtime::listening::{Advice, advise, first_port};
-use crate::runtime::logs::LogBook;
-use crate::runtime::probe::Subject;
+use crate::runtime::listening::{PortDiagnosis, advise, first_port};
+use crate::runtime::logs::LogStore;
+use crate::runtime::probe::ProbeTarget;
 use crate::runtime::{
-    Blobs as _, CheckError, InstanceSpec, OnProgress, Progress, Runtime, RuntimeError, probe,
+    BlobFetcher as _, CheckError, InstanceSpec, Progress, ProgressCallback, Runtime, RuntimeError,
+    probe,
 };
 
 /// Command queue capacity per worker. Except for a stop, the node task sends a command only after
@@ -56,7 +57,7 @@ pub(crate) const LAST_LINES: usize = 20;
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum characters per reported log line. The whole tail must fit in a 64 KiB peer message.
-const LAST_LENGTH: usize = 500;
+const MAX_LINE_LENGTH: usize = 500;
 
 /// Stop grace period for an instance that never became ready or whose component is gone, and so has
 /// no events in flight.
@@ -82,7 +83,7 @@ const OTHER_PORT_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before warning the user about an unreachable port. Some processes open a debugger port
 /// first.
-const TOLD_AFTER: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Backoff between health checks during startup.
 const HEALTH_CHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -136,27 +137,27 @@ pub(crate) struct WorkerContext {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) view: Arc<ClusterView>,
-    pub(crate) logs: Arc<LogBook>,
+    pub(crate) logs: Arc<LogStore>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) messages: mpsc::Sender<Message>,
-    pub(crate) guards: Arc<Guards>,
+    pub(crate) guards: Arc<FencingWatchdogs>,
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) audited_writer: AuditedWriter,
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) host_ports: Arc<HostPorts>,
     pub(crate) blobs: Arc<ClusterBlobs>,
-    pub(crate) moves: Arc<Moves>,
+    pub(crate) moves: Arc<VolumeMover>,
     pub(crate) volume_guard: Arc<VolumeGuard>,
 }
 
 impl WorkerContext {
     /// Sends an input to the node task. Waits if the queue is full, because inputs must not be
     /// dropped.
-    pub(crate) async fn report(&self, id: &InstanceId, fact: Fact) {
+    pub(crate) async fn report(&self, id: &InstanceId, fact: ActivationInput) {
         // The channel is only closed when the daemon stops.
         let _ = self
             .messages
-            .send(Message::Fact(id.component(), fact))
+            .send(Message::Input(id.component(), fact))
             .await;
     }
 
@@ -179,11 +180,11 @@ impl WorkerContext {
             };
             let result = result.await.map_err(|error| error.to_string());
             worker_context
-                .report(&id, Fact::Checked(id.clone(), result))
+                .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
             // Sample usage last, so a hung container engine cannot delay the health result.
             if let Some(usage) = worker_context.runtime.usage(&id).await {
-                let fact = Fact::Used(id.clone(), usage);
+                let fact = ActivationInput::UsageSampled(id.clone(), usage);
                 worker_context.report(&id, fact).await;
             }
         });
@@ -194,7 +195,7 @@ impl WorkerContext {
         &self,
         id: &InstanceId,
         component: &Arc<Component>,
-        subject: &Subject,
+        subject: &ProbeTarget,
     ) -> Result<(), HealthError> {
         let health = &subject.health;
         if !health.has_command() {
@@ -206,7 +207,7 @@ impl WorkerContext {
         let command = &spec.component.health.command;
         let check = self
             .runtime
-            .run_beside(&spec, subject.address, command, health.timeout);
+            .run_in_instance(&spec, subject.address, command, health.timeout);
         Ok(check.await?)
     }
 
@@ -214,7 +215,7 @@ impl WorkerContext {
     /// decided to start an instance.
     fn may_mount(&self, component: &Component) -> bool {
         let moves = self.catalog.read().volume_moves.of(component);
-        let is_open = |last: &Arc<VolumeMove>| last.access(self.view.me()) == Access::Open;
+        let is_open = |last: &Arc<VolumeMove>| last.access(self.view.me()) == VolumeAccess::Open;
         moves.iter().all(is_open)
     }
 
@@ -222,7 +223,7 @@ impl WorkerContext {
     async fn fill_volumes(
         &self,
         component: &Component,
-        progress: &OnProgress,
+        progress: &ProgressCallback,
     ) -> Result<(), RuntimeError> {
         for name in component.named_volumes().map(|volume| &volume.source) {
             let Some(digest) = self.catalog.read().seed(name) else {
@@ -250,14 +251,14 @@ impl WorkerContext {
 
     /// Builds the health probe target from current state, since health settings and routes may have
     /// changed after the instance started.
-    fn subject(&self, component: &Component, address: SocketAddr) -> Subject {
+    fn subject(&self, component: &Component, address: SocketAddr) -> ProbeTarget {
         let definitions = self.catalog.read();
         let current = definitions.component(&component.name);
         let current = current.map(|entry| &*entry.value).filter(|current| {
             std::ptr::eq(*current, component)
                 || current.fingerprint(None) == component.fingerprint(None)
         });
-        Subject {
+        ProbeTarget {
             address,
             health: current.unwrap_or(component).health.clone(),
             host: definitions.sources.host(&component.name).map(str::to_owned),
@@ -325,7 +326,7 @@ impl WorkerContext {
             .flatten()
             .into_iter()
             .flatten()
-            .map(|line| line.chars().take(LAST_LENGTH).collect())
+            .map(|line| line.chars().take(MAX_LINE_LENGTH).collect())
             .collect()
     }
 }
@@ -342,7 +343,7 @@ impl InstanceWorker {
     pub(crate) fn start(id: InstanceId, worker_context: Arc<WorkerContext>) -> Self {
         let (commands, receiver) = mpsc::channel(COMMANDS);
         let abandoned = CancellationToken::new();
-        let work = Work {
+        let work = InstanceTask {
             id,
             worker_context,
             abandoned: abandoned.clone(),
@@ -355,7 +356,7 @@ impl InstanceWorker {
         }
     }
 
-    pub(crate) fn order(&self, command: WorkerCommand) {
+    pub(crate) fn send(&self, command: WorkerCommand) {
         if let Err(error) = self.commands.try_send(command) {
             tracing::error!(%error, "lost a command, because an instance worker does not react");
         }
@@ -375,13 +376,13 @@ fn other_port(found: SocketAddr, expected: SocketAddr) -> String {
     )
 }
 
-struct Work {
+struct InstanceTask {
     id: InstanceId,
     worker_context: Arc<WorkerContext>,
     abandoned: CancellationToken,
 }
 
-impl Work {
+impl InstanceTask {
     async fn run(self, mut commands: mpsc::Receiver<WorkerCommand>) {
         while let Some(command) = commands.recv().await {
             match command {
@@ -392,11 +393,11 @@ impl Work {
                 // An adopted job may already have its event.
                 WorkerCommand::Watch { component, address } if component.kind == Kind::Job => {
                     if probe::waits_for_event(address).await {
-                        self.report(Fact::Ready(self.id.clone())).await;
+                        self.report(ActivationInput::Ready(self.id.clone())).await;
                     }
                 }
                 WorkerCommand::Watch { component, .. } if component.kind == Kind::Worker => {
-                    self.report(Fact::Ready(self.id.clone())).await;
+                    self.report(ActivationInput::Ready(self.id.clone())).await;
                 }
                 WorkerCommand::Watch { component, address } => {
                     self.watch(&component, address, component.start_timeout)
@@ -409,7 +410,8 @@ impl Work {
                         .freeze(&self.id)
                         .await
                         .map_err(|error| error.reason);
-                    self.report(Fact::Frozen(self.id.clone(), result)).await;
+                    self.report(ActivationInput::Frozen(self.id.clone(), result))
+                        .await;
                 }
                 WorkerCommand::Thaw => {
                     let result = self
@@ -418,7 +420,8 @@ impl Work {
                         .thaw(&self.id)
                         .await
                         .map_err(|error| error.reason);
-                    self.report(Fact::Thawed(self.id.clone(), result)).await;
+                    self.report(ActivationInput::Thawed(self.id.clone(), result))
+                        .await;
                 }
                 WorkerCommand::Stop(component) => {
                     let (signal, grace) = match &component {
@@ -438,7 +441,9 @@ impl Work {
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
         if !self.worker_context.may_mount(&component) {
             // The node task will reconcile when it sees the volume move.
-            return self.report(Fact::Stopped(self.id.clone(), Ok(()))).await;
+            return self
+                .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
+                .await;
         }
         // These settings are at least as new as the fingerprint. If they are newer, the next
         // fingerprint replaces this instance.
@@ -489,15 +494,21 @@ impl Work {
                     .declare_volumes(&component.name, error.undeclared);
                 let fact = match declared.await {
                     // Nothing was started. Placement is recomputed with the declared volumes.
-                    Ok(()) => Fact::Stopped(self.id.clone(), Ok(())),
-                    Err(error) => Fact::NoRuntime(self.id.clone(), Phase::Start, error.to_string()),
+                    Ok(()) => ActivationInput::Stopped(self.id.clone(), Ok(())),
+                    Err(error) => {
+                        ActivationInput::NoRuntime(self.id.clone(), Phase::Start, error.to_string())
+                    }
                 };
                 return self.report(fact).await;
             }
             Ok(Err(error)) if error.unavailable => {
                 self.worker_context.guards.leave(&self.id);
                 return self
-                    .report(Fact::NoRuntime(self.id.clone(), error.phase, error.reason))
+                    .report(ActivationInput::NoRuntime(
+                        self.id.clone(),
+                        error.phase,
+                        error.reason,
+                    ))
                     .await;
             }
             Ok(Err(error)) => return self.start_failed(error.phase, error.reason).await,
@@ -510,7 +521,7 @@ impl Work {
                     .await;
             }
         };
-        self.report(Fact::Started(
+        self.report(ActivationInput::Started(
             self.id.clone(),
             started.address,
             started.handle,
@@ -532,7 +543,7 @@ impl Work {
         let ready = self.until_ready(component, address, limit);
         match self.abandoned.run_until_cancelled(ready).await {
             Some(Ok(())) => {
-                self.report(Fact::Ready(self.id.clone())).await;
+                self.report(ActivationInput::Ready(self.id.clone())).await;
                 let (context, id) = (Arc::clone(&self.worker_context), self.id.clone());
                 let component = Arc::clone(component);
                 telemetry::spawn("host ports", async move {
@@ -566,19 +577,19 @@ impl Work {
         let seen = loop {
             let subject = || self.worker_context.subject(component, address);
             let tell = |error: &probe::ProbeError| {
-                // `found_elsewhere` gives a better diagnosis for a closed port.
+                // `detect_listen_address` gives a better diagnosis for a closed port.
                 if component.health.path.is_some() {
-                    let fact = Fact::Obstacle(self.id.clone(), error.to_string());
+                    let fact = ActivationInput::NotReady(self.id.clone(), error.to_string());
                     // The report is informational, so dropping it is harmless.
-                    let message = Message::Fact(self.id.component(), fact);
+                    let message = Message::Input(self.id.component(), fact);
                     let _ = self.worker_context.messages.try_send(message);
                 }
             };
             let left = left().max(LAST_CHECK.min(limit));
             let found = tokio::select! {
                 biased;
-                seen = probe::wait_ready(subject, left, TOLD_AFTER, tell) => break seen,
-                found = self.found_elsewhere(component, address) => found,
+                seen = probe::wait_ready(subject, left, WARN_AFTER, tell) => break seen,
+                found = self.detect_listen_address(component, address) => found,
                 () = self.until_worker(component) => return Ok(()),
             };
             let text =
@@ -587,7 +598,8 @@ impl Work {
             self.worker_context
                 .logs
                 .system(Clock::wall(), &self.id, &text);
-            self.report(Fact::Moved(self.id.clone(), found)).await;
+            self.report(ActivationInput::AddressChanged(self.id.clone(), found))
+                .await;
             address = found;
         };
         if let Err(error) = seen {
@@ -596,14 +608,16 @@ impl Work {
             }
             let advice = tokio::time::timeout(LAST_CHECK, self.advise(component, address)).await;
             return Err(match advice {
-                Ok(Advice::Tell(text)) if component.kind == Kind::Function => {
+                Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
                     HealthError::FunctionPort(text)
                 }
-                Ok(Advice::Tell(text) | Advice::Refuse(text)) => {
+                Ok(PortDiagnosis::Warn(text) | PortDiagnosis::Unreachable(text)) => {
                     HealthError::WrongPort(error, text)
                 }
-                Ok(Advice::Use(found)) => HealthError::WrongPort(error, other_port(found, address)),
-                Ok(Advice::Wait) | Err(_) => error.into(),
+                Ok(PortDiagnosis::Use(found)) => {
+                    HealthError::WrongPort(error, other_port(found, address))
+                }
+                Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
             });
         }
         // Jobs and functions run behind the supervisor, which accepts connections immediately.
@@ -690,7 +704,7 @@ impl Work {
             return false;
         }
         for failures in 1.. {
-            let edit = components::take_for_worker(component.name.clone());
+            let edit = components::reclassify_as_worker(component.name.clone());
             match context.edit(edit).await {
                 Ok(()) => break,
                 // Retry transient errors instead of killing a process that may be mid-task.
@@ -740,7 +754,11 @@ impl Work {
     }
 
     /// Resolves once the instance is confirmed to listen on a different address, and returns it.
-    async fn found_elsewhere(&self, component: &Component, address: SocketAddr) -> SocketAddr {
+    async fn detect_listen_address(
+        &self,
+        component: &Component,
+        address: SocketAddr,
+    ) -> SocketAddr {
         let (mut waited, mut is_told) = (Duration::ZERO, component.kind != Kind::Service);
         let mut is_refused = false;
         loop {
@@ -754,34 +772,40 @@ impl Work {
                 }
             }
             match self.advise(component, address).await {
-                Advice::Use(found) if found.port() == address.port() => return found,
+                PortDiagnosis::Use(found) if found.port() == address.port() => return found,
                 // The process may open a debugger or metrics port first.
-                Advice::Use(found)
+                PortDiagnosis::Use(found)
                     if waited >= OTHER_PORT_AFTER && probe::speaks_http(found).await =>
                 {
                     return found;
                 }
-                Advice::Wait
+                PortDiagnosis::Wait
                     if waited >= OTHER_PORT_AFTER
                         && self.is_only_on_ipv6(component, address).await =>
                 {
                     return (Ipv6Addr::LOCALHOST, address.port()).into();
                 }
-                Advice::Tell(text) if waited >= TOLD_AFTER && !is_told => {
+                PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !is_told => {
                     is_told = true;
-                    self.report(Fact::Obstacle(self.id.clone(), text)).await;
+                    self.report(ActivationInput::NotReady(self.id.clone(), text))
+                        .await;
                 }
                 // The port does not speak HTTP; it may be a database.
-                Advice::Use(found) if waited >= TOLD_AFTER && !is_told => {
+                PortDiagnosis::Use(found) if waited >= WARN_AFTER && !is_told => {
                     is_told = true;
                     let text = other_port(found, address);
-                    self.report(Fact::Obstacle(self.id.clone(), text)).await;
+                    self.report(ActivationInput::NotReady(self.id.clone(), text))
+                        .await;
                 }
-                Advice::Refuse(text) if waited >= OTHER_PORT_AFTER && !is_refused => {
+                PortDiagnosis::Unreachable(text) if waited >= OTHER_PORT_AFTER && !is_refused => {
                     is_refused = true;
-                    self.report(Fact::Unreachable(self.id.clone(), text)).await;
+                    self.report(ActivationInput::Unreachable(self.id.clone(), text))
+                        .await;
                 }
-                Advice::Use(_) | Advice::Wait | Advice::Tell(_) | Advice::Refuse(_) => {}
+                PortDiagnosis::Use(_)
+                | PortDiagnosis::Wait
+                | PortDiagnosis::Warn(_)
+                | PortDiagnosis::Unreachable(_) => {}
             }
         }
     }
@@ -802,10 +826,10 @@ impl Work {
             && probe::speaks_http(local).await
     }
 
-    async fn advise(&self, component: &Component, address: SocketAddr) -> Advice {
+    async fn advise(&self, component: &Component, address: SocketAddr) -> PortDiagnosis {
         if component.kind == Kind::Function {
             // The supervisor only listens once the function has polled for an event.
-            return Advice::Tell(
+            return PortDiagnosis::Warn(
                 "it runs, but has asked for no event: start it with a Lambda runtime client, or \
                  leave out kind: function"
                     .to_owned(),
@@ -842,7 +866,8 @@ impl Work {
             let result = result.map_err(|error| error.reason);
             let is_gone = result.is_ok();
             let pause = STOP_RETRY.pause(failures, fastrand::u64(..));
-            self.report(Fact::Stopped(self.id.clone(), result)).await;
+            self.report(ActivationInput::Stopped(self.id.clone(), result))
+                .await;
             if is_gone
                 || self
                     .abandoned
@@ -857,7 +882,7 @@ impl Work {
 
     async fn start_failed(&self, phase: Phase, reason: String) {
         let log = self.worker_context.last_lines(&self.id).await;
-        self.report(Fact::StartFailed {
+        self.report(ActivationInput::StartFailed {
             id: self.id.clone(),
             phase,
             reason,
@@ -876,31 +901,31 @@ impl Work {
     ) -> Result<(), RuntimeError> {
         let runtime = &self.worker_context.runtime;
         if is_worker {
-            runtime.stop_first(&self.id, signal, grace).await
+            runtime.stop_main_process(&self.id, signal, grace).await
         } else {
             runtime.stop(&self.id, signal, grace).await
         }
     }
 
-    async fn report(&self, fact: Fact) {
+    async fn report(&self, fact: ActivationInput) {
         self.worker_context.report(&self.id, fact).await;
     }
 
     /// Returns a callback that reports start phase changes to the node task. Byte-level pull
     /// progress is not forwarded.
-    fn progress(&self) -> OnProgress {
+    fn progress(&self) -> ProgressCallback {
         let (id, worker_context) = (self.id.clone(), Arc::clone(&self.worker_context));
         let pulling = AtomicBool::new(false);
         Arc::new(move |progress| {
             let fact = match progress {
                 Progress::Pulling(..) if pulling.swap(true, Ordering::Relaxed) => return,
-                Progress::Pulling(..) => Fact::Pulling(id.clone()),
-                Progress::Creating => Fact::Creating(id.clone()),
+                Progress::Pulling(..) => ActivationInput::Pulling(id.clone()),
+                Progress::Creating => ActivationInput::Creating(id.clone()),
             };
             // Progress is only shown to users, so a lost report does no harm.
             let _ = worker_context
                 .messages
-                .try_send(Message::Fact(id.component(), fact));
+                .try_send(Message::Input(id.component(), fact));
         })
     }
 }

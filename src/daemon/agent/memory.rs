@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_the_own_control_groups_counts() {
+    fn lowest_cgroup_limit_applies() {
         let dir = tempfile::tempdir().expect("a directory");
         let (root, own) = (dir.path(), dir.path().join("own"));
         let write = |path: &str, text: &str| {

@@ -25,7 +25,7 @@ use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::node::ClusterView;
 use crate::registry::catalog::Catalog;
 use crate::runtime::Runtime;
-use crate::runtime::docker::Copier;
+use crate::runtime::docker::VolumeCopier;
 
 pub(crate) mod error;
 pub(crate) mod source;
@@ -35,32 +35,32 @@ pub(crate) mod target;
 const FRAME_MAX: usize = 1 << 20;
 
 /// Timeout for a transfer that makes no progress. A busy disk can stall for seconds.
-pub(crate) const STALL: Duration = Duration::from_secs(60);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for each non-transfer step: pulling images, stopping instances or flushing the disk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Timeout for acquiring the move lock, whose holder may just be cleaning up.
-const TURN_TIMEOUT: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Poll interval for conditions that a move waits on.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State shared by the source and target sides. Holds no registry writer handle.
 #[derive(Debug)]
-pub(crate) struct Moves {
+pub(crate) struct VolumeMover {
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
     /// `None` with the process runtime.
-    pub(crate) copier: Option<Copier>,
+    pub(crate) copier: Option<VolumeCopier>,
     /// Lock that limits this node to one move at a time.
-    pub(crate) turn: Arc<Mutex<()>>,
+    pub(crate) move_lock: Arc<Mutex<()>>,
     /// The volumes that this node is moving away, and how many bytes it has sent.
     sending: watch::Sender<(BTreeSet<String>, u64)>,
     stop: CancellationToken,
 }
 
-impl Moves {
+impl VolumeMover {
     pub(crate) fn new(
         catalog: &Arc<Catalog>,
         view: &Arc<ClusterView>,
@@ -71,7 +71,7 @@ impl Moves {
             catalog: Arc::clone(catalog),
             view: Arc::clone(view),
             copier: runtime.copier(),
-            turn: Arc::default(),
+            move_lock: Arc::default(),
             sending: watch::Sender::default(),
             stop: shutdown.sources.clone(),
         })
@@ -83,19 +83,20 @@ impl Moves {
         volumes.contains(volume).then_some(*bytes)
     }
 
-    async fn take_turn(&self) -> Result<OwnedMutexGuard<()>, MoveError> {
-        let turn = tokio::time::timeout(TURN_TIMEOUT, Arc::clone(&self.turn).lock_owned());
-        turn.await.map_err(|_| MoveError::Busy)
+    async fn acquire_lock(&self) -> Result<OwnedMutexGuard<()>, MoveError> {
+        let move_lock =
+            tokio::time::timeout(LOCK_TIMEOUT, Arc::clone(&self.move_lock).lock_owned());
+        move_lock.await.map_err(|_| MoveError::Busy)
     }
 
-    fn copier(&self) -> Result<&Copier, MoveError> {
+    fn copier(&self) -> Result<&VolumeCopier, MoveError> {
         self.copier.as_ref().ok_or(MoveError::Unsupported)
     }
 
     /// Creates a volume from an archive, unless it already exists.
     pub(super) async fn fill(&self, name: &str, archive: &Path) -> Result<(), MoveError> {
         // The lock also prevents two instances from seeding a shared volume concurrently.
-        let (_turn, copier) = (self.turn.lock().await, self.copier()?);
+        let (_turn, copier) = (self.move_lock.lock().await, self.copier()?);
         copier.clear().await?;
         if copier.has(name).await? {
             return Ok(());
@@ -126,7 +127,7 @@ impl Moves {
     /// Resolves when `node` is down or has left, well before its stream would fail.
     async fn gone(&self, node: NodeId) {
         while self.view.status().nodes.contains_key(&node) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -147,7 +148,7 @@ async fn write_frame(send: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Resu
         send.write_all(bytes).await
     };
     let write = async { write.await.map_err(MoveError::Disconnected) };
-    within(STALL, "sending a part of the copy", write).await
+    within(STALL_TIMEOUT, "sending a part of the copy", write).await
 }
 
 async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, MoveError> {

@@ -8,18 +8,18 @@ use tokio::sync::mpsc;
 use super::instance_worker::WorkerContext;
 use super::sessions;
 use super::task::{InfoChange, Message};
-use crate::activation::Fact;
+use crate::activation::ActivationInput;
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::daemon::DaemonError;
 use crate::daemon::config::{Config, RuntimeChoice};
 use crate::daemon::lifecycle::standalone;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 use crate::runtime::docker::DockerRuntime;
-use crate::runtime::logs::{LogBook, Retention};
+use crate::runtime::logs::{LogStore, Retention};
 use crate::runtime::process::ProcessRuntime;
-use crate::runtime::{Found, Owner, Runtime, RuntimeEvent};
+use crate::runtime::{AdoptedInstance, InstanceOwner, Runtime, RuntimeEvent};
 
 /// Retry delay for listing instances after the runtime recovers.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
@@ -30,10 +30,10 @@ const RUNTIME_EVENTS: usize = 1024;
 /// An opened runtime and the instances left by the previous daemon.
 pub(crate) struct OpenRuntime {
     pub(super) runtime: Arc<dyn Runtime>,
-    pub(super) owner: Owner,
-    pub(super) logs: Arc<LogBook>,
+    pub(super) owner: InstanceOwner,
+    pub(super) logs: Arc<LogStore>,
     pub(super) events: mpsc::Receiver<RuntimeEvent>,
-    pub(super) found: Vec<Found>,
+    pub(super) found: Vec<AdoptedInstance>,
     /// Time for which the previous daemon may still send requests to these instances.
     pub(super) shared_for: Duration,
 }
@@ -42,18 +42,18 @@ pub(crate) struct OpenRuntime {
 /// The logs or the runtime cannot be used.
 pub(crate) async fn open_runtime(
     config: &Config,
-    owner: Owner,
+    owner: InstanceOwner,
     has_predecessor: bool,
 ) -> Result<OpenRuntime, DaemonError> {
     let retention = Retention {
         age: config.log_retention,
         bytes: config.log_max_size,
     };
-    let logs = LogBook::open_with(&config.data_dir, retention);
+    let logs = LogStore::open_with(&config.data_dir, retention);
     let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
     let (sender, events) = mpsc::channel(RUNTIME_EVENTS);
     let runtime = connect(config, owner, &logs, sender).await?;
-    runtime.confine(crate::runtime::Confinement {
+    runtime.confine(crate::runtime::IsolationConfig {
         has_users: config.has_users(),
         memory: config.memory,
     });
@@ -73,8 +73,8 @@ pub(crate) async fn open_runtime(
 
 async fn connect(
     config: &Config,
-    owner: Owner,
-    logs: &Arc<LogBook>,
+    owner: InstanceOwner,
+    logs: &Arc<LogStore>,
     events: mpsc::Sender<RuntimeEvent>,
 ) -> Result<Arc<dyn Runtime>, DaemonError> {
     let host = config.docker_host.as_deref();
@@ -107,8 +107,11 @@ async fn connect(
 
 /// Builds the adoption inputs for instances of the previous daemon, which may still send them
 /// requests until `used_until`.
-pub(crate) fn adopted(found: Vec<Found>, used_until: Mono) -> Vec<(InstanceId, Fact)> {
-    let fact = |found: Found| Fact::Found {
+pub(crate) fn adopted(
+    found: Vec<AdoptedInstance>,
+    used_until: Mono,
+) -> Vec<(InstanceId, ActivationInput)> {
+    let fact = |found: AdoptedInstance| ActivationInput::Found {
         id: found.id,
         fingerprint: found.version,
         address: found.started.address,
@@ -135,7 +138,7 @@ pub(crate) async fn follow_runtime(
                 worker_context
                     .report(
                         &id,
-                        Fact::Exited {
+                        ActivationInput::Exited {
                             id: id.clone(),
                             how: exit.to_string(),
                             is_success: exit.code == Some(0),
@@ -144,14 +147,14 @@ pub(crate) async fn follow_runtime(
                     )
                     .await;
             }
-            RuntimeEvent::Lost(reason) => {
+            RuntimeEvent::Disconnected(reason) => {
                 tracing::warn!(
                     reason,
                     "the runtime does not answer; instances may still be running"
                 );
                 set_lost(&worker_context, true).await;
             }
-            RuntimeEvent::Back => {
+            RuntimeEvent::Reconnected => {
                 tracing::info!("the runtime answers again");
                 set_lost(&worker_context, false).await;
                 telemetry::spawn("adopt again", adopt_again(Arc::clone(&worker_context)));

@@ -24,16 +24,16 @@ use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::Failure;
 use crate::model::instance::InstanceState;
-use crate::model::session::{CHUNK, Exec, Frame, HEAD, SILENCE, START_TIMEOUT};
-use crate::model::volume_move::Access;
-use crate::proxy::admission::{Admission, Admitted, Permit, PermitRequest};
-use crate::proxy::components::Components as _;
+use crate::model::session::{CHUNK, Exec, Frame, HEAD, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
+use crate::model::volume_move::VolumeAccess;
+use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest};
+use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::{Catalog, SettingError};
 use crate::runtime::exec::Pipes;
-use crate::runtime::{ExecError, Found, InstanceSpec, Runtime, RuntimeError};
+use crate::runtime::{AdoptedInstance, ExecError, InstanceSpec, Runtime, RuntimeError};
 
 /// Poll interval for the instance's state. Bounds how long a session delays a rollout.
-const CHECK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout for a thaw, which normally takes milliseconds.
 const THAW_TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,7 +93,7 @@ pub(crate) struct Sessions {
 }
 
 /// A running exec command.
-struct Running {
+struct RunningCommand {
     instance: InstanceId,
     supervisor: Pipes,
     /// Keeps the instance from being frozen or stopped as idle.
@@ -150,13 +150,18 @@ impl Sessions {
         };
         match started {
             Ok(mut running) => {
-                let relayed = relay(&mut client, &mut running.supervisor, SILENCE, &self.closed);
+                let relayed = relay(
+                    &mut client,
+                    &mut running.supervisor,
+                    SESSION_IDLE_TIMEOUT,
+                    &self.closed,
+                );
                 tokio::select! {
                     () = relayed => {}
                     () = self.keep_awake(&running.instance, running.permit), if temporary.is_none() => {}
                 }
             }
-            Err(reason) => refuse(&mut client, &request.component, &reason.to_string()).await,
+            Err(reason) => reject(&mut client, &request.component, &reason.to_string()).await,
         }
         if let Some(id) = temporary {
             remove(&*self.runtime, &id).await;
@@ -169,7 +174,7 @@ impl Sessions {
         &self,
         request: &ExecRequest,
         temporary: Option<&InstanceId>,
-    ) -> Result<Running, SessionError> {
+    ) -> Result<RunningCommand, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
             let spec = self.spec(id)?.into_temporary()?;
             self.check_volumes(&request.component)?;
@@ -191,8 +196,8 @@ impl Sessions {
         let supervisor = until_started(supervisor).await?;
         let text = describe(&request.exec);
         self.event_log
-            .note_instance(EventKind::Exec, &spec.id, &text);
-        Ok(Running {
+            .record_instance_event(EventKind::Exec, &spec.id, &text);
+        Ok(RunningCommand {
             instance: spec.id,
             supervisor,
             permit,
@@ -206,8 +211,8 @@ impl Sessions {
             .live(name)
             .ok_or(SessionError::UnknownComponent)?;
         match self.admission.node().map(|node| component.access(node)) {
-            Some(Access::Open) | None => Ok(()),
-            Some(Access::Paused | Access::Stale) => Err(SessionError::VolumeMoving),
+            Some(VolumeAccess::Open) | None => Ok(()),
+            Some(VolumeAccess::Paused | VolumeAccess::Stale) => Err(SessionError::VolumeMoving),
         }
     }
 
@@ -249,8 +254,8 @@ impl Sessions {
             instance: instance.cloned(),
         };
         match Permit::acquire(&self.admission, request).await {
-            Ok(Admitted::Permit(permit)) => Ok(permit.endpoint().instance.clone()),
-            Ok(Admitted::Elsewhere(_)) => Err(SessionError::Moved),
+            Ok(AdmissionOutcome::Permit(permit)) => Ok(permit.endpoint().instance.clone()),
+            Ok(AdmissionOutcome::Redirect(_)) => Err(SessionError::Moved),
             Err(failure) => Err(failure.into()),
         }
     }
@@ -265,7 +270,7 @@ impl Sessions {
                 .catalog
                 .live(&name)
                 .ok_or(SessionError::UnknownComponent)?;
-            let instance = self.look(id).await;
+            let instance = self.instance_view(id).await;
             match instance.map(|instance| (instance.state, instance.address)) {
                 None | Some((InstanceState::Stopping, _)) => {
                     return Err(SessionError::Exited(id.clone()));
@@ -285,13 +290,16 @@ impl Sessions {
                 }
                 Some((_, Some(address))) => return Ok((address, None)),
             }
-            sleep(CHECK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn look(&self, id: &InstanceId) -> Option<InstanceView> {
+    async fn instance_view(&self, id: &InstanceId) -> Option<InstanceView> {
         let ((reply, answer), component) = (oneshot::channel(), Some(id.component()));
-        let sent = self.messages.send(Message::Look { component, reply }).await;
+        let sent = self
+            .messages
+            .send(Message::GetStatus { component, reply })
+            .await;
         sent.ok()?;
         let mut instances = answer.await.ok()?.into_iter().flat_map(|one| one.instances);
         instances.find(|instance| instance.id == *id)
@@ -301,7 +309,7 @@ impl Sessions {
     /// block a replacement or operator stop. Never returns.
     async fn keep_awake(&self, id: &InstanceId, mut permit: Option<Permit>) {
         loop {
-            sleep(CHECK).await;
+            sleep(POLL_INTERVAL).await;
             if permit.is_none() {
                 permit = self.enter(id).await.ok().and_then(|(_, permit)| permit);
             }
@@ -329,7 +337,7 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
     let (started, mut first) = (Frame::Started.encode(), Vec::new());
     let mut read = async |count: usize, into: &mut Vec<u8>| {
         let mut part = (&mut supervisor.receive).take(count as u64);
-        let _ = timeout(SILENCE, part.read_to_end(into)).await;
+        let _ = timeout(SESSION_IDLE_TIMEOUT, part.read_to_end(into)).await;
     };
     read(HEAD, &mut first).await;
     if first != started {
@@ -342,7 +350,7 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
 }
 
 /// Sends a failure frame to the client.
-pub(crate) async fn refuse(client: &mut Pipes, component: &ComponentName, reason: &str) {
+pub(crate) async fn reject(client: &mut Pipes, component: &ComponentName, reason: &str) {
     let frame = Frame::Failed(format!("cannot run the command in {component}: {reason}"));
     // The write fails if the client has disconnected.
     let _ = client.send.write_all(&frame.encode()).await;
@@ -389,7 +397,9 @@ async fn remove(runtime: &dyn Runtime, id: &InstanceId) {
 
 /// Returns the runtime's existing instances. Temporary ones are removed instead, as their sessions
 /// have ended.
-pub(crate) async fn adopt(runtime: &Arc<dyn Runtime>) -> Result<Vec<Found>, RuntimeError> {
+pub(crate) async fn adopt(
+    runtime: &Arc<dyn Runtime>,
+) -> Result<Vec<AdoptedInstance>, RuntimeError> {
     let mut found = runtime.adopt().await?;
     for left in found.extract_if(.., |found| found.is_temporary()) {
         let runtime = Arc::clone(runtime);

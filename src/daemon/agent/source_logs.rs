@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::admin::api::error_line;
 use crate::base::clock::Clock;
-use crate::base::connections::Client;
+use crate::base::connections::ClientKey;
 use crate::base::id::{ComponentName, InstanceId, NodeName};
 use crate::base::time::{Mono, Now, Wall};
 use crate::daemon::monitor::event_log::EventLog;
@@ -16,12 +16,12 @@ use crate::model::event_kind::EventKind;
 use crate::model::units::{format_duration, parse_duration};
 use crate::observe::events::Subject;
 use crate::proxy::ingress::log_sink::LogSink;
-use crate::runtime::logs::{LogBook, LogKind};
+use crate::runtime::logs::{LogKind, LogStore};
 
 /// The log sink used by event sources.
 #[derive(Debug)]
 pub(crate) struct SourceLogs {
-    logs: Arc<LogBook>,
+    logs: Arc<LogStore>,
     event_log: Arc<EventLog>,
     node: NodeName,
     clock: Clock,
@@ -41,7 +41,7 @@ const LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
 impl SourceLogs {
     pub(crate) fn sink(
-        logs: &Arc<LogBook>,
+        logs: &Arc<LogStore>,
         event_log: &Arc<EventLog>,
         node: &NodeName,
         clock: Clock,
@@ -84,14 +84,14 @@ impl LogSink for SourceLogs {
         Some(id)
     }
 
-    fn limited(&self, client: Client, what: &'static str) {
-        let mut told = self.limits.lock();
+    fn limited(&self, client: ClientKey, what: &'static str) {
+        let mut reported = self.limits.lock();
         let now = self.clock.mono();
-        if told
+        if reported
             .get(what)
             .is_none_or(|at| now.since(*at) > LIMIT_PERIOD)
         {
-            told.insert(what, now);
+            reported.insert(what, now);
             tracing::warn!(%client, "a client {what}");
             let (node, text) = (
                 Subject::Node(self.node.to_string()),
@@ -116,4 +116,3 @@ pub(crate) fn end_of_run(id: &str) -> String {
 pub(crate) fn duration_of_run(id: &str, line: &str) -> Option<Duration> {
     parse_duration(line.strip_prefix(&end_of_run(id))?).ok()
 }
-

@@ -15,11 +15,11 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::id::SourceName;
 use crate::base::telemetry;
-use crate::crdt::Expect;
+use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::Source;
 use crate::observe::events::Subject;
-use crate::placement::assignments::{HANDOVER, RESTART_PAUSE};
+use crate::placement::assignments::{HANDOVER, RESTART_DELAY};
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
 use crate::registry::rows::sources;
@@ -36,7 +36,7 @@ const REMOVAL_TIME: Duration = Duration::from_secs(1);
 
 /// A report of a source worker.
 #[derive(Debug)]
-pub(crate) enum Report {
+pub(crate) enum WorkerReport {
     /// The desired partition count of the source.
     PartitionCount(SourceName, u32),
     /// The worker for this partition has exited.
@@ -64,7 +64,7 @@ pub(crate) struct SourceWorkers {
     /// worker.
     sources: BTreeMap<SourceName, (usize, Arc<Source>)>,
     background: TaskTracker,
-    reports: (mpsc::Sender<Report>, mpsc::Receiver<Report>),
+    reports: (mpsc::Sender<WorkerReport>, mpsc::Receiver<WorkerReport>),
     idle: watch::Sender<bool>,
 }
 
@@ -74,10 +74,10 @@ impl SourceWorkers {
         registry_writer: RegistryWriter,
         event_log: Arc<EventLog>,
         workers: Vec<Arc<dyn SourceWorker>>,
-    ) -> (Self, Leaving) {
+    ) -> (Self, SourceDrainHandle) {
         let (idle, is_idle) = watch::channel(true);
         let background = TaskTracker::new();
-        let leaving = Leaving {
+        let leaving = SourceDrainHandle {
             is_idle,
             background: background.clone(),
         };
@@ -97,7 +97,7 @@ impl SourceWorkers {
     }
 
     /// The next report of a source worker.
-    pub(crate) async fn next_report(&mut self) -> Report {
+    pub(crate) async fn next_report(&mut self) -> WorkerReport {
         match self.reports.1.recv().await {
             Some(report) => report,
             // Unreachable, because `self` holds a sender.
@@ -117,7 +117,7 @@ impl SourceWorkers {
                 .position(|worker| worker.takes(source))?;
             let component = definitions.component(&source.component);
             let is_wanted =
-                source.enabled && component.is_some_and(|found| !found.value.orders.is_stopped);
+                source.enabled && component.is_some_and(|found| !found.value.overrides.is_stopped);
             is_wanted.then(|| (source.name.clone(), (kind, Arc::clone(source))))
         });
         self.sources = sources.collect();
@@ -155,7 +155,7 @@ impl SourceWorkers {
         self.partition_counts.insert(name, count);
     }
 
-    /// Signals a partition's worker to stop. [`Report::Ended`] follows.
+    /// Signals a partition's worker to stop. [`WorkerReport::Ended`] follows.
     pub(crate) fn stop(&self, name: SourceName, partition: u32) {
         tracing::info!(source = %name, partition, "no longer handling a partition of an event source");
         if let Some(running) = self.running.get(&(name, partition)) {
@@ -217,7 +217,7 @@ impl SourceWorkers {
                 remove(&registry_writer, &catalog, done).await;
                 tokio::time::sleep(REMOVAL_TIME).await;
             }
-            let _ = reports.send(Report::Ended(of, partition)).await;
+            let _ = reports.send(WorkerReport::Ended(of, partition)).await;
         });
         self.running.insert(
             (name, partition),
@@ -248,7 +248,7 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
             .get(&done.name)
             .map(|entry| (is_it(&entry.value), entry.version));
         let Some((true, version)) = found else { return };
-        let edit = sources::remove(done.name.clone(), Expect::Version(version));
+        let edit = sources::remove(done.name.clone(), WritePrecondition::Version(version));
         match registry_writer.edit(edit).await {
             Ok(_) => return tracing::info!(source = %done.name, "removed a finished event source"),
             Err(EditError::NotFound { .. }) => return,
@@ -256,7 +256,7 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
                 tracing::warn!(source = %done.name, %error, "cannot remove a finished event source")
             }
         }
-        tokio::time::sleep(RESTART_PAUSE).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
@@ -268,7 +268,7 @@ async fn supervise(
     partition: u32,
     mut wanted: watch::Receiver<u32>,
     stop: CancellationToken,
-    reports: &mpsc::Sender<Report>,
+    reports: &mpsc::Sender<WorkerReport>,
 ) {
     let waited = async {
         stop.cancelled().await;
@@ -294,7 +294,7 @@ async fn supervise(
             }
             Ok(()) = wanted.changed(), if partition == 0 => {
                 let partitions = *wanted.borrow_and_update();
-                let _ = reports.send(Report::PartitionCount(name.clone(), partitions)).await;
+                let _ = reports.send(WorkerReport::PartitionCount(name.clone(), partitions)).await;
             }
         }
     }
@@ -302,12 +302,12 @@ async fn supervise(
 
 /// Handle for awaiting source worker shutdown.
 #[derive(Debug)]
-pub(crate) struct Leaving {
+pub(crate) struct SourceDrainHandle {
     is_idle: watch::Receiver<bool>,
     background: TaskTracker,
 }
 
-impl Leaving {
+impl SourceDrainHandle {
     /// Waits up to `limit` for all partitions to be released and their background work to finish.
     /// Partitions are released once the node has published that it is draining.
     pub(crate) async fn wait(&mut self, limit: Duration) {

@@ -15,16 +15,16 @@ use super::admission::AdmissionHandle;
 use super::blobs::ClusterBlobs;
 use super::cron_store::CronStore;
 use super::deliveries::JobSearch;
-use super::fencing::{GuardConfig, Guards};
+use super::fencing::{FencingWatchdogs, WatchdogConfig};
 use super::host_ports::HostPorts;
 use super::instance_worker::WorkerContext;
-use super::moves::Moves;
+use super::moves::VolumeMover;
 use super::runtime_events::{self, OpenRuntime};
 use super::sessions::Sessions;
 use super::source_logs::SourceLogs;
-use super::source_workers::{Leaving, SourceWorkers};
-use super::streams::{self, Streams};
-use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryNews};
+use super::source_workers::{SourceDrainHandle, SourceWorkers};
+use super::streams::{self, PeerConnector};
+use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryWatch};
 use super::volume_guard::VolumeGuard;
 use super::{global_jobs, memory};
 use crate::admin::api::ControllerErrorView;
@@ -32,9 +32,9 @@ use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::rng::Rng;
 use crate::base::telemetry;
-use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::cluster::replica::Registry;
-use crate::daemon::cluster::{Cluster, Joining};
+use crate::daemon::cluster::{Cluster, JoinContext};
 use crate::daemon::config::Config;
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::daemon::monitor::audit::AuditedWriter;
@@ -42,17 +42,17 @@ use crate::daemon::monitor::event_log::EventLog;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
-use crate::node::{ClusterView, Node, Start};
+use crate::node::{ClusterView, Node, NodeParams};
 use crate::observe::events::Subject;
 use crate::proxy::admission::Admission;
-use crate::proxy::{self, Forwarder, KeptFiles};
+use crate::proxy::{self, AssetCache, Forwarder};
 use crate::registry::catalog::Catalog;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::blobs::BlobStore;
-use crate::runtime::logs::LogBook;
-use crate::runtime::{Owner, Runtime};
-use crate::source::cron::driver::Schedules;
-use crate::source::cron::history::Holder;
+use crate::runtime::logs::LogStore;
+use crate::runtime::{InstanceOwner, Runtime};
+use crate::source::cron::driver::CronDriver;
+use crate::source::cron::history::NodeIncarnation;
 use crate::source::event_sender::EventSender;
 use crate::source::once::OneShot;
 use crate::source::sqs::status::QueueStatuses;
@@ -74,16 +74,16 @@ pub(crate) struct Services {
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) logs: Arc<LogBook>,
+    pub(crate) logs: Arc<LogStore>,
     pub(crate) messages: mpsc::Sender<Message>,
     pub(crate) view: Arc<ClusterView>,
-    pub(crate) homes: HomeFinder,
-    pub(crate) moves: Arc<Moves>,
+    pub(crate) node_bindings: BindingResolver,
+    pub(crate) moves: Arc<VolumeMover>,
     pub(crate) volume_guard: Arc<VolumeGuard>,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) admission: Arc<dyn Admission>,
     pub(crate) forwarder: Arc<Forwarder>,
-    pub(crate) files: Arc<KeptFiles>,
+    pub(crate) files: Arc<AssetCache>,
     pub(crate) jobs: Arc<JobSearch>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) event_sender: EventSender,
@@ -102,7 +102,7 @@ pub(crate) struct Services {
 
 /// The running node.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct AgentHandle {
     pub(crate) services: Arc<Services>,
     pub(crate) task: JoinHandle<()>,
     /// Resolves once the first placement plan is computed.
@@ -111,18 +111,18 @@ pub(crate) struct Running {
     pub(crate) fatal: watch::Receiver<Option<String>>,
     /// The requests that other nodes have forwarded.
     pub(crate) peer_requests: TaskTracker,
-    pub(crate) source_workers: Leaving,
+    pub(crate) source_workers: SourceDrainHandle,
 }
 
 pub(crate) fn start(
     config: &Config,
-    (cluster, joining): (Cluster, Joining),
+    (cluster, joining): (Cluster, JoinContext),
     registry: &Registry,
     runtime: OpenRuntime,
     shutdown: &Shutdown,
     clock: Clock,
     mut rng: Rng,
-) -> Running {
+) -> AgentHandle {
     let catalog = &registry.catalog;
     let mut node = new_node(
         config,
@@ -149,12 +149,12 @@ pub(crate) fn start(
         Arc::clone(&view),
         Arc::clone(catalog),
     ));
-    let files = KeptFiles::open(config.data_dir.join("files"), Clock::wall);
+    let files = AssetCache::open(config.data_dir.join("files"), Clock::wall);
     let options = proxy::Options {
         trusted_proxies: config.trusted_proxies.clone(),
         ..proxy::Options::default()
     };
-    let peers = Arc::new(Streams(cluster.clone()));
+    let peers = Arc::new(PeerConnector(cluster.clone()));
     let forwarder = Forwarder::new(Arc::clone(&admission), peers, options);
     let forwarder = Arc::new(forwarder.with_files(Arc::clone(&files)));
     let jobs = Arc::new(JobSearch {
@@ -189,12 +189,12 @@ pub(crate) fn start(
             event_sender: event_sender.clone(),
             stop: shutdown.sources.clone(),
         }),
-        homes: HomeFinder {
+        node_bindings: BindingResolver {
             view: Arc::clone(&view),
             cluster: cluster.clone(),
             removed: catalog.removed.subscribe(),
         },
-        moves: Moves::new(catalog, &view, &*runtime.runtime, shutdown),
+        moves: VolumeMover::new(catalog, &view, &*runtime.runtime, shutdown),
         blobs: ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view),
         catalog: Arc::clone(catalog),
         registry_writer: registry.writer.clone(),
@@ -244,7 +244,7 @@ struct Inbox {
 fn new_node(
     config: &Config,
     cluster: &Cluster,
-    joining: &Joining,
+    joining: &JoinContext,
     catalog: &Arc<Catalog>,
     runtime: &dyn Runtime,
     clock: Clock,
@@ -252,7 +252,7 @@ fn new_node(
 ) -> Node {
     let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
     let share = || total() / MEMORY_SHARE.1 * MEMORY_SHARE.0;
-    let start = Start {
+    let start = NodeParams {
         me: joining.me,
         info: NodeInfo {
             name: config.name.to_string(),
@@ -283,18 +283,18 @@ impl Services {
         self,
         config: &Config,
         node: Node,
-        joining: Joining,
+        joining: JoinContext,
         inbox: Inbox,
         worker_context: Arc<WorkerContext>,
         shutdown: &Shutdown,
-    ) -> Running {
+    ) -> AgentHandle {
         let (source_workers, leaving) = self.source_workers(config, shutdown);
         let (planned, is_planned) = oneshot::channel();
         let fatal = joining.fatal.subscribe();
         let context = NodeContext {
             clock: self.clock,
             data_dir: config.data_dir.clone(),
-            registry_news: RegistryNews {
+            registry_watch: RegistryWatch {
                 definitions: self.catalog.changes(),
                 removed: self.catalog.removed.subscribe(),
                 modes: self.catalog.modes.subscribe(),
@@ -318,7 +318,7 @@ impl Services {
         };
         let task = telemetry::spawn_critical("node", NodeTask::new(node, context, planned).run());
         let peer_requests = self.cluster.transport.peer_streams();
-        let server = Arc::new(streams::Server {
+        let server = Arc::new(streams::PeerStreamServer {
             blobs: Arc::clone(&self.blobs),
             catalog: Arc::clone(&self.catalog),
             forwarder: Arc::clone(&self.forwarder),
@@ -329,7 +329,7 @@ impl Services {
         });
         let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
         telemetry::spawn_critical("peer requests", serve);
-        let running = Running {
+        let running = AgentHandle {
             services: Arc::new(self),
             task,
             is_planned,
@@ -349,15 +349,19 @@ impl Services {
     }
 
     /// Every kind of event source that is divided into partitions has an entry here.
-    fn source_workers(&self, config: &Config, shutdown: &Shutdown) -> (SourceWorkers, Leaving) {
+    fn source_workers(
+        &self,
+        config: &Config,
+        shutdown: &Shutdown,
+    ) -> (SourceWorkers, SourceDrainHandle) {
         let sender = || self.event_sender.clone();
-        let holder = Holder {
+        let holder = NodeIncarnation {
             node: self.me.node,
             incarnation: self.me.start,
         };
         let workers: Vec<Arc<dyn SourceWorker>> = vec![
             Arc::new(OneShot::new(sender(), Clock::wall)),
-            Arc::new(Schedules::new(
+            Arc::new(CronDriver::new(
                 holder,
                 sender(),
                 Arc::clone(&self.cron_store) as Arc<_>,
@@ -381,8 +385,8 @@ impl Services {
         self.event_log.note(EventKind::Up, subject, None, &text);
     }
 
-    fn worker_context(&self, config: &Config, owner: Owner) -> Arc<WorkerContext> {
-        let guards = GuardConfig {
+    fn worker_context(&self, config: &Config, owner: InstanceOwner) -> Arc<WorkerContext> {
+        let guards = WatchdogConfig {
             data_dir: config.data_dir.clone(),
             runtime: self.runtime.name().to_owned(),
             docker_host: config.docker_host.clone().unwrap_or_default(),
@@ -390,7 +394,7 @@ impl Services {
             cluster: owner.cluster,
         };
         Arc::new(WorkerContext {
-            guards: Guards::new(guards, self.clock),
+            guards: FencingWatchdogs::new(guards, self.clock),
             runtime: Arc::clone(&self.runtime),
             catalog: Arc::clone(&self.catalog),
             view: Arc::clone(&self.view),

@@ -6,18 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::blobs::ClusterBlobs;
-use super::moves::{self, Moves};
+use super::moves::{self, VolumeMover};
 use super::sessions::Sessions;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::telemetry;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::logs;
 use crate::daemon::rpc::stream::StreamRequest;
-use crate::proxy::components::Components as _;
-use crate::proxy::{Forwarder, Opening, PeerStream, Peers, Question, Unfinished};
+use crate::proxy::components::ComponentLookup as _;
+use crate::proxy::{
+    Forwarder, IncomingRpc, OpenStreamFuture, PeerStream, PeerStreamOpener, StreamHandoff,
+};
 use crate::registry::catalog::Catalog;
 use crate::runtime::exec::Pipes;
-use crate::runtime::logs::LogBook;
+use crate::runtime::logs::LogStore;
 
 use tokio_util::task::TaskTracker;
 
@@ -27,10 +29,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Opens streams to other nodes.
 #[derive(Debug)]
-pub(crate) struct Streams(pub(crate) Cluster);
+pub(crate) struct PeerConnector(pub(crate) Cluster);
 
-impl Peers for Streams {
-    fn open(&self, node: NodeId) -> Opening<'_> {
+impl PeerStreamOpener for PeerConnector {
+    fn open(&self, node: NodeId) -> OpenStreamFuture<'_> {
         Box::pin(async move {
             let cluster = &self.0;
             let address = cluster.address(node);
@@ -54,18 +56,18 @@ impl Peers for Streams {
 /// Dependencies for serving peer streams. Holds no registry writer handle, so a hung request cannot
 /// block the writer's shutdown.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct PeerStreamServer {
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) forwarder: Arc<Forwarder>,
-    pub(crate) logs: Arc<LogBook>,
-    pub(crate) moves: Arc<Moves>,
+    pub(crate) logs: Arc<LogStore>,
+    pub(crate) moves: Arc<VolumeMover>,
     pub(crate) name: NodeName,
     pub(crate) sessions: Arc<Sessions>,
 }
 
 /// Serves peer requests until the transport closes. `requests` tracks those in flight.
-pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskTracker) {
+pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, requests: TaskTracker) {
     while let Some((_, stream)) = cluster.transport.accept_data().await {
         let server = Arc::clone(&server);
         // Boxed to avoid copying the large future several times while spawning it.
@@ -78,10 +80,10 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskT
                 .serve_peer(|name| server.catalog.live(name), stream, abandoned)
                 .await;
             match unfinished {
-                Some(Unfinished::Question(question)) => {
-                    telemetry::spawn("peer stream", answer(server, question));
+                Some(StreamHandoff::Rpc(question)) => {
+                    telemetry::spawn("peer stream", handle_stream_request(server, question));
                 }
-                Some(Unfinished::Connection(accepted, peer)) => {
+                Some(StreamHandoff::Connection(accepted, peer)) => {
                     let forwarder = Arc::clone(&server.forwarder);
                     let join = async move { forwarder.join_peer(accepted, peer).await };
                     telemetry::spawn("peer connection", join);
@@ -94,8 +96,11 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<Server>, requests: TaskT
 }
 
 /// Serves a stream that carries no event.
-async fn answer(server: Arc<Server>, question: Question<impl Future<Output = ()>>) {
-    let Question {
+async fn handle_stream_request(
+    server: Arc<PeerStreamServer>,
+    question: IncomingRpc<impl Future<Output = ()>>,
+) {
+    let IncomingRpc {
         bytes,
         stream,
         abandoned,

@@ -14,11 +14,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::fencing::Guards;
+use super::fencing::FencingWatchdogs;
 use super::instance_worker::{InstanceWorker, WorkerContext};
 use super::source_workers::SourceWorkers;
 use crate::activation::queue::Waiter;
-use crate::activation::{Activation, Fact, InstanceView, Problem, Ticket};
+use crate::activation::{Activation, ActivationInput, InstanceView, StartFailureDetails, WaiterId};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
@@ -26,23 +26,23 @@ use crate::crdt::PeerChange;
 use crate::daemon::cluster::{Cluster, Discovery};
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
-use crate::node::instances::Totals;
+use crate::node::instances::ResourceTotals;
 use crate::node::status::NodeInfo;
-use crate::node::{Answer, KnownNodes, Node};
+use crate::node::{KnownNodes, Node, NodeResponse};
 use crate::observe::events::Subject;
-use crate::pki::keyring::Lockout;
+use crate::pki::keyring::LockoutDetector;
 use crate::placement::Explanation;
 use crate::proxy::admission::WaitResult;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::nodes::NodeModes;
 use crate::registry::writer::RegistryWriter;
-use crate::transport::{Incoming, PeerInfo};
+use crate::transport::{PeerInfo, TransportEvent};
 
 mod components;
 mod metadata;
 mod peers;
 
-use metadata::Notes;
+use metadata::PeerMetadata;
 
 /// Capacity of the node task's inbox. At a few microseconds per message this is tens of
 /// milliseconds of work, and four times a component's default queue.
@@ -65,7 +65,7 @@ const REGISTRY_RETRY: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) enum Message {
     /// An input for a component's activation.
-    Fact(ComponentName, Fact),
+    Input(ComponentName, ActivationInput),
     /// An event waits for a permit.
     Wait {
         component: ComponentName,
@@ -73,24 +73,26 @@ pub(crate) enum Message {
         reply: Reply,
     },
     /// A peer's response to the request with this id.
-    Answer(u64, Option<Answer>),
+    PeerResponse(u64, Option<NodeResponse>),
     /// These known nodes have been persisted.
     KnownSaved(KnownNodes),
     /// Adopts instances found after a daemon restart or a runtime outage.
-    Adopt(Vec<(InstanceId, Fact)>),
+    Adopt(Vec<(InstanceId, ActivationInput)>),
     /// Updates this node's published info.
     UpdateInfo(InfoChange),
     /// Queries the status of one or all components.
-    Look {
+    GetStatus {
         component: Option<ComponentName>,
         reply: oneshot::Sender<Vec<Status>>,
     },
     /// Queries the node's totals.
-    Total { reply: oneshot::Sender<Totals> },
+    Total {
+        reply: oneshot::Sender<ResourceTotals>,
+    },
     /// Queries a component's placement explanation.
     Explain {
         component: ComponentName,
-        reply: oneshot::Sender<Option<Plan>>,
+        reply: oneshot::Sender<Option<PlacementPlan>>,
     },
     /// Leaves instances untouched from now on, for handover to a successor daemon.
     KeepInstances,
@@ -122,7 +124,7 @@ pub(crate) struct Status {
     pub(crate) component: ComponentName,
     pub(crate) instances: Vec<InstanceView>,
     pub(crate) waiting: u32,
-    pub(crate) problem: Option<Problem>,
+    pub(crate) problem: Option<StartFailureDetails>,
     /// Whether placement assigns instances to this node, even while it is draining.
     pub(crate) is_kept: bool,
 }
@@ -134,7 +136,7 @@ impl Status {
         component: Option<ComponentName>,
     ) -> Option<Vec<Self>> {
         let (reply, response) = oneshot::channel();
-        let query = Message::Look { component, reply };
+        let query = Message::GetStatus { component, reply };
         messages.send(query).await.ok()?;
         response.await.ok()
     }
@@ -152,7 +154,7 @@ impl Status {
 
 /// A component's placement plan.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct PlacementPlan {
     pub(crate) explanation: Explanation,
     /// The node that computes the desired count.
     pub(crate) owner: Option<NodeId>,
@@ -160,7 +162,7 @@ pub(crate) struct Plan {
 
 /// Change notifications from the registry writer.
 #[derive(Debug)]
-pub(crate) struct RegistryNews {
+pub(crate) struct RegistryWatch {
     /// Bumped on every definition change.
     pub(crate) definitions: watch::Receiver<u64>,
     /// The nodes that were removed for good.
@@ -176,15 +178,15 @@ pub(crate) struct NodeContext {
     pub(crate) data_dir: PathBuf,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) registry_writer: RegistryWriter,
-    pub(crate) registry_news: RegistryNews,
+    pub(crate) registry_watch: RegistryWatch,
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) cluster: Cluster,
-    pub(crate) incoming: mpsc::Receiver<Incoming>,
+    pub(crate) incoming: mpsc::Receiver<TransportEvent>,
     pub(crate) discovery: Discovery,
     /// The names of the nodes that belong to the cluster.
     pub(crate) names: BTreeMap<NodeId, String>,
     pub(crate) worker_context: Arc<WorkerContext>,
-    pub(crate) guards: Arc<Guards>,
+    pub(crate) guards: Arc<FencingWatchdogs>,
     pub(crate) source_workers: SourceWorkers,
     pub(crate) messages: mpsc::Receiver<Message>,
     /// Set when a message, possibly a permit release, was dropped because the inbox was full.
@@ -203,14 +205,14 @@ pub(crate) struct NodeTask {
     node: Node,
     context: NodeContext,
     workers: BTreeMap<InstanceId, InstanceWorker>,
-    replies: BTreeMap<Ticket, Reply>,
+    replies: BTreeMap<WaiterId, Reply>,
     /// Handshake info of each peer.
     peers: BTreeMap<NodeId, PeerInfo>,
     /// Peer changes not yet delivered to the registry writer.
     registry_changes: VecDeque<PeerChange>,
-    notes: watch::Sender<Notes>,
-    maintained: peers::Maintained,
-    lockout: Lockout,
+    notes: watch::Sender<PeerMetadata>,
+    maintained: peers::MaintenanceTimers,
+    lockout: LockoutDetector,
     /// Debounce deadline for reloading event sources.
     sources_due: Option<Mono>,
     /// Signalled once the first placement plan is computed.
@@ -220,10 +222,10 @@ pub(crate) struct NodeTask {
 impl NodeTask {
     /// `planned` is signalled once requests can be served.
     pub(crate) fn new(node: Node, context: NodeContext, planned: oneshot::Sender<()>) -> Self {
-        let notes = Notes {
+        let notes = PeerMetadata {
             known: node.known().clone(),
             names: context.names.clone(),
-            ..Notes::default()
+            ..PeerMetadata::default()
         };
         let messages = context.worker_context.messages.clone();
         Self {
@@ -237,8 +239,8 @@ impl NodeTask {
             replies: BTreeMap::new(),
             peers: BTreeMap::new(),
             registry_changes: VecDeque::new(),
-            maintained: peers::Maintained::new(&context),
-            lockout: Lockout::default(),
+            maintained: peers::MaintenanceTimers::new(&context),
+            lockout: LockoutDetector::default(),
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
             context,
@@ -252,17 +254,17 @@ impl NodeTask {
         self.ban_removed();
         self.set_mode();
         self.publish_members();
-        while self.turn(&mut maintenance).await {}
+        while self.tick(&mut maintenance).await {}
         self.leave().await;
     }
 
     /// Runs one event loop iteration. Returns false on shutdown.
-    async fn turn(&mut self, maintenance: &mut Interval) -> bool {
+    async fn tick(&mut self, maintenance: &mut Interval) -> bool {
         self.settle();
         let context = &mut self.context;
         let due = self.node.poll_timeout().into_iter().chain(self.sources_due);
         let timer = context.clock.sleep_until(due.min());
-        let news = &mut context.registry_news;
+        let news = &mut context.registry_watch;
         tokio::select! {
             message = context.messages.recv() => return self.handle_batch(message),
             incoming = context.incoming.recv() => match incoming {
@@ -288,8 +290,9 @@ impl NodeTask {
 
     /// Handles consecutive datagrams in one tick. This is cheaper, and ensures queued acks are
     /// processed before their probes time out.
-    fn receive_batch(&mut self, first: Incoming) {
-        let is_datagram = |incoming: &Incoming| matches!(incoming, Incoming::Datagram { .. });
+    fn receive_batch(&mut self, first: TransportEvent) {
+        let is_datagram =
+            |incoming: &TransportEvent| matches!(incoming, TransportEvent::Datagram { .. });
         let mut incoming = first;
         for _ in 1..BATCH_MAX {
             if !is_datagram(&incoming) {
@@ -346,7 +349,7 @@ impl NodeTask {
             let mut is_quiet = true;
             while let Some(output) = self.node.poll_output() {
                 is_quiet = false;
-                must_publish |= self.carry_out(output);
+                must_publish |= self.execute(output);
             }
             if is_quiet {
                 break;
@@ -356,7 +359,7 @@ impl NodeTask {
             self.publish_members();
         }
         self.stop_if_locked_out(self.context.clock.now());
-        self.tell_registry();
+        self.flush_peer_changes();
         let is_idle = self.node.is_without_sources();
         self.context.source_workers.set_idle(is_idle);
     }
@@ -365,11 +368,11 @@ impl NodeTask {
     fn handle(&mut self, message: Message) -> bool {
         let now = self.context.clock.now();
         match message {
-            Message::Fact(component, fact) => {
-                if let Fact::Cancel(ticket) = &fact {
+            Message::Input(component, fact) => {
+                if let ActivationInput::Cancel(ticket) = &fact {
                     self.replies.remove(ticket);
                 }
-                self.node.handle_fact(&component, fact, now);
+                self.node.handle_input(&component, fact, now);
             }
             Message::Wait {
                 component,
@@ -377,14 +380,15 @@ impl NodeTask {
                 reply,
             } => {
                 self.replies.insert(waiter.ticket, reply);
-                self.node.handle_fact(&component, Fact::Wait(waiter), now);
+                self.node
+                    .handle_input(&component, ActivationInput::Wait(waiter), now);
             }
-            Message::Answer(number, answer) => self.node.handle_answer(number, answer, now),
+            Message::PeerResponse(number, answer) => self.node.handle_response(number, answer, now),
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
             Message::UpdateInfo(InfoChange(change)) => self.node.update_info(change),
             // Here and below, a dropped reply receiver is ignored.
-            Message::Look { component, reply } => {
+            Message::GetStatus { component, reply } => {
                 let instances = self.node.instances();
                 let _ = reply.send(match &component {
                     Some(name) => instances.get(name).into_iter().map(Status::of).collect(),
@@ -397,7 +401,8 @@ impl NodeTask {
             Message::Explain { component, reply } => {
                 let explanation = self.node.explain(&component);
                 let owner = self.node.owner(&component);
-                let _ = reply.send(explanation.map(|explanation| Plan { explanation, owner }));
+                let _ =
+                    reply.send(explanation.map(|explanation| PlacementPlan { explanation, owner }));
             }
             Message::KeepInstances => self.node.keep_instances(),
             Message::Drain => self.node.drain(now),
@@ -410,7 +415,7 @@ impl NodeTask {
     /// Applies the operator-set node mode. Ignored during shutdown, when the node has already
     /// announced that it is draining.
     fn set_mode(&mut self) {
-        let modes = self.context.registry_news.modes.borrow_and_update();
+        let modes = self.context.registry_watch.modes.borrow_and_update();
         let me = self.node.view().me();
         let set = modes.get(&me).copied().unwrap_or_default();
         drop(modes);
@@ -423,7 +428,7 @@ impl NodeTask {
     }
 
     fn handle_disk(&mut self) {
-        let works = *self.context.registry_news.disk.borrow_and_update();
+        let works = *self.context.registry_watch.disk.borrow_and_update();
         self.node.handle_disk(works);
         if !works {
             tracing::error!(
@@ -433,7 +438,7 @@ impl NodeTask {
     }
 
     /// Reports that a joining node cannot find its cluster.
-    fn report_newcomer(&self) {
+    fn report_join_failure(&self) {
         let unreachable = self.context.discovery.probe.unreachable().join(", ");
         let remedy = if unreachable.is_empty() {
             "Give every node the same seeds with --join HOST:PORT, and start or remove the nodes \

@@ -163,7 +163,7 @@ impl VolumeGuard {
         let unclaimed: Vec<String> = volumes
             .iter()
             .filter(|volume| !self.is_bound(volume))
-            .filter(|volume| self.catalog.read().homes.has_users(volume))
+            .filter(|volume| self.catalog.read().node_bindings.has_users(volume))
             .cloned()
             .collect();
         match self.runtime.volume_writers(&unclaimed).await {

@@ -18,13 +18,13 @@ use http::header::AUTHORIZATION;
 use ring::digest::{SHA256, digest};
 
 use super::Context;
-use crate::admin::api::{ApiError, ApiToken, Code, Role};
-use crate::admin::server::{Origin, Remote};
+use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
+use crate::admin::server::{Origin, RemoteConnection};
 use crate::base::clock::Clock;
 use crate::base::telemetry;
 use crate::daemon::monitor::event_log::AUTHOR;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::tokens::Grant;
+use crate::registry::rows::tokens::TokenGrant;
 use crate::supervisor::peer;
 use endpoints::authorize;
 
@@ -41,7 +41,7 @@ tokio::task_local! {
 #[derive(Debug, Clone)]
 pub(super) struct Caller {
     /// The token's name and permissions. `None` for a trusted local user, who has full access.
-    token: Option<(String, Arc<Grant>)>,
+    token: Option<(String, Arc<TokenGrant>)>,
 }
 
 impl Caller {
@@ -50,7 +50,7 @@ impl Caller {
     pub(super) fn current() -> Result<Self, ApiError> {
         CALLER
             .try_with(Clone::clone)
-            .map_err(|_| ApiError::new(Code::Internal, "the caller is unknown"))
+            .map_err(|_| ApiError::new(ErrorCode::Internal, "the caller is unknown"))
     }
 
     pub(super) fn token_name(&self) -> Option<String> {
@@ -82,7 +82,7 @@ impl Caller {
     }
 
     /// Builds an authorization error. `what` completes the phrase "may not ...".
-    fn refuse(&self, what: &str) -> ApiError {
+    fn deny(&self, what: &str) -> ApiError {
         let name = self.token.as_ref().map_or("", |(name, _)| name);
         let only =
             Some(format!(", only {}", self.patterns().join(","))).filter(|_| !self.has_all());
@@ -91,13 +91,13 @@ impl Caller {
             self.role(),
             only.unwrap_or_default()
         );
-        ApiError::new(Code::Unauthorized, message)
+        ApiError::new(ErrorCode::Unauthorized, message)
     }
 
     fn require(&self, kind: &str, name: &str) -> Result<(), ApiError> {
         self.has(name)
             .then_some(())
-            .ok_or_else(|| self.refuse(&format!("use {kind} {name}")))
+            .ok_or_else(|| self.deny(&format!("use {kind} {name}")))
     }
 }
 
@@ -112,9 +112,9 @@ pub(super) async fn check(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let remote = request.extensions().get::<Remote>().cloned();
+    let remote = request.extensions().get::<RemoteConnection>().cloned();
     let remote =
-        remote.ok_or_else(|| ApiError::new(Code::Internal, "the connection is unknown"))?;
+        remote.ok_or_else(|| ApiError::new(ErrorCode::Internal, "the connection is unknown"))?;
     let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
         // Respond in plain text, as this may be a browser opening the dashboard.
         Err(ApiError {
@@ -160,7 +160,7 @@ fn identify(
     origin: Origin,
     headers: &HeaderMap,
 ) -> Result<(Caller, String), ApiError> {
-    let refuse = |message: String| ApiError::new(Code::Unauthorized, message);
+    let refuse = |message: String| ApiError::new(ErrorCode::Unauthorized, message);
     let get_one = "`maelctl token create` on a node makes one; put it into MAEL_TOKEN";
     let user = match origin {
         Origin::Socket(user) => user,

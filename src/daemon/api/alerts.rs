@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context, change, millis};
+use super::{ApiContext, ApiResult, Context, change, millis};
 use crate::admin::api::{
-    AlertSpec, AlertTested, AlertView, ApiError, Change, Code, Expect, List, PutAnswer, rfc3339,
+    AlertSpec, AlertTestResult, AlertView, ApiError, Change, ErrorCode, List, PutResponse,
+    VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Document, Json, Name, Query};
+use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::AlertName;
 use crate::crdt::Row;
 use crate::daemon::controllers::alerts::receiver::Receiver;
-use crate::daemon::controllers::alerts::{Definition, leader};
+use crate::daemon::controllers::alerts::{AlertDefinition, leader};
 use crate::model::alert::{Alert, AlertFormat};
 use crate::model::units::format_duration;
 use crate::observe::alerts::Message;
@@ -23,7 +24,10 @@ use crate::registry::rows::{Entry, Rows as _};
 
 /// Lists the alerts by name, without their URLs.
 #[utoipa::path(get, path = "/v1/alerts", responses((status = 200, body = List<AlertView>)))]
-pub(super) async fn list_alerts(State(context): Context, _: Query<()>) -> Answer<List<AlertView>> {
+pub(super) async fn list_alerts(
+    State(context): Context,
+    _: Query<()>,
+) -> ApiResult<List<AlertView>> {
     let names = Vec::from_iter(context.catalog.read().alerts.0.keys().cloned());
     let views = names
         .iter()
@@ -35,24 +39,24 @@ pub(super) async fn list_alerts(State(context): Context, _: Query<()>) -> Answer
 #[utoipa::path(
     put,
     path = "/v1/alerts/{name}",
-    params(Expect),
+    params(VersionPrecondition),
     request_body = AlertSpec,
-    responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
+    responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_alert(
     State(context): Context,
     Name(name): Name<AlertName>,
     _: Query<()>,
-    expect: Expect,
-    document: Document,
-) -> Result<PutAnswer, ApiError> {
-    let definition = Definition::of(document.read()?)?;
+    expect: VersionPrecondition,
+    document: JsonBody,
+) -> Result<PutResponse, ApiError> {
+    let definition = AlertDefinition::of(document.read()?)?;
     let receiver = definition.receiver()?;
     let checked = receiver.check().await;
     checked.map_err(|error| ApiError::invalid(error.to_string()))?;
     let current = find_alert(&context.catalog, &name).ok();
     if let Some((entry, _)) = current.filter(|(_, current)| *current == definition) {
-        return Ok(PutAnswer {
+        return Ok(PutResponse {
             name: name.to_string(),
             version: entry.version.to_string(),
             changed: Change::Unchanged,
@@ -60,13 +64,16 @@ pub(super) async fn put_alert(
             notes: Vec::new(),
         });
     }
-    let key = AlertRows::key(&name).map_err(change::refusal)?;
+    let key = AlertRows::key(&name).map_err(change::to_api_error)?;
     let plain = serde_json::json!(definition).to_string();
     let row = context.catalog.cluster_key.encrypt(&key, plain.as_bytes());
     let row =
-        row.map_err(|error| ApiError::new(Code::Internal, format!("alert {name} {error}")))?;
+        row.map_err(|error| ApiError::new(ErrorCode::Internal, format!("alert {name} {error}")))?;
     let edit = alerts::put(name.clone(), row, change::expected(expect)?);
-    Ok(change::answer(name.as_str(), context.edit(edit).await?))
+    Ok(change::put_response(
+        name.as_str(),
+        context.edit(edit).await?,
+    ))
 }
 
 /// Deletes an alert and returns it.
@@ -75,33 +82,33 @@ pub(super) async fn delete_alert(
     State(context): Context,
     Name(name): Name<AlertName>,
     _: Query<()>,
-) -> Answer<AlertView> {
+) -> ApiResult<AlertView> {
     let view = alert_view(&context, &name);
     context.edit(alerts::remove(name)).await?;
     view.map(Json)
 }
 
 /// Sends a test notification from this node and waits for its delivery.
-#[utoipa::path(post, path = "/v1/alerts/{name}/test", responses((status = 200, body = AlertTested)))]
+#[utoipa::path(post, path = "/v1/alerts/{name}/test", responses((status = 200, body = AlertTestResult)))]
 pub(super) async fn test_alert(
     State(context): Context,
     Name(name): Name<AlertName>,
     _: Query<()>,
-) -> Answer<AlertTested> {
+) -> ApiResult<AlertTestResult> {
     let receiver = find_alert(&context.catalog, &name)?.1.receiver()?;
     let node = context.name.to_string();
     let message = Message::test(name.as_str(), &node, Clock::wall());
     receiver.send(&name, &message).await.map_err(|failed| {
         let text = format!("node {node} cannot deliver alert {name}: {}", failed.reason);
-        ApiError::new(Code::Upstream, text)
+        ApiError::new(ErrorCode::Upstream, text)
     })?;
-    Ok(Json(AlertTested {
+    Ok(Json(AlertTestResult {
         name: name.to_string(),
         node,
     }))
 }
 
-impl Definition {
+impl AlertDefinition {
     fn of(spec: AlertSpec) -> Result<Self, ApiError> {
         let duration = |field: &str, given: Option<u64>, most: u64| {
             let (least, most) = (Duration::from_secs(1), Duration::from_secs(most));
@@ -114,7 +121,8 @@ impl Definition {
                 given => Ok(given),
             }
         };
-        let mut alert = Alert::usual(spec.format.unwrap_or_else(|| AlertFormat::of(&spec.url)));
+        let mut alert =
+            Alert::with_defaults(spec.format.unwrap_or_else(|| AlertFormat::of(&spec.url)));
         alert.wait = duration("wait", spec.wait_ms, 300)?.unwrap_or(alert.wait);
         alert.quiet = duration("quiet", spec.quiet_ms, 3600)?.unwrap_or(alert.quiet);
         if !spec.on.is_empty() {
@@ -133,17 +141,20 @@ impl Definition {
 }
 
 /// Returns an alert's row and its decrypted definition.
-fn find_alert(catalog: &Catalog, name: &AlertName) -> Result<(Entry<Row>, Definition), ApiError> {
+fn find_alert(
+    catalog: &Catalog,
+    name: &AlertName,
+) -> Result<(Entry<Row>, AlertDefinition), ApiError> {
     let entry = catalog.read().alerts.require(name).cloned();
-    let entry = entry.map_err(change::refusal)?;
-    let definition = Definition::decrypt(catalog, name, &entry.value)
-        .map_err(|why| ApiError::new(Code::Conflict, format!("alert {name} {why}")))?;
+    let entry = entry.map_err(change::to_api_error)?;
+    let definition = AlertDefinition::decrypt(catalog, name, &entry.value)
+        .map_err(|why| ApiError::new(ErrorCode::Conflict, format!("alert {name} {why}")))?;
     Ok((entry, definition))
 }
 
 fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiError> {
-    let (entry, Definition { alert, .. }) = find_alert(&context.catalog, name)?;
-    let ledger = context.catalog.read().alert_ledgers.of(name);
+    let (entry, AlertDefinition { alert, .. }) = find_alert(&context.catalog, name)?;
+    let ledger = context.catalog.read().notification_logs.of(name);
     let open = ledger.marks.iter().filter(|(_, mark)| mark.is_open());
     let (failed_at, error) = ledger.failed.unzip();
     Ok(AlertView {

@@ -7,7 +7,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tokio_util::io::ReaderStream;
 
 use super::{Context, stopping};
-use crate::admin::api::{ApiError, Code};
+use crate::admin::api::{ApiError, ErrorCode};
 use crate::admin::server::Query;
 use crate::base::disk::on_disk;
 use crate::daemon::lifecycle::backup;
@@ -23,8 +23,11 @@ pub(super) async fn get_backup(
     _: Query<()>,
 ) -> Result<Response, ApiError> {
     let failed = |error: &dyn std::fmt::Display| {
-        ApiError::new(Code::Unavailable, format!("cannot make a backup: {error}"))
-            .hint("ask another node with --node; each has everything")
+        ApiError::new(
+            ErrorCode::Unavailable,
+            format!("cannot make a backup: {error}"),
+        )
+        .hint("ask another node with --node; each has everything")
     };
     let path = context.backup_file.lock().await;
     let snapshot = context.registry_writer.snapshot().await;

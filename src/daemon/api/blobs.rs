@@ -8,11 +8,11 @@ use http::header::CONTENT_LENGTH;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::StreamReader;
 
-use super::{Answer, ApiContext, Context};
-use crate::admin::api::{ApiError, BlobList, Code};
-use crate::admin::server::{Document, Json, Lasting, Name, Query};
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{ApiError, BlobList, ErrorCode};
+use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
 use crate::daemon::agent::blobs::TransferError;
-use crate::daemon::agent::moves::STALL;
+use crate::daemon::agent::moves::STALL_TIMEOUT;
 use crate::model::blob::Digest;
 
 /// Returns the blobs that no live node has, after checking that this node has space for them. The
@@ -26,8 +26,8 @@ use crate::model::blob::Digest;
 pub(super) async fn missing_blobs(
     State(context): Context,
     _: Query<()>,
-    document: Document,
-) -> Answer<BlobList> {
+    document: JsonBody,
+) -> ApiResult<BlobList> {
     let BlobList { mut blobs } = document.read()?;
     let digests = blobs.keys().map(|text| {
         let wrong = |refusal| ApiError::invalid(format!("blobs: {text:.80} {refusal}"));
@@ -39,7 +39,7 @@ pub(super) async fn missing_blobs(
     }
     if !blobs.is_empty() {
         let bytes = blobs.values().copied().fold(0, u64::saturating_add);
-        let room = context.blobs.make_room(bytes).await;
+        let room = context.blobs.ensure_free_space(bytes).await;
         room.map_err(|why| not_stored(&context, &why))?;
     }
     Ok(Json(BlobList { blobs }))
@@ -54,12 +54,12 @@ pub(super) async fn missing_blobs(
 )]
 pub(super) async fn put_blob(
     State(context): Context,
-    _lasting: Lasting,
+    _lasting: StreamPermit,
     _: Query<()>,
     Name(digest): Name<Digest>,
     headers: HeaderMap,
     body: Body,
-) -> Answer<BlobList> {
+) -> ApiResult<BlobList> {
     let size = headers.get(CONTENT_LENGTH);
     let size = size.and_then(|size| size.to_str().ok()?.parse().ok());
     let size = size.ok_or_else(|| ApiError::invalid("a blob needs the header Content-Length"))?;
@@ -68,7 +68,7 @@ pub(super) async fn put_blob(
     if let Err(why) = stored.await {
         // Drain the body, or a client that is still sending would see a reset instead of the error.
         let mut rest = vec![0; 1 << 16];
-        while let Ok(Ok(1..)) = tokio::time::timeout(STALL, bytes.read(&mut rest)).await {}
+        while let Ok(Ok(1..)) = tokio::time::timeout(STALL_TIMEOUT, bytes.read(&mut rest)).await {}
         return Err(not_stored(&context, &why));
     }
     let blobs = [(digest.to_string(), size)].into();
@@ -80,6 +80,6 @@ fn not_stored(context: &ApiContext, why: &TransferError) -> ApiError {
         "node {} cannot store what the project brings: {why}",
         context.name
     );
-    ApiError::new(Code::Unavailable, message)
+    ApiError::new(ErrorCode::Unavailable, message)
         .hint("nothing was changed; try again, or use another node")
 }

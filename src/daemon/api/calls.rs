@@ -6,16 +6,16 @@ use std::sync::Arc;
 use axum::extract::State;
 use http::HeaderMap;
 
-use super::{Answer, ApiContext, Context};
-use crate::admin::api::{ApiError, CALL, CallView, Code};
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{ApiError, CALL, CallView, ErrorCode};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{CallId, ComponentName};
 use crate::daemon::rpc::instances::FindJob;
-use crate::deploy::release::{Problem, Stage};
+use crate::deploy::release::{ReleaseFailure, Stage};
 use crate::registry::rows::Definitions;
-use crate::registry::rows::projects::Seen;
-use crate::registry::rows::releases::Side;
-use crate::runtime::delivery::{EndSignal, JobState};
+use crate::registry::rows::projects::ObservedRelease;
+use crate::registry::rows::releases::SnapshotKind;
+use crate::runtime::delivery::{JobState, TerminationSignal};
 
 /// Parses the client-supplied call id, if any.
 pub(super) fn chosen_id(headers: &HeaderMap) -> Result<Option<CallId>, ApiError> {
@@ -39,7 +39,7 @@ pub(super) async fn get_call(
     State(context): Context,
     Name(id): Name<CallId>,
     _: Query<()>,
-) -> Answer<CallView> {
+) -> ApiResult<CallView> {
     context.job_of(&id, None).await
 }
 
@@ -50,12 +50,14 @@ pub(super) async fn end_call(
     State(context): Context,
     Name(id): Name<CallId>,
     _: Query<()>,
-) -> Answer<CallView> {
-    context.job_of(&id, Some(EndSignal::Interrupt)).await
+) -> ApiResult<CallView> {
+    context
+        .job_of(&id, Some(TerminationSignal::Interrupt))
+        .await
 }
 
 impl ApiContext {
-    async fn job_of(&self, id: &CallId, end: Option<EndSignal>) -> Answer<CallView> {
+    async fn job_of(&self, id: &CallId, end: Option<TerminationSignal>) -> ApiResult<CallView> {
         let deploy = release_of(&self.catalog.read(), id);
         let (component, id_of_job) = match &deploy {
             Some((seen, job)) => (Some(job.clone()), seen.project.release.delivery(job)),
@@ -73,7 +75,7 @@ impl ApiContext {
             && found.0.is_none()
             && seen.project.release.ran.is_empty()
         {
-            let problem = Problem {
+            let problem = ReleaseFailure {
                 component: Some(job),
                 text: "it was interrupted".to_owned(),
             };
@@ -89,27 +91,28 @@ impl ApiContext {
             })),
             (None, true) => {
                 let message = format!("no job of call {id} was found yet: a node is just away");
-                Err(ApiError::new(Code::Unavailable, message).hint("try again in some seconds"))
+                Err(ApiError::new(ErrorCode::Unavailable, message)
+                    .hint("try again in some seconds"))
             }
             (None, false) => {
                 let message = format!("no job of call {id} runs");
-                Err(ApiError::new(Code::NotFound, message))
+                Err(ApiError::new(ErrorCode::NotFound, message))
             }
         }
     }
 }
 
 /// The open release that a call has begun, and its job.
-fn release_of(definitions: &Definitions, id: &CallId) -> Option<(Seen, ComponentName)> {
+fn release_of(definitions: &Definitions, id: &CallId) -> Option<(ObservedRelease, ComponentName)> {
     definitions.projects.open().find_map(|(name, project)| {
         let target = definitions
             .releases
-            .get(&name, project.release.id, Side::Target)?;
+            .get(&name, project.release.id, SnapshotKind::Target)?;
         let job = target
             .jobs
             .first()
             .filter(|_| target.call.as_ref() == Some(id))?;
         let project = Arc::clone(project);
-        Some((Seen { name, project }, job.clone()))
+        Some((ObservedRelease { name, project }, job.clone()))
     })
 }

@@ -6,15 +6,15 @@ use axum::extract::State;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::{Answer, ApiContext, Context, change};
+use super::{ApiContext, ApiResult, Context, change};
 use crate::admin::api::{
-    ApiError, CertificateSpec, CertificateState, CertificateView, List, PutAnswer, rfc3339,
+    ApiError, CertificateSpec, CertificateState, CertificateView, List, PutResponse, rfc3339,
 };
-use crate::admin::server::{Document, Json, Name, Query};
+use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::daemon::controllers::acme;
 use crate::model::address::parse_host;
-use crate::pki::certificates::{Certificate, Record};
+use crate::pki::certificates::{Certificate, CertificateRecord};
 use crate::registry::rows::certificates;
 
 /// Lists the certificates by name, and the hosts that have none yet.
@@ -22,7 +22,7 @@ use crate::registry::rows::certificates;
 pub(super) async fn list_certificates(
     State(context): Context,
     _: Query<()>,
-) -> Answer<List<CertificateView>> {
+) -> ApiResult<List<CertificateView>> {
     Ok(context.list(certificate_views(&context)))
 }
 
@@ -32,14 +32,14 @@ pub(super) async fn list_certificates(
     put,
     path = "/v1/certificates/{name}",
     request_body = CertificateSpec,
-    responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
+    responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_certificate(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
-    document: Document,
-) -> Result<PutAnswer, ApiError> {
+    document: JsonBody,
+) -> Result<PutResponse, ApiError> {
     let name = parse_host(&name)
         .map_err(|refusal| ApiError::invalid(format!("name {name:?} {refusal}")))?;
     let spec: CertificateSpec = document.read()?;
@@ -58,7 +58,7 @@ pub(super) async fn put_certificate(
     let edited = context
         .edit(certificates::put(name.clone(), certificate))
         .await?;
-    Ok(change::answer(&name, edited))
+    Ok(change::put_response(&name, edited))
 }
 
 /// Deletes a certificate and returns it. If a source uses the name, a new one is ordered
@@ -68,7 +68,7 @@ pub(super) async fn delete_certificate(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
-) -> Answer<CertificateView> {
+) -> ApiResult<CertificateView> {
     let name = name.to_ascii_lowercase();
     let view = certificate_views(&context)
         .into_iter()
@@ -98,7 +98,7 @@ fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
         .map(String::as_str)
         .chain(wildcards);
     let view = |name: &str| {
-        let none = Record::default();
+        let none = CertificateRecord::default();
         let (record, is_wanted) = (records.get(name).unwrap_or(&none), wanted.contains(name));
         let (certificate, failures) = (record.certificate.as_ref(), record.failures.as_ref());
         let not_ordered = match (is_wanted, &orderer) {

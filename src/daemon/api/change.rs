@@ -1,23 +1,23 @@
 //! Applies audited registry edits and converts their results to API responses.
 
 use super::ApiContext;
-use crate::admin::api::{ApiError, Change, Code, Expect, PutAnswer};
+use crate::admin::api::{ApiError, Change, ErrorCode, PutResponse, VersionPrecondition};
 use crate::crdt::{self, PutError};
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::Entry;
 
 impl ApiContext {
-    pub(super) async fn edit(&self, edit: Edit) -> Result<Edited, ApiError> {
-        self.try_edit(edit).await.map_err(refusal)
+    pub(super) async fn edit(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
+        self.try_edit(edit).await.map_err(to_api_error)
     }
 
     /// Like `edit`, but returns the underlying `EditError`.
-    pub(super) async fn try_edit(&self, edit: Edit) -> Result<Edited, EditError> {
+    pub(super) async fn try_edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         self.audited_writer().edit(edit).await
     }
 }
 
-pub(super) fn refusal(error: EditError) -> ApiError {
+pub(super) fn to_api_error(error: EditError) -> ApiError {
     let text = error.to_string();
     match error {
         EditError::Invalid(invalid) => ApiError::fields("the definition", invalid),
@@ -37,15 +37,14 @@ pub(super) fn refusal(error: EditError) -> ApiError {
                 _ => error,
             }
         }
-        EditError::NoRevision { name, .. } => ApiError::new(Code::NotFound, text).hint(format!(
-            "`maelctl comp rollout history {name}` lists the available revisions"
-        )),
-        EditError::Taken { .. } => ApiError::new(Code::Conflict, text),
-        EditError::InUse { .. } => ApiError::new(Code::Conflict, text)
+        EditError::NoRevision { name, .. } => ApiError::new(ErrorCode::NotFound, text).hint(
+            format!("`maelctl comp rollout history {name}` lists the available revisions"),
+        ),
+        EditError::RouteInUse { .. } => ApiError::new(ErrorCode::Conflict, text),
+        EditError::InUse { .. } => ApiError::new(ErrorCode::Conflict, text)
             .hint("remove it from these components first, or use --force"),
-        EditError::RunsBefore { .. } => {
-            ApiError::new(Code::Conflict, text).hint("remove `before` from these definitions first")
-        }
+        EditError::RunsBefore { .. } => ApiError::new(ErrorCode::Conflict, text)
+            .hint("remove `before` from these definitions first"),
         EditError::Stale(put) => {
             let current = match put {
                 PutError::Exists { found, .. } | PutError::Stale { found, .. } => {
@@ -60,31 +59,31 @@ pub(super) fn refusal(error: EditError) -> ApiError {
             };
             ApiError::conflict(text, current.as_deref())
         }
-        EditError::Overtaken => ApiError::new(Code::Conflict, text)
+        EditError::Conflict => ApiError::new(ErrorCode::Conflict, text)
             .hint("nothing was changed; run the command again for a new plan"),
-        EditError::Refused(_) => ApiError::invalid(text),
-        EditError::Disk(_) => ApiError::new(Code::Unavailable, text)
+        EditError::Rejected(_) => ApiError::invalid(text),
+        EditError::Disk(_) => ApiError::new(ErrorCode::Unavailable, text)
             .hint("free disk space on this node, or use another node"),
-        EditError::Busy | EditError::Stopping => ApiError::new(Code::Unavailable, text),
+        EditError::Busy | EditError::Stopping => ApiError::new(ErrorCode::Unavailable, text),
     }
 }
 
 /// Converts an API precondition to a registry precondition.
-pub(super) fn expected(expect: Expect) -> Result<crdt::Expect, ApiError> {
+pub(super) fn expected(expect: VersionPrecondition) -> Result<crdt::WritePrecondition, ApiError> {
     Ok(match expect {
-        Expect::Any => crdt::Expect::Any,
-        Expect::Absent => crdt::Expect::Absent,
-        Expect::Version(text) => {
+        VersionPrecondition::Any => crdt::WritePrecondition::Any,
+        VersionPrecondition::Absent => crdt::WritePrecondition::Absent,
+        VersionPrecondition::Version(text) => {
             let wrong = |error: crdt::row::VersionError| ApiError::invalid(error.to_string());
-            crdt::Expect::Version(text.parse().map_err(wrong)?)
+            crdt::WritePrecondition::Version(text.parse().map_err(wrong)?)
         }
     })
 }
 
 /// Builds the response for an applied edit.
-pub(super) fn answer(name: &str, edited: Edited) -> PutAnswer {
+pub(super) fn put_response(name: &str, edited: EditOutcome) -> PutResponse {
     let version = edited.version.map(|version| version.to_string());
-    PutAnswer {
+    PutResponse {
         name: name.to_owned(),
         version: version.unwrap_or_default(),
         changed: match (edited.changed, edited.created) {
@@ -102,11 +101,11 @@ pub(super) fn dry_run<T: PartialEq>(
     name: &str,
     new: &T,
     old: Option<&Entry<T>>,
-    expect: &Expect,
-) -> Result<PutAnswer, ApiError> {
+    expect: &VersionPrecondition,
+) -> Result<PutResponse, ApiError> {
     let current = old.map(|entry| entry.version.to_string());
     expect.check(name, current.as_deref())?;
-    Ok(PutAnswer {
+    Ok(PutResponse {
         name: name.to_owned(),
         version: current.unwrap_or_default(),
         changed: match old {

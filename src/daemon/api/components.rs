@@ -9,12 +9,12 @@ use http::HeaderMap;
 use serde_json::Value;
 
 use super::access::Caller;
-use super::{Answer, ApiContext, Context, calls, change};
+use super::{ApiContext, ApiResult, Context, calls, change};
 use crate::admin::api::{
-    ApiError, ComponentDefinition, ComponentView, ConflictView, Expect, HomeView, List, Problem,
-    PutAnswer, PutQuery, Removed, rfc3339,
+    ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, List,
+    NodeBindingView, PutQuery, PutResponse, StartFailureView, VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Document, Json, Name, Query, etag};
+use crate::admin::server::{Json, JsonBody, Name, Query, etag};
 use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
@@ -23,12 +23,12 @@ use crate::daemon::agent::task::Status;
 use crate::daemon::rpc::instances::PurgeAssets;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
-use crate::model::component::{Home, Kind, Use};
+use crate::model::component::{Kind, NodeBinding, ServiceDependency};
 use crate::model::units::format_duration;
 use crate::placement::scheduler;
 use crate::registry::image_digest::pin;
 use crate::registry::rollout_view;
-use crate::registry::rows::{Definitions, Entry, components, orders};
+use crate::registry::rows::{Definitions, Entry, components, overrides};
 use crate::registry::workers;
 
 mod release;
@@ -41,7 +41,7 @@ const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 pub(super) async fn list_components(
     State(context): Context,
     _: Query<()>,
-) -> Answer<List<ComponentView>> {
+) -> ApiResult<List<ComponentView>> {
     let statuses = context.statuses(None).await?;
     let statuses: BTreeMap<_, _> = statuses
         .iter()
@@ -82,21 +82,21 @@ pub(super) async fn get_component(
     path = "/v1/components/{name}",
     params(
         PutQuery,
-        Expect,
+        VersionPrecondition,
         ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
     ),
     request_body(content = ComponentDefinition, description = "The definition"),
-    responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
+    responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     Query(query): Query<PutQuery>,
-    expect: Expect,
+    expect: VersionPrecondition,
     headers: HeaderMap,
-    Document(doc): Document,
-) -> Result<PutAnswer, ApiError> {
-    let change = Wanted::Whole(doc);
+    JsonBody(doc): JsonBody,
+) -> Result<PutResponse, ApiError> {
+    let change = ComponentUpdate::Replace(doc);
     put(&context, name, change, expect, query, &headers).await
 }
 
@@ -106,21 +106,21 @@ pub(super) async fn put_component(
     path = "/v1/components/{name}",
     params(
         PutQuery,
-        Expect,
+        VersionPrecondition,
         ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
     ),
     request_body(content = ComponentDefinition, description = "The changed values; null removes one"),
-    responses((status = 200, body = PutAnswer))
+    responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn patch_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     Query(query): Query<PutQuery>,
-    expect: Expect,
+    expect: VersionPrecondition,
     headers: HeaderMap,
-    Document(changes): Document,
-) -> Result<PutAnswer, ApiError> {
-    let change = Wanted::Merged(changes);
+    JsonBody(changes): JsonBody,
+) -> Result<PutResponse, ApiError> {
+    let change = ComponentUpdate::Patch(changes);
     put(&context, name, change, expect, query, &headers).await
 }
 
@@ -135,7 +135,7 @@ pub(super) async fn forget_files(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-) -> Answer<List<String>> {
+) -> ApiResult<List<String>> {
     let purged = context.cluster.gather_all(&PurgeAssets(name)).await;
     Ok(context.list(context.cluster.names(&purged.missing)))
 }
@@ -145,13 +145,13 @@ pub(super) async fn forget_files(
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/stop",
-    responses((status = 200, body = PutAnswer))
+    responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn stop_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     context.set_stopped(name, true).await
 }
 
@@ -159,13 +159,13 @@ pub(super) async fn stop_component(
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}/stop",
-    responses((status = 200, body = PutAnswer))
+    responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn unstop_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     context.set_stopped(name, false).await
 }
 
@@ -173,20 +173,20 @@ pub(super) async fn unstop_component(
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}",
-    params(Expect),
-    responses((status = 200, body = Removed))
+    params(VersionPrecondition),
+    responses((status = 200, body = DeleteResponse))
 )]
 pub(super) async fn delete_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-    expect: Expect,
-) -> Answer<Removed> {
+    expect: VersionPrecondition,
+) -> ApiResult<DeleteResponse> {
     let edit = components::remove(name.clone(), change::expected(expect)?);
     let edited = context.edit(edit).await?;
     // Purge the asset cache, since the name may be reused.
     context.cluster.gather_all(&PurgeAssets(name.clone())).await;
-    Ok(Json(Removed {
+    Ok(Json(DeleteResponse {
         component: Some(name.to_string()),
         sources: edited.sources.iter().map(ToString::to_string).collect(),
         settings: edited.settings.iter().map(ToString::to_string).collect(),
@@ -194,20 +194,20 @@ pub(super) async fn delete_component(
 }
 
 /// A requested change to a component.
-enum Wanted {
+enum ComponentUpdate {
     /// A full replacement definition.
-    Whole(Value),
+    Replace(Value),
     /// A merge patch on the current definition.
-    Merged(Value),
+    Patch(Value),
 }
 
 /// A validated definition.
-struct Checked {
+struct ValidatedComponent {
     new: Component,
     /// Whether `kind` was set explicitly.
-    says_kind: bool,
+    has_explicit_kind: bool,
     /// The node binding, if known before the first start.
-    home: Option<Home>,
+    home: Option<NodeBinding>,
     notes: Vec<String>,
     /// The current definition at validation time.
     old: Option<Arc<Entry<Component>>>,
@@ -216,36 +216,37 @@ struct Checked {
 async fn put(
     context: &Arc<ApiContext>,
     name: ComponentName,
-    change: Wanted,
-    expect: Expect,
+    change: ComponentUpdate,
+    expect: VersionPrecondition,
     PutQuery {
         dry_run,
         end_instances: ends,
     }: PutQuery,
     headers: &HeaderMap,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     let checked = context.check(&name, &change, dry_run).await?;
     let job = context.job_before(&checked)?;
     if dry_run {
-        let Checked {
+        let ValidatedComponent {
             new, old, notes, ..
         } = checked;
         let answer = change::dry_run(name.as_str(), &new, old.as_deref(), &expect)?;
-        return Ok(PutAnswer { notes, ..answer });
+        return Ok(PutResponse { notes, ..answer });
     }
     let edited = if let Some(job) = job {
         let version = checked.old.as_ref().map(|old| old.version.to_string());
         expect.check(name.as_str(), version.as_deref())?;
         release::run(context, &checked, job, calls::chosen_id(headers)?, ends).await?
     } else {
-        let expect = if expect == Expect::Any && matches!(change, Wanted::Merged(_)) {
-            checked.in_force()
-        } else {
-            expect
-        };
-        let put = components::Put {
+        let expect =
+            if expect == VersionPrecondition::Any && matches!(change, ComponentUpdate::Patch(_)) {
+                checked.unchanged_precondition()
+            } else {
+                expect
+            };
+        let put = components::PutComponent {
             component: checked.new,
-            says_kind: checked.says_kind,
+            has_explicit_kind: checked.has_explicit_kind,
             expect: change::expected(expect)?,
             ends,
             home: checked.home,
@@ -254,8 +255,8 @@ async fn put(
         };
         context.edit(put.into()).await?
     };
-    let answer = change::answer(name.as_str(), edited);
-    Ok(PutAnswer {
+    let answer = change::put_response(name.as_str(), edited);
+    Ok(PutResponse {
         notes: checked.notes,
         ..answer
     })
@@ -272,12 +273,12 @@ pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(),
     Err(ApiError::invalid(message).hint(format!("`maelctl comp put {job} --kind job ...`")))
 }
 
-impl Checked {
+impl ValidatedComponent {
     /// The precondition that the definition is unchanged since validation.
-    fn in_force(&self) -> Expect {
+    fn unchanged_precondition(&self) -> VersionPrecondition {
         match &self.old {
-            Some(old) => Expect::Version(old.version.to_string()),
-            None => Expect::Absent,
+            Some(old) => VersionPrecondition::Version(old.version.to_string()),
+            None => VersionPrecondition::Absent,
         }
     }
 }
@@ -287,14 +288,17 @@ impl ApiContext {
         &self,
         name: ComponentName,
         is_stopped: bool,
-    ) -> Result<PutAnswer, ApiError> {
-        let edit = orders::stop(name.clone(), is_stopped);
-        Ok(change::answer(name.as_str(), self.edit(edit).await?))
+    ) -> Result<PutResponse, ApiError> {
+        let edit = overrides::stop(name.clone(), is_stopped);
+        Ok(change::put_response(name.as_str(), self.edit(edit).await?))
     }
 
-    /// [`HomeFinder::bind`](crate::daemon::cluster::homes::HomeFinder::bind) with errors for clients.
-    pub(super) fn bind(&self, new: Component) -> Result<(Component, Option<Home>), ApiError> {
-        self.homes
+    /// [`HomeFinder::bind`](crate::daemon::cluster::node_bindings::BindingResolver::bind) with errors for clients.
+    pub(super) fn bind(
+        &self,
+        new: Component,
+    ) -> Result<(Component, Option<NodeBinding>), ApiError> {
+        self.node_bindings
             .bind(&self.catalog, new, &[])
             .map_err(|error| ApiError::invalid(error.to_string()).hint(error.hint()))
     }
@@ -306,14 +310,14 @@ impl ApiContext {
     async fn check(
         &self,
         name: &ComponentName,
-        change: &Wanted,
+        change: &ComponentUpdate,
         dry_run: bool,
-    ) -> Result<Checked, ApiError> {
+    ) -> Result<ValidatedComponent, ApiError> {
         let old = self.current(name);
         let mut doc = match (change, &old) {
-            (Wanted::Whole(doc), _) => doc.clone(),
-            (Wanted::Merged(changes), Some(old)) => old.value.merged(changes),
-            (Wanted::Merged(_), None) => return Err(self.unknown_component(name)),
+            (ComponentUpdate::Replace(doc), _) => doc.clone(),
+            (ComponentUpdate::Patch(changes), Some(old)) => old.value.merged(changes),
+            (ComponentUpdate::Patch(_), None) => return Err(self.unknown_component(name)),
         };
         if let Some(before) = &old {
             before.value.unmask(&mut doc);
@@ -324,11 +328,11 @@ impl ApiContext {
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
         self.complete(&mut new)?;
         self.may_put(&new)?;
-        let says_kind = workers::says_kind(&doc);
-        let new =
-            workers::checked(&self.catalog.read(), new, says_kind).map_err(change::refusal)?;
+        let has_explicit_kind = workers::has_explicit_kind(&doc);
+        let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)
+            .map_err(change::to_api_error)?;
         let (mut new, home) = self.bind(new)?;
-        new.orders = self.catalog.read().orders.of(name);
+        new.overrides = self.catalog.read().overrides.of(name);
         let mut notes = self.notes(&new, &doc, dry_run);
         if old
             .as_ref()
@@ -338,10 +342,10 @@ impl ApiContext {
             let found = tokio::time::timeout(NOTES_TIMEOUT, on_disk(move || runtime.notes(&new)));
             notes.extend(found.await.ok().flatten().unwrap_or_default());
         }
-        Ok(Checked {
+        Ok(ValidatedComponent {
             notes: note.map(|why| why.note).into_iter().chain(notes).collect(),
             new,
-            says_kind,
+            has_explicit_kind,
             home,
             old,
         })
@@ -349,8 +353,8 @@ impl ApiContext {
 
     /// The pre-deploy job to run, or `None` if the change replaces no instances. Label changes are
     /// ignored, because they are used to trigger restarts.
-    fn job_before(&self, checked: &Checked) -> Result<Option<ComponentName>, ApiError> {
-        let Checked { new, old, .. } = checked;
+    fn job_before(&self, checked: &ValidatedComponent) -> Result<Option<ComponentName>, ApiError> {
+        let ValidatedComponent { new, old, .. } = checked;
         let Some(job) = &new.before else {
             return Ok(None);
         };
@@ -367,14 +371,16 @@ impl ApiContext {
     /// Collects advisory messages about a definition.
     fn notes(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
         let mut notes = self.notes_on_change(new, doc, is_dry_run);
-        if new.orders.is_stopped {
+        if new.overrides.is_stopped {
             let text = format!(
                 "it is stopped and stays so; `maelctl start {}` starts it",
                 new.name
             );
             notes.push(text);
         }
-        for Use { component, .. } in new.uses.iter().filter(|one| one.component != new.name) {
+        for ServiceDependency { component, .. } in
+            new.uses.iter().filter(|one| one.component != new.name)
+        {
             let kind = self
                 .catalog
                 .read()
@@ -400,7 +406,8 @@ impl ApiContext {
 
     fn notes_on_change(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
         let definitions = self.catalog.read();
-        let may_be_worker = new.min_instances > 0 && workers::taken(&definitions, new).is_some();
+        let may_be_worker =
+            new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
         let worker = may_be_worker.then(|| {
             format!(
                 "if this program listens on no port, put it with --kind worker; otherwise that shows \
@@ -415,7 +422,7 @@ impl ApiContext {
             return worker.into_iter().chain(new.notes(doc)).collect();
         };
         if *old == *new {
-            return new.notes_unchanged();
+            return new.unchanged_warnings();
         }
         let (gone, changed) = old.differences(new);
         let mut notes = Vec::new();
@@ -456,7 +463,7 @@ impl ApiContext {
             *instances.entry(shown.state).or_default() += 1;
         }
         let problem = status.and_then(|status| status.problem.as_ref());
-        let mut problem = problem.map(|problem| Problem {
+        let mut problem = problem.map(|problem| StartFailureView {
             message: problem.reason.clone(),
             phase: problem.phase,
             at: rfc3339(problem.at),
@@ -474,7 +481,7 @@ impl ApiContext {
                     .nodes
                     .get(node)
                     .map_or_else(|| node.to_string(), |info| info.name.clone());
-                problem = Some(Problem {
+                problem = Some(StartFailureView {
                     message: format!("on node {node}: {}", failure.problem),
                     phase: failure.phase,
                     at: rfc3339(Wall(failure.at)),
@@ -492,11 +499,11 @@ impl ApiContext {
             .sources
             .values()
             .filter(|source| source.value.component == *name);
-        let home = entry.value.home.as_ref().map(|home| HomeView {
+        let home = entry.value.home.as_ref().map(|home| NodeBindingView {
             id: home.node.to_string(),
-            node: self.homes.with(|places| places.name_of(home)),
+            node: self.node_bindings.with(|places| places.name_of(home)),
             volumes: home.volumes.iter().cloned().collect(),
-            removed: self.homes.removed.borrow().contains(&home.node),
+            removed: self.node_bindings.removed.borrow().contains(&home.node),
         });
         ComponentView {
             home,
@@ -509,7 +516,7 @@ impl ApiContext {
             sources: sources
                 .map(|source| source.value.name.to_string())
                 .collect(),
-            stopped: entry.value.orders.is_stopped,
+            stopped: entry.value.overrides.is_stopped,
             conflict: self.conflict(&entry.others, |doc| {
                 let other = Component::parse(name, doc).ok();
                 other.map(|other| other.redacted())

@@ -13,19 +13,19 @@ use super::logs::{check_range, gather};
 use super::nodes::ambiguous;
 use super::{ApiContext, Context, STREAM_QUEUE};
 use crate::admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
-use crate::admin::server::{Lasting, Query};
+use crate::admin::server::{Query, StreamPermit};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::Wall;
-use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::monitor::event_archive;
 use crate::daemon::rpc::logs::{self, LogRequest};
 use crate::node::ClusterView;
 use crate::observe::events::{EventRecord, Filter};
-use crate::runtime::logs::Selection;
+use crate::runtime::logs::LogFilter;
 
 /// Number of recent events in a component's view; chosen to fit on a screen.
-const OF_COMPONENT: usize = 8;
+const COMPONENT_VIEW_EVENTS: usize = 8;
 
 /// Timeout for reading archived events, so a hung disk does not hide the recent ones.
 const DISK_WAIT: Duration = Duration::from_secs(2);
@@ -40,14 +40,14 @@ const DISK_WAIT: Duration = Duration::from_secs(2);
 )]
 pub(super) async fn get_events(
     State(context): Context,
-    lasting: Lasting,
+    lasting: StreamPermit,
     Query(query): Query<EventQuery>,
 ) -> Result<Response, ApiError> {
     let now = Clock::wall().0;
     let shared = context.view.status().shared_names();
     let nodes = query
         .node
-        .map(|name| names_of(&context.homes, &context.view, &name))
+        .map(|name| names_of(&context.node_bindings, &context.view, &name))
         .transpose()?;
     let filter = Filter {
         component: query.component.map(|name| name.to_string()),
@@ -113,22 +113,22 @@ pub(super) async fn get_events(
 }
 
 /// An entry's origin node, incarnation and sequence number.
-type Identity = (NodeId, u64, u64);
+type EventId = (NodeId, u64, u64);
 
-fn identity(record: &EventRecord) -> Identity {
+fn identity(record: &EventRecord) -> EventId {
     (record.node, record.incarnation, record.number)
 }
 
 /// Deduplication key of an event.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Key {
+enum DedupKey {
     Shared(String),
-    Own(Identity),
+    Own(EventId),
 }
 
-fn key(record: &EventRecord) -> Key {
+fn key(record: &EventRecord) -> DedupKey {
     let once = record.entry.once.clone();
-    once.map_or_else(|| Key::Own(identity(record)), Key::Shared)
+    once.map_or_else(|| DedupKey::Own(identity(record)), DedupKey::Shared)
 }
 
 impl ApiContext {
@@ -139,7 +139,7 @@ impl ApiContext {
             ..Filter::default()
         };
         let all = self.event_log.read(&filter);
-        let last = &all[all.len().saturating_sub(OF_COMPONENT)..];
+        let last = &all[all.len().saturating_sub(COMPONENT_VIEW_EVENTS)..];
         let shared = self.view.status().shared_names();
         last.iter().map(|record| view(record, &shared)).collect()
     }
@@ -168,7 +168,7 @@ async fn stored_events(
     if known >= tail {
         return Vec::new();
     }
-    let selection = Selection {
+    let selection = LogFilter {
         bytes: Some(LogRequest::byte_limit(1)),
         ..selection
     };
@@ -176,18 +176,21 @@ async fn stored_events(
         selection,
         follow: false,
     };
-    let own = tokio::time::timeout(DISK_WAIT, logs::own(&context.logs, &context.name, &request));
+    let own = tokio::time::timeout(
+        DISK_WAIT,
+        logs::read_local(&context.logs, &context.name, &request),
+    );
     own.await.map(|(lines, _)| lines).unwrap_or_default()
 }
 
 /// Resolves a node name or ID to all identifiers that events may use for it.
 fn names_of(
-    homes: &HomeFinder,
+    node_bindings: &BindingResolver,
     view: &ClusterView,
     name: &NodeName,
 ) -> Result<BTreeSet<String>, ApiError> {
     let name = name.as_str();
-    let found = homes.with(|places| places.named(name));
+    let found = node_bindings.with(|places| places.named(name));
     if found.len() > 1 {
         return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
     }

@@ -8,20 +8,20 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 
 use super::{ApiContext, Context};
-use crate::admin::api::{ApiError, Code, EXEC_PROTOCOL};
-use crate::admin::server::{Document, Name, Pending, Query, Upgrade};
+use crate::admin::api::{ApiError, EXEC_PROTOCOL, ErrorCode};
+use crate::admin::server::{JsonBody, Name, PendingUpgrade, Query, Upgrade};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::agent::sessions::{refuse, relay};
+use crate::daemon::agent::sessions::{reject, relay};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::stream::{ExecRequest, StreamRequest};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::instance::InstanceState;
-use crate::model::session::{Exec, SILENCE, START_TIMEOUT};
+use crate::model::session::{Exec, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
 use crate::node::ClusterView;
 use crate::placement::scheduler;
 use crate::proxy::PeerStream;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
 use crate::runtime::exec::Pipes;
 
@@ -38,16 +38,16 @@ pub(super) async fn exec(
     Name(name): Name<String>,
     _: Query<()>,
     upgrade: Upgrade,
-    Document(document): Document,
+    JsonBody(document): JsonBody,
 ) -> Result<Response, ApiError> {
     if document.to_string().len() > EXEC_MAX {
         let message = format!("command: has more than {EXEC_MAX} bytes");
-        return Err(ApiError::new(Code::TooLarge, message).hint("send a script as its input"));
+        return Err(ApiError::new(ErrorCode::TooLarge, message).hint("send a script as its input"));
     }
     let exec: Exec = serde_json::from_value(document)
         .map_err(|error| ApiError::invalid(format!("the request body is invalid: {error}")))?;
     let (node, request) = place_session(&context, &name, exec)?;
-    let serve = async move |pending: Pending| {
+    let serve = async move |pending: PendingUpgrade| {
         let Some(client) = pending.accept().await else {
             return;
         };
@@ -87,10 +87,10 @@ fn place_session(
         }
         (None, None) => {
             let wakes = matches!(component.kind, Kind::Service | Kind::Function);
-            if !exec.new && (!wakes || component.orders.is_stopped) {
+            if !exec.new && (!wakes || component.overrides.is_stopped) {
                 let message = format!("no instance of component {name} runs");
                 let hint = format!("`maelctl exec --new {name}` starts a temporary one");
-                return Err(ApiError::new(Code::Conflict, message).hint(hint));
+                return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
             (first_node(&context.view, &component)?, None)
         }
@@ -151,7 +151,10 @@ fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiEr
     let first = placement.first(&component.name, &needs, &[], |_| true);
     first.ok_or_else(|| {
         let (name, why) = (&component.name, placement.explain_no_fit(&needs));
-        ApiError::new(Code::Unavailable, format!("no node can run {name}: {why}"))
+        ApiError::new(
+            ErrorCode::Unavailable,
+            format!("no node can run {name}: {why}"),
+        )
     })
 }
 
@@ -172,12 +175,15 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
         Ok(PeerStream { send, receive }) => {
             // Only a backstop: once the command runs, the remote node applies a shorter idle
             // timeout.
-            let (silence, never) = (START_TIMEOUT + SILENCE, CancellationToken::new());
+            let (silence, never) = (
+                START_TIMEOUT + SESSION_IDLE_TIMEOUT,
+                CancellationToken::new(),
+            );
             relay(&mut client, &mut Pipes { send, receive }, silence, &never).await;
         }
         Err(error) => {
             let reason = format!("node {} is not reached: {error}", cluster.name(node));
-            refuse(&mut client, &component, &reason).await;
+            reject(&mut client, &component, &reason).await;
         }
     }
     let _ = client.send.shutdown().await;

@@ -5,35 +5,35 @@ use std::time::Duration;
 
 use axum::extract::State;
 
-use super::{Answer, Context};
-use crate::admin::api::{ApiError, History, HistoryPoint, HistoryQuery};
+use super::{ApiResult, Context};
+use crate::admin::api::{ApiError, HistoryPoint, HistoryQuery, MetricsHistory};
 use crate::admin::server::{Json, Query};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
 use crate::daemon::monitor::files::HOURS_BY_MINUTES;
 use crate::daemon::monitor::overview::{rates, short};
 use crate::daemon::rpc::monitor::GetHistory;
-use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, Range, Step};
+use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange, StepMetrics};
 
 /// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;
 
 /// Returns a time series of requests, errors and latency for one component or the aggregate of all.
-#[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = History)))]
+#[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = MetricsHistory)))]
 pub(super) async fn get_history(
     State(context): Context,
     Query(query): Query<HistoryQuery>,
-) -> Answer<History> {
+) -> ApiResult<MetricsHistory> {
     let now = Clock::wall();
     let range = range(query, now)?;
     let history = context.cluster.gather_all(&GetHistory(range.clone())).await;
-    let mut steps: BTreeMap<Wall, Step> = BTreeMap::new();
+    let mut steps: BTreeMap<Wall, StepMetrics> = BTreeMap::new();
     for (at, step) in history.responses.values().flatten() {
         let sum = steps.entry(*at).or_default();
         sum.sums.add(&step.sums);
         sum.revisions.extend(&step.revisions);
     }
-    let point = |(at, step): (Wall, Step)| {
+    let point = |(at, step): (Wall, StepMetrics)| {
         // The last step may be partial.
         let length = now
             .0
@@ -41,14 +41,14 @@ pub(super) async fn get_history(
             .map_or(range.step_ms, |past| past.clamp(1000, range.step_ms));
         point(at, step, Duration::from_millis(length))
     };
-    Ok(Json(History {
+    Ok(Json(MetricsHistory {
         step_ms: range.step_ms,
         points: steps.into_iter().map(point).collect(),
         missing: context.cluster.names(&history.missing),
     }))
 }
 
-fn range(query: HistoryQuery, now: Wall) -> Result<Range, ApiError> {
+fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
     let time = |name: &str, text: Option<String>| {
         let wrong = |text| {
             format!(
@@ -75,7 +75,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<Range, ApiError> {
     } else {
         HOUR_MS
     });
-    Ok(Range {
+    Ok(MetricsRange {
         component: query.component.map(|name| name.to_string()),
         since: Wall(since - since % step_ms),
         until: Wall((until + 1).next_multiple_of(step_ms)),
@@ -83,7 +83,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<Range, ApiError> {
     })
 }
 
-fn point(at: Wall, Step { revisions, sums }: Step, length: Duration) -> HistoryPoint {
+fn point(at: Wall, StepMetrics { revisions, sums }: StepMetrics, length: Duration) -> HistoryPoint {
     HistoryPoint {
         at: at.0,
         rates: rates(&sums, length),
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_two_days_come_by_minutes_and_what_is_older_by_hours() {
+    fn resolution_is_minutes_for_two_days_then_hours() {
         let now = Wall(1000 * HOUR_MS + 5);
         let step = |hours: u64, step| {
             let since = Some(Wall(now.0 - hours * HOUR_MS).to_string());

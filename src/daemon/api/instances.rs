@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context};
-use crate::admin::api::{ApiError, Code, ComponentQuery, InstanceView, List};
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{ApiError, ComponentQuery, ErrorCode, InstanceView, List};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::rpc::client::Partial;
+use crate::daemon::rpc::client::PartialResult;
 use crate::daemon::rpc::instances::{GetCounters, ListInstances, StopInstance};
 use crate::node::status::Counters;
 
@@ -22,7 +22,7 @@ use crate::node::status::Counters;
 pub(super) async fn list_instances(
     State(context): Context,
     Query(ComponentQuery { component }): Query<ComponentQuery>,
-) -> Answer<List<InstanceView>> {
+) -> ApiResult<List<InstanceView>> {
     if let Some(name) = &component
         && context.catalog.read().component(name).is_none()
     {
@@ -43,8 +43,8 @@ pub(super) async fn stop_instance(
     State(context): Context,
     Name(instance): Name<InstanceId>,
     _: Query<()>,
-) -> Answer<InstanceView> {
-    let Partial { responses, missing } = gather(&context, None).await;
+) -> ApiResult<InstanceView> {
+    let PartialResult { responses, missing } = gather(&context, None).await;
     let found = responses.iter().find_map(|(node, views)| {
         Some((*node, views.iter().find(|one| one.id == instance.as_str())?))
     });
@@ -60,7 +60,7 @@ pub(super) async fn stop_instance(
         .is_err()
     {
         let message = format!("node {} did not answer", found.node);
-        let error = ApiError::new(Code::Unavailable, message);
+        let error = ApiError::new(ErrorCode::Unavailable, message);
         return Err(error.hint("`maelctl node ls` shows its state and version"));
     }
     Ok(Json(found.clone()))
@@ -70,7 +70,7 @@ pub(super) async fn stop_instance(
 pub(super) async fn gather(
     context: &ApiContext,
     component: Option<ComponentName>,
-) -> Partial<Vec<InstanceView>> {
+) -> PartialResult<Vec<InstanceView>> {
     let nodes = {
         let status = context.view.status();
         let is_wanted = |name: &ComponentName| component.as_ref().is_none_or(|one| one == name);

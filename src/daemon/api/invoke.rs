@@ -8,20 +8,20 @@ use http::{HeaderMap, HeaderValue, Method};
 
 use super::{Context, calls, stopping};
 use crate::admin::api::{
-    self, ARGUMENTS, ApiError, Code, INVOKE_BODY_MAX, INVOKE_TIMEOUT_MAX, InvokeQuery, STATUS,
+    self, ARGUMENTS, ApiError, ErrorCode, INVOKE_BODY_MAX, INVOKE_TIMEOUT_MAX, InvokeQuery, STATUS,
     TIMING, Timing,
 };
-use crate::admin::server::{Content, Lasting, Name, Query};
+use crate::admin::server::{LimitedBody, Name, Query, StreamPermit};
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::proxy::EVENT;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
 use crate::source::event_sender::Event;
 
-const LONGEST: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
+const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
 
 /// Sends an event to a component and returns its response body.
 ///
@@ -49,11 +49,11 @@ const LONGEST: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
 )]
 pub(super) async fn invoke(
     State(context): Context,
-    lasting: Lasting,
+    lasting: StreamPermit,
     Name(component): Name<ComponentName>,
     Query(query): Query<InvokeQuery>,
     headers: HeaderMap,
-    Content(body): Content<INVOKE_BODY_MAX>,
+    LimitedBody(body): LimitedBody<INVOKE_BODY_MAX>,
 ) -> Result<Response, ApiError> {
     let method = query.method.as_deref().unwrap_or("POST");
     let method: Method = method.parse().map_err(|_| {
@@ -102,14 +102,14 @@ pub(super) async fn invoke(
         delivery: id.as_ref().map(calls::delivery),
     };
     let begun = context.admission.now();
-    let limit = timeout.unwrap_or(LONGEST);
+    let limit = timeout.unwrap_or(MAX_TIMEOUT);
     let answered = tokio::time::timeout(limit, context.event_sender.open(event)).await;
     let answer = answered
         .map_err(|_| {
             let message = format!("the component did not answer within {limit:?}");
-            ApiError::new(Code::Timeout, message)
+            ApiError::new(ErrorCode::Timeout, message)
         })?
-        .map_err(|failure| refused(&failure))?;
+        .map_err(|failure| failure_to_api_error(&failure))?;
     let timing =
         serde_json::to_string(&timing_of(&context.catalog, begun, &answer)).unwrap_or_default();
     let (head, body) = answer.into_parts();
@@ -179,19 +179,21 @@ fn timing_of<B>(catalog: &Catalog, begun: Mono, response: &http::Response<B>) ->
     }
 }
 
-pub(super) fn refused(failure: &Failure) -> ApiError {
+pub(super) fn failure_to_api_error(failure: &Failure) -> ApiError {
     let code = match failure {
-        Failure::NoRoute | Failure::NoComponent(_) => Code::NotFound,
+        Failure::NoRoute | Failure::NoComponent(_) => ErrorCode::NotFound,
         Failure::QueueFull { .. }
         | Failure::NotStarted { .. }
         | Failure::NoRoom { .. }
         | Failure::Nowhere { .. }
         | Failure::Stopped(_)
-        | Failure::Draining => Code::Unavailable,
-        Failure::Deadline { .. } => Code::Timeout,
-        Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => Code::Upstream,
-        Failure::BodyTooLarge { .. } => Code::TooLarge,
-        Failure::BrokenBody(_) => Code::Invalid,
+        | Failure::Draining => ErrorCode::Unavailable,
+        Failure::Deadline { .. } => ErrorCode::Timeout,
+        Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => {
+            ErrorCode::Upstream
+        }
+        Failure::BodyTooLarge { .. } => ErrorCode::TooLarge,
+        Failure::BrokenBody(_) => ErrorCode::Invalid,
     };
     let mut error = ApiError::new(code, failure.to_string());
     if let Failure::NotStarted { log, .. } = failure

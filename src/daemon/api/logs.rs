@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 
 use super::{ApiContext, Context, STREAM_QUEUE};
 use crate::admin::api::{ApiError, LogLine, LogQuery, TAIL_MAX};
-use crate::admin::server::{Lasting, Name, Query};
+use crate::admin::server::{Name, Query, StreamPermit};
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::Wall;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::logs::{self, LogRequest, PeerLines};
+use crate::daemon::rpc::logs::{self, LogRequest, PeerLogStream};
 use crate::gossip::Peer;
-use crate::runtime::logs::{Follow, LogKind, Search, Selection, Stream};
+use crate::runtime::logs::{LogFilter, LogKind, LogSubscription, Search, Stream};
 
 /// Default number of lines; fits a large terminal.
 const TAIL: u32 = 100;
@@ -28,7 +28,7 @@ const TAIL: u32 = 100;
 const GREP_MAX: usize = 1024;
 
 /// Poll interval for newly joined nodes; about the time an instance takes to write its first line.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Streams a component's log as JSON Lines, oldest first.
 #[utoipa::path(
@@ -39,7 +39,7 @@ const LOOK: Duration = Duration::from_millis(500);
 )]
 pub(super) async fn get_logs(
     State(context): Context,
-    lasting: Lasting,
+    lasting: StreamPermit,
     Name(component): Name<ComponentName>,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
@@ -60,7 +60,7 @@ pub(super) async fn get_logs(
 )]
 pub(super) async fn get_all_logs(
     State(context): Context,
-    lasting: Lasting,
+    lasting: StreamPermit,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
     let name = |name: &str| {
@@ -75,7 +75,7 @@ pub(super) async fn get_all_logs(
 
 async fn send(
     context: &ApiContext,
-    lasting: Lasting,
+    lasting: StreamPermit,
     names: BTreeSet<ComponentName>,
     query: LogQuery,
 ) -> Result<Response, ApiError> {
@@ -83,7 +83,7 @@ async fn send(
     if let Some(run) = &query.run {
         runs::select(context, run, &mut selection).await?;
     }
-    let Gathered {
+    let MergedLogs {
         notes,
         lines,
         seen,
@@ -111,20 +111,20 @@ async fn send(
 
 /// Whether any node has logs for a (possibly removed) component.
 async fn has_lines(context: &ApiContext, name: &ComponentName) -> bool {
-    let last = Selection {
+    let last = LogFilter {
         names: [name.clone()].into(),
         tail: 1,
-        ..Selection::default()
+        ..LogFilter::default()
     };
     !gather(context, last, false).await.lines.is_empty()
 }
 
-fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<Selection, ApiError> {
+fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilter, ApiError> {
     check_range(query.since, query.until)?;
     let is_range = query.since.is_some() || query.run.is_some();
     let stream = query.stream.as_deref();
     let streams = [Stream::Stdout, Stream::Stderr, Stream::System];
-    let selection = Selection {
+    let selection = LogFilter {
         kind: if stream == Some("access") {
             LogKind::Access
         } else {
@@ -139,7 +139,7 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<Selecti
         until: query.until,
         grep: query.grep.clone(),
         tail: query.tail.unwrap_or(if is_range { TAIL_MAX } else { TAIL }) as usize,
-        ..Selection::default()
+        ..LogFilter::default()
     };
     let grep = query.grep.as_deref().unwrap_or_default();
     if grep.len() > GREP_MAX {
@@ -166,10 +166,10 @@ pub(super) fn check_range(since: Option<Wall>, until: Option<Wall>) -> Result<()
 }
 
 /// Each peer with its name and live log stream.
-type PeerStreams = Vec<(Peer, String, PeerLines)>;
+type PeerStreams = Vec<(Peer, String, PeerLogStream)>;
 
 /// The merged result of a cluster-wide log query.
-pub(super) struct Gathered {
+pub(super) struct MergedLogs {
     /// Notices about missing lines.
     pub(super) notes: Vec<LogLine>,
     /// The log tails of all nodes, merged by timestamp.
@@ -177,12 +177,12 @@ pub(super) struct Gathered {
     /// Components for which any node returned a line.
     seen: BTreeSet<String>,
     /// The live streams, in follow mode.
-    rest: Option<(Following, Follow, PeerStreams)>,
+    rest: Option<(ClusterLogFollower, LogSubscription, PeerStreams)>,
 }
 
 /// Queries all nodes concurrently. Event results are not truncated, because they still contain
 /// duplicates.
-pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: bool) -> Gathered {
+pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: bool) -> MergedLogs {
     let there = named_peers(&context.cluster);
     let down = context.cluster.names(&context.cluster.down_nodes());
     let bytes = Some(LogRequest::byte_limit(there.len() + 1));
@@ -192,18 +192,18 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
         selection.tail
     };
     let ask = LogRequest {
-        selection: Selection { bytes, ..selection },
+        selection: LogFilter { bytes, ..selection },
         follow,
     };
     let transport = &context.cluster.transport;
     let asked = there
         .iter()
-        .map(|(peer, _)| PeerLines::ask(transport, *peer, &ask));
+        .map(|(peer, _)| PeerLogStream::open(transport, *peer, &ask));
     let ((own, follow), asked) = tokio::join!(
-        logs::own(&context.logs, &context.name, &ask),
+        logs::read_local(&context.logs, &context.name, &ask),
         futures_util::future::join_all(asked)
     );
-    let mut following = Following {
+    let mut following = ClusterLogFollower {
         cluster: context.cluster.clone(),
         node: context.name.clone(),
         ask,
@@ -214,7 +214,7 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
     for ((peer, name), answer) in there.into_iter().zip(asked) {
         match answer {
             Ok((tail, lines)) => {
-                following.saw(peer.node, &tail);
+                following.advance_cursor(peer.node, &tail);
                 tails.push(tail);
                 peers.push((peer, name, lines));
             }
@@ -233,7 +233,7 @@ pub(super) async fn gather(context: &ApiContext, selection: Selection, follow: b
         notes.extend(tail.extract_if(.., |line| line.component.is_empty()));
     }
     let seen: BTreeSet<&String> = tails.iter().flatten().map(|line| &line.component).collect();
-    Gathered {
+    MergedLogs {
         seen: seen.into_iter().cloned().collect(),
         notes,
         lines: logs::merge(tails, most),
@@ -248,7 +248,7 @@ fn named_peers(cluster: &Cluster) -> Vec<(Peer, String)> {
 }
 
 /// Follows the logs of all live nodes.
-struct Following {
+struct ClusterLogFollower {
     cluster: Cluster,
     /// The local node's name.
     node: NodeName,
@@ -260,7 +260,7 @@ struct Following {
 }
 
 /// The outcome of a closed peer stream: whether it was established, and its last timestamp.
-struct Ended {
+struct PeerStreamEnd {
     node: NodeId,
     name: String,
     was_there: bool,
@@ -272,19 +272,24 @@ fn written_at(line: &LogLine) -> Option<Wall> {
     Wall::parse(&line.at).filter(|_| !line.component.is_empty())
 }
 
-impl Following {
-    fn saw(&mut self, node: NodeId, lines: &[LogLine]) {
+impl ClusterLogFollower {
+    fn advance_cursor(&mut self, node: NodeId, lines: &[LogLine]) {
         let last = lines.iter().filter_map(written_at).max();
         self.last.extend(last.map(|last| (node, last)));
     }
 
-    async fn run(mut self, mut follow: Follow, peers: PeerStreams, sender: mpsc::Sender<LogLine>) {
+    async fn run(
+        mut self,
+        mut follow: LogSubscription,
+        peers: PeerStreams,
+        sender: mpsc::Sender<LogLine>,
+    ) {
         let mut attended = FuturesUnordered::new();
         for (peer, name, lines) in peers {
             self.active.insert(peer.node);
-            attended.push(self.attend(peer, name, Some(lines), &sender));
+            attended.push(self.follow_peer(peer, name, Some(lines), &sender));
         }
-        let mut look = tokio::time::interval(LOOK);
+        let mut look = tokio::time::interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let line = tokio::select! {
@@ -294,7 +299,7 @@ impl Following {
                     None => return,
                 },
                 Some(ended) = attended.next(), if !attended.is_empty() => {
-                    let Ended { node, name, was_there, last } = ended;
+                    let PeerStreamEnd { node, name, was_there, last } = ended;
                     self.active.remove(&node);
                     self.last.extend(last.map(|last| (node, last)));
                     if !was_there {
@@ -306,7 +311,7 @@ impl Following {
                 _ = look.tick() => {
                     for (peer, name) in named_peers(&self.cluster) {
                         if self.active.insert(peer.node) {
-                            attended.push(self.attend(peer, name, None, &sender));
+                            attended.push(self.follow_peer(peer, name, None, &sender));
                         }
                     }
                     continue;
@@ -320,13 +325,13 @@ impl Following {
 
     /// Forwards a peer's lines until its stream ends. A new stream resumes after the last line seen
     /// from that peer.
-    fn attend(
+    fn follow_peer(
         &self,
         peer: Peer,
         name: String,
-        lines: Option<PeerLines>,
+        lines: Option<PeerLogStream>,
         sender: &mpsc::Sender<LogLine>,
-    ) -> impl Future<Output = Ended> + Send + use<> {
+    ) -> impl Future<Output = PeerStreamEnd> + Send + use<> {
         let (transport, sender) = (self.cluster.transport.clone(), sender.clone());
         let mut last = self.last.get(&peer.node).copied();
         let mut ask = self.ask.clone();
@@ -336,10 +341,10 @@ impl Following {
         async move {
             let (tail, mut lines) = match lines {
                 Some(lines) => (Vec::new(), lines),
-                None => match PeerLines::ask(&transport, peer, &ask).await {
+                None => match PeerLogStream::open(&transport, peer, &ask).await {
                     Ok(answer) => answer,
                     Err(_) => {
-                        return Ended {
+                        return PeerStreamEnd {
                             node,
                             name,
                             was_there: false,
@@ -355,7 +360,7 @@ impl Following {
                     None => lines.next().await,
                 };
                 let Some(line) = line else {
-                    return Ended {
+                    return PeerStreamEnd {
                         node,
                         name,
                         was_there: true,
@@ -364,7 +369,7 @@ impl Following {
                 };
                 last = written_at(&line).max(last);
                 if sender.send(line).await.is_err() {
-                    return Ended {
+                    return PeerStreamEnd {
                         node,
                         name,
                         was_there: true,

@@ -2,11 +2,11 @@
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context, millis, stopping};
-use crate::admin::api::{ApiError, Code, List, ModeQuery, NodeChange, NodeView};
-use crate::admin::server::{Document, Json, Name, Query};
+use super::{ApiContext, ApiResult, Context, millis, stopping};
+use crate::admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView};
+use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::id::{NodeId, NodeName};
-use crate::crdt::replica::Lag;
+use crate::crdt::replica::ReplicationLag;
 use crate::daemon::cluster::Members;
 use crate::daemon::rpc::nodes::DescribeNode;
 use crate::gossip::{Member, State as MemberState};
@@ -19,7 +19,7 @@ use crate::registry::rows::nodes;
 
 /// Lists the nodes by name.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]
-pub(super) async fn list_nodes(State(context): Context, _: Query<()>) -> Answer<List<NodeView>> {
+pub(super) async fn list_nodes(State(context): Context, _: Query<()>) -> ApiResult<List<NodeView>> {
     Ok(context.list(all_nodes(&context).await?))
 }
 
@@ -29,7 +29,7 @@ pub(super) async fn get_node(
     State(context): Context,
     Name(name): Name<NodeName>,
     _: Query<()>,
-) -> Answer<NodeView> {
+) -> ApiResult<NodeView> {
     let (node, _) = find_node(&context, &name).await?;
     Ok(Json(node))
 }
@@ -40,14 +40,14 @@ pub(super) async fn remove_node(
     State(context): Context,
     Name(name): Name<NodeName>,
     _: Query<()>,
-) -> Answer<NodeView> {
+) -> ApiResult<NodeView> {
     let (node, _) = find_node(&context, &name).await?;
     if node.own || node.state.is_live() {
         let message = format!(
             "node {} is {}; only a node that is down or has left can be removed",
             node.name, node.state
         );
-        return Err(ApiError::new(Code::Conflict, message).hint("stop its maelstromd first"));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint("stop its maelstromd first"));
     }
     let removed = id(&node)?;
     let name = context.view.status().node_name(removed);
@@ -61,8 +61,8 @@ pub(super) async fn change_node(
     State(context): Context,
     Name(name): Name<NodeName>,
     _: Query<()>,
-    document: Document,
-) -> Answer<NodeView> {
+    document: JsonBody,
+) -> ApiResult<NodeView> {
     let change: NodeChange = document.read()?;
     let (mut node, others) = find_node(&context, &name).await?;
     if let Some(new) = &change.name {
@@ -73,7 +73,7 @@ pub(super) async fn change_node(
             .any(|other| other.name == *new || other.id == *new)
         {
             return Err(ApiError::new(
-                Code::Conflict,
+                ErrorCode::Conflict,
                 format!("another node has the name {new}"),
             ));
         }
@@ -101,7 +101,7 @@ pub(super) async fn drain_node(
     State(context): Context,
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
-) -> Answer<NodeView> {
+) -> ApiResult<NodeView> {
     set_mode(&context, &name, NodeMode::Draining, query).await
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn cordon_node(
     State(context): Context,
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
-) -> Answer<NodeView> {
+) -> ApiResult<NodeView> {
     set_mode(&context, &name, NodeMode::Cordoned, query).await
 }
 
@@ -131,7 +131,7 @@ pub(super) async fn uncordon_node(
     State(context): Context,
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
-) -> Answer<NodeView> {
+) -> ApiResult<NodeView> {
     set_mode(&context, &name, NodeMode::Active, query).await
 }
 
@@ -158,16 +158,19 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         nodes.push(NodeView {
             id: node.to_string(),
             mode: context.catalog.node_mode(*node),
-            ..silent(name.unwrap_or_else(|| node.to_string()))
+            ..placeholder_view(name.unwrap_or_else(|| node.to_string()))
         });
     }
     // After a restore, lost nodes are no longer members but components are still bound to them.
-    let homes = context.catalog.read().homes.by_node();
-    for (node, name) in homes {
+    let node_bindings = context.catalog.read().node_bindings.by_node();
+    for (node, name) in node_bindings {
         let id = node.to_string();
-        let is_removed = context.homes.removed.borrow().contains(&node);
+        let is_removed = context.node_bindings.removed.borrow().contains(&node);
         if !is_removed && !nodes.iter().any(|known| known.id == id) {
-            nodes.push(NodeView { id, ..silent(name) });
+            nodes.push(NodeView {
+                id,
+                ..placeholder_view(name)
+            });
         }
     }
     for node in &mut nodes {
@@ -204,7 +207,7 @@ async fn set_mode(
     name: &NodeName,
     mode: NodeMode,
     ModeQuery { force }: ModeQuery,
-) -> Answer<NodeView> {
+) -> ApiResult<NodeView> {
     let (node, others) = find_node(context, name).await?;
     let is_active =
         |node: &NodeView| node.state == MemberState::Alive && node.mode == NodeMode::Active;
@@ -213,7 +216,7 @@ async fn set_mode(
             "no other node is alive and active; without {} no instance can start",
             node.name
         );
-        return Err(ApiError::new(Code::Conflict, message).hint("use --force to do it anyway"));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint("use --force to do it anyway"));
     }
     let of = id(&node)?;
     let bound = match mode {
@@ -246,7 +249,7 @@ fn peer_view(
     member: &Member,
     said: Option<NodeView>,
     view: &Members,
-    lag: Option<Lag>,
+    lag: Option<ReplicationLag>,
 ) -> NodeView {
     let Member { peer, state, since } = *member;
     let transport = &context.cluster.transport;
@@ -258,7 +261,7 @@ fn peer_view(
         version: info
             .map(|info| info.hello.version.clone())
             .unwrap_or_default(),
-        ..silent(info.map_or_else(
+        ..placeholder_view(info.map_or_else(
             || context.cluster.name(peer.node),
             |info| info.hello.name.to_string(),
         ))
@@ -306,7 +309,7 @@ fn is_runtime_lost(view: &ClusterView, node: NodeId) -> bool {
 }
 
 /// A placeholder view for a node that did not respond.
-fn silent(name: String) -> NodeView {
+fn placeholder_view(name: String) -> NodeView {
     NodeView {
         id: String::new(),
         name,
@@ -343,10 +346,10 @@ fn silent(name: String) -> NodeView {
 pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<String>>) -> ApiError {
     let ids: Vec<String> = ids.into_iter().map(Into::into).collect();
     let message = format!("{} nodes are named {name}: {}", ids.len(), ids.join(", "));
-    ApiError::new(Code::Conflict, message).hint("use the ID of one")
+    ApiError::new(ErrorCode::Conflict, message).hint("use the ID of one")
 }
 
 fn id(node: &NodeView) -> Result<NodeId, ApiError> {
     let id = node.id.parse::<NodeId>();
-    id.map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    id.map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string()))
 }

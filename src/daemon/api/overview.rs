@@ -10,20 +10,20 @@ use tokio::sync::{mpsc, watch};
 
 use super::{ApiContext, Context};
 use crate::admin::api::{Overview, RecentRates};
-use crate::admin::server::{Json, Lasting, Query};
+use crate::admin::server::{Json, Query, StreamPermit};
 use crate::base::telemetry;
 use crate::base::time::millis;
 use crate::daemon::monitor::overview::recent_rates;
 use crate::daemon::rpc::monitor::GetSample;
-use crate::observe::metrics::Span;
+use crate::observe::metrics::MetricsWindow;
 
 /// Interval between updates, and between cluster-wide samples.
-const PAUSE: Duration = Duration::from_millis(250);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the state of the whole cluster. The rates are those of the last ten seconds.
 #[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
 pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> Json<Overview> {
-    let request = GetSample(Span::TenSeconds);
+    let request = GetSample(MetricsWindow::TenSeconds);
     let samples = context.cluster.gather_all(&request).await;
     Json(context.monitor.overview(&samples.responses))
 }
@@ -31,18 +31,22 @@ pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> Json<
 /// Returns request metrics of all components for the last five minutes.
 #[utoipa::path(get, path = "/v1/rates", responses((status = 200, body = RecentRates)))]
 pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<RecentRates> {
-    let request = GetSample(Span::FiveMinutes);
+    let request = GetSample(MetricsWindow::FiveMinutes);
     let samples = context.cluster.gather_all(&request).await;
     Json(RecentRates {
-        span_ms: millis(Span::FiveMinutes.length()),
-        rates: recent_rates(&samples.responses, Span::FiveMinutes),
+        span_ms: millis(MetricsWindow::FiveMinutes.length()),
+        rates: recent_rates(&samples.responses, MetricsWindow::FiveMinutes),
         missing: context.cluster.names(&samples.missing),
     })
 }
 
 /// Sends the overview, and then its changes as merge patches (RFC 7396), up to four times a second.
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
-pub(super) async fn get_live(State(context): Context, lasting: Lasting, _: Query<()>) -> Response {
+pub(super) async fn get_live(
+    State(context): Context,
+    lasting: StreamPermit,
+    _: Query<()>,
+) -> Response {
     // Backpressure: a slow client gets fewer, larger patches.
     let (sender, receiver) = mpsc::channel(1);
     telemetry::spawn("live overview", async move { send(&context, sender).await });
@@ -50,12 +54,12 @@ pub(super) async fn get_live(State(context): Context, lasting: Lasting, _: Query
 }
 
 async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
-    let request = GetSample(Span::TenSeconds);
+    let request = GetSample(MetricsWindow::TenSeconds);
     let samples = watch::Sender::new(Arc::new(context.cluster.gather_all(&request).await));
     // Sample separately, so an unresponsive node delays metrics but not the report that it is down.
     let ask = async {
         loop {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(UPDATE_INTERVAL).await;
             samples.send_replace(Arc::new(context.cluster.gather_all(&request).await));
         }
     };
@@ -67,7 +71,7 @@ async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
                 .unwrap_or_default();
             place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
             known = now;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(UPDATE_INTERVAL).await;
         }
     };
     tokio::select! {

@@ -3,12 +3,12 @@
 use axum::extract::State;
 use tokio::sync::oneshot;
 
-use super::{Answer, Context, instances, stopping};
+use super::{ApiResult, Context, instances, stopping};
 use crate::admin::api::{PlanNode, PlanView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, NodeName};
-use crate::daemon::agent::task::{Message, Plan};
-use crate::placement::Verdict;
+use crate::daemon::agent::task::{Message, PlacementPlan};
+use crate::placement::NodeVerdict;
 
 /// Explains how many instances of a component run on which nodes.
 #[utoipa::path(
@@ -20,7 +20,7 @@ pub(super) async fn get_plan(
     State(context): Context,
     Name(component): Name<ComponentName>,
     _: Query<()>,
-) -> Answer<PlanView> {
+) -> ApiResult<PlanView> {
     let (reply, answer) = oneshot::channel();
     let question = Message::Explain {
         component: component.clone(),
@@ -29,7 +29,8 @@ pub(super) async fn get_plan(
     let sent = context.messages.send(question).await;
     sent.map_err(|_| stopping())?;
     let plan = answer.await.map_err(|_| stopping())?;
-    let Plan { explanation, owner } = plan.ok_or_else(|| context.unknown_component(&component))?;
+    let PlacementPlan { explanation, owner } =
+        plan.ok_or_else(|| context.unknown_component(&component))?;
     let (instances, counters) = tokio::join!(
         instances::gather(&context, Some(component.clone())),
         instances::counters(&context, &component)
@@ -41,7 +42,7 @@ pub(super) async fn get_plan(
         .map(|instance| instance.connections)
         .fold(0, u32::saturating_add);
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
-    let why = if context.catalog.read().orders.of(&component).is_stopped {
+    let why = if context.catalog.read().overrides.of(&component).is_stopped {
         format!("it is stopped; `maelctl start {component}` starts it")
     } else {
         explanation.because.to_string()
@@ -50,7 +51,7 @@ pub(super) async fn get_plan(
     let loads = status.loads.get(&component);
     let names = explanation.nodes.iter().map(|verdict| verdict.name.clone());
     let names: Vec<NodeName> = names.collect();
-    let node = |verdict: Verdict| {
+    let node = |verdict: NodeVerdict| {
         let is_shared = names.iter().filter(|name| **name == verdict.name).count() > 1;
         let load = loads.and_then(|loads| loads.get(&verdict.node)).cloned();
         let load = load.unwrap_or_default();

@@ -6,11 +6,11 @@ use axum::extract::State;
 use axum::response::Response;
 
 use super::Context;
-use super::invoke::refused;
+use super::invoke::failure_to_api_error;
 use crate::admin::api::{ApiError, PortQuery, TCP_PROTOCOL};
-use crate::admin::server::{Name, Pending, Query, Upgrade};
+use crate::admin::server::{Name, PendingUpgrade, Query, Upgrade};
 use crate::base::id::ComponentName;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 
 /// Opens a TCP tunnel to a component's port, starting or thawing an instance if needed. Requires
 /// the headers `Connection: upgrade` and `Upgrade: tcp`.
@@ -37,15 +37,16 @@ pub(super) async fn connect_to_component(
     let live = context.catalog.live(&name);
     let live = live.ok_or_else(|| context.unknown_component(&name))?;
     let port = port.and_then(|port| live.0.port_for_caller(port));
-    let serve = async move |pending: Pending| match context.forwarder.connect(&live, port).await {
-        Ok(callee) => {
-            if let Some(client) = pending.accept().await
-                && let Err(error) = callee.join(client).await
-            {
-                tracing::debug!(%error, component = %name, "a forwarded connection broke");
+    let serve =
+        async move |pending: PendingUpgrade| match context.forwarder.connect(&live, port).await {
+            Ok(callee) => {
+                if let Some(client) = pending.accept().await
+                    && let Err(error) = callee.join(client).await
+                {
+                    tracing::debug!(%error, component = %name, "a forwarded connection broke");
+                }
             }
-        }
-        Err(failure) => pending.refuse(refused(&failure)),
-    };
+            Err(failure) => pending.reject(failure_to_api_error(&failure)),
+        };
     upgrade.serve(TCP_PROTOCOL, serve).await
 }

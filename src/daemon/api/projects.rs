@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context, change};
+use super::{ApiContext, ApiResult, Context, change};
 use crate::admin::api::{
-    ApiError, Code, ComponentSpec, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
+    ApiError, ComponentSpec, ErrorCode, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
     ReleaseState, ReleaseView, rfc3339,
 };
-use crate::admin::server::{Document, Json, Name, Query};
+use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, ProjectName};
-use crate::crdt::Expect;
+use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::AUTHOR;
-use crate::deploy::release::{Problem, Project, Release, Stage};
+use crate::deploy::release::{Project, Release, ReleaseFailure, Stage};
 use crate::model::Component;
 use crate::model::blob::Artifact;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::{self, Begin, Owner, Seen};
-use crate::registry::rows::releases::{Content, Side};
+use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, Owner};
+use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{Definitions, components, sources};
 
 mod plan;
@@ -38,7 +38,7 @@ const COMMIT_MAX: usize = 80;
 pub(super) async fn list_projects(
     State(context): Context,
     _: Query<()>,
-) -> Answer<List<ProjectView>> {
+) -> ApiResult<List<ProjectView>> {
     let all = (*context.catalog.read().projects).clone();
     let views = all
         .iter()
@@ -52,7 +52,7 @@ pub(super) async fn get_project(
     State(context): Context,
     Name(name): Name<ProjectName>,
     _: Query<()>,
-) -> Answer<ProjectView> {
+) -> ApiResult<ProjectView> {
     Ok(Json(context.project_view(&name, &*context.project(&name)?)))
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn list_releases(
     State(context): Context,
     Name(name): Name<ProjectName>,
     _: Query<()>,
-) -> Answer<List<ReleaseView>> {
+) -> ApiResult<List<ReleaseView>> {
     let project = context.project(&name)?;
     let views = project.releases().map(|release| {
         let (state, problem) = outcome(release);
@@ -86,7 +86,7 @@ pub(super) async fn get_spec(
     State(context): Context,
     Name(name): Name<ProjectName>,
     _: Query<()>,
-) -> Answer<ProjectSpec> {
+) -> ApiResult<ProjectSpec> {
     let (project, definitions) = (context.project(&name)?, context.catalog.read());
     let known = Vec::from_iter(definitions.current_content(&name).map(|one| &**one));
     let now = definitions.snapshot(&project.members, &known);
@@ -130,8 +130,8 @@ pub(super) async fn put_project(
     State(context): Context,
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
-    document: Document,
-) -> Answer<ProjectPlan> {
+    document: JsonBody,
+) -> ApiResult<ProjectPlan> {
     let (mut target, unresolved) = context.check_spec(&name, document.read()?).await?;
     target.prune = query.prune;
     let plan = context.release(name, target, None, &query).await?;
@@ -150,7 +150,7 @@ pub(super) async fn undo_project(
     State(context): Context,
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
-) -> Answer<ProjectPlan> {
+) -> ApiResult<ProjectPlan> {
     let project = context.project(&name)?;
     if project.release.is_open() && query.to.is_none() {
         let plan = ProjectPlan {
@@ -160,7 +160,7 @@ pub(super) async fn undo_project(
         };
         if !query.dry_run {
             context
-                .give_up(name, project, "it was undone while it was under way")
+                .abort_release(name, project, "it was undone while it was under way")
                 .await?;
         }
         return Ok(Json(plan));
@@ -182,18 +182,18 @@ pub(super) async fn delete_project(
     State(context): Context,
     Name(name): Name<ProjectName>,
     _: Query<()>,
-) -> Answer<ProjectView> {
+) -> ApiResult<ProjectView> {
     let project = context.project(&name)?;
-    context.may_release(&project.members, &Content::default())?;
+    context.may_release(&project.members, &ProjectSnapshot::default())?;
     let view = context.project_view(&name, &project);
     if project.release.is_open() {
         // Fail the release first, so its controller recreates nothing.
-        let seen = Seen {
+        let seen = ObservedRelease {
             name: Owner::Project(name.clone()),
             project: Arc::clone(&project),
         };
         context
-            .edit(seen.enter(Stage::Failed(because("the project was removed"))))
+            .edit(seen.enter(Stage::Failed(release_problem("the project was removed"))))
             .await?;
     }
     let members = &project.members;
@@ -201,15 +201,15 @@ pub(super) async fn delete_project(
     let edits = members
         .sources
         .iter()
-        .map(|name| sources::remove(name.clone(), Expect::Any));
+        .map(|name| sources::remove(name.clone(), WritePrecondition::Any));
     for edit in edits.chain(
         names
             .into_iter()
-            .map(|name| components::remove(name, Expect::Any)),
+            .map(|name| components::remove(name, WritePrecondition::Any)),
     ) {
         match context.try_edit(edit).await {
             Ok(_) | Err(EditError::NotFound { .. }) => {}
-            Err(error) => return Err(change::refusal(error)),
+            Err(error) => return Err(change::to_api_error(error)),
         }
     }
     context.edit(projects::remove(name)).await?;
@@ -222,34 +222,35 @@ fn undo_target(
     name: &ProjectName,
     project: &Project,
     to: Option<u32>,
-) -> Result<(u32, Content), ApiError> {
+) -> Result<(u32, ProjectSnapshot), ApiError> {
     let content = |release: &Release, side| {
         definitions
             .releases
             .get(name, release.id, side)
-            .map(|content| Content::clone(content))
+            .map(|content| ProjectSnapshot::clone(content))
     };
     let Some(number) = to else {
         let found = project
             .origin()
-            .and_then(|origin| origin.parent.zip(content(origin, Side::Before)));
+            .and_then(|origin| origin.parent.zip(content(origin, SnapshotKind::Before)));
         return found.ok_or_else(|| {
             let message = format!("project {name} has no earlier release to go back to");
             let hint = format!("`maelctl project rm {name}` removes the project");
-            ApiError::new(Code::NotFound, message).hint(hint)
+            ApiError::new(ErrorCode::NotFound, message).hint(hint)
         });
     };
     let release = project.succeeded().find(|one| one.number == number);
-    let found = release.and_then(|one| content(one, Side::Target).zip(content(one, Side::Before)));
+    let found = release
+        .and_then(|one| content(one, SnapshotKind::Target).zip(content(one, SnapshotKind::Before)));
     let (target, before) = found.ok_or_else(|| {
         let message = format!("project {name} has no successful release {number}");
         let hint = format!("`maelctl project history {name}` lists its releases");
-        ApiError::new(Code::NotFound, message).hint(hint)
+        ApiError::new(ErrorCode::NotFound, message).hint(hint)
     })?;
     Ok((number, target.applied_to(before)))
 }
 
-/// Fails with [`Code::Busy`] if a release locks any of these components.
+/// Fails with [`ErrorCode::Busy`] if a release locks any of these components.
 pub(super) fn check_unlocked(
     definitions: &Definitions,
     components: &BTreeSet<ComponentName>,
@@ -285,10 +286,10 @@ pub(super) fn check_unlocked(
             )
         }
     };
-    Err(ApiError::new(Code::Busy, message).hint(hint))
+    Err(ApiError::new(ErrorCode::Busy, message).hint(hint))
 }
 
-fn outcome(release: &Release) -> (ReleaseState, Option<&Problem>) {
+fn outcome(release: &Release) -> (ReleaseState, Option<&ReleaseFailure>) {
     match &release.stage {
         Stage::Rolling => (ReleaseState::Rolling, None),
         Stage::GoingBack(problem) => (ReleaseState::GoingBack, Some(problem)),
@@ -297,29 +298,29 @@ fn outcome(release: &Release) -> (ReleaseState, Option<&Problem>) {
     }
 }
 
-fn because(text: &str) -> Problem {
+fn release_problem(text: &str) -> ReleaseFailure {
     let (component, text) = (None, text.to_owned());
-    Problem { component, text }
+    ReleaseFailure { component, text }
 }
 
 impl ApiContext {
     fn project(&self, name: &ProjectName) -> Result<Arc<Project>, ApiError> {
         let found = self.catalog.read().require_project(name).cloned();
-        found.map_err(change::refusal)
+        found.map_err(change::to_api_error)
     }
 
-    async fn give_up(
+    async fn abort_release(
         &self,
         name: ProjectName,
         project: Arc<Project>,
         why: &str,
     ) -> Result<(), ApiError> {
         if project.release.stage == Stage::Rolling {
-            let seen = Seen {
+            let seen = ObservedRelease {
                 name: Owner::Project(name),
                 project,
             };
-            self.edit(seen.enter(Stage::GoingBack(because(why))))
+            self.edit(seen.enter(Stage::GoingBack(release_problem(why))))
                 .await?;
         }
         Ok(())
@@ -329,7 +330,7 @@ impl ApiContext {
     async fn release(
         &self,
         name: ProjectName,
-        mut target: Content,
+        mut target: ProjectSnapshot,
         undo_to: Option<u32>,
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
@@ -348,7 +349,7 @@ impl ApiContext {
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
         check_unlocked(&self.catalog.read(), &target.members().components)?;
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
-            return Err(change::refusal(EditError::Overtaken));
+            return Err(change::to_api_error(EditError::Conflict));
         }
         let conflicts = self.plan_conflicts(&plan, &target).await;
         if query.dry_run || plan.changes.is_empty() {
@@ -357,16 +358,19 @@ impl ApiContext {
             return Ok(plan);
         }
         if let Some(conflict) = conflicts.first() {
-            return Err(
-                ApiError::new(Code::Conflict, format!("nothing was changed: {conflict}")).hint(
-                    "`docker compose down` stops a whole project and keeps its named volumes",
-                ),
-            );
+            return Err(ApiError::new(
+                ErrorCode::Conflict,
+                format!("nothing was changed: {conflict}"),
+            )
+            .hint("`docker compose down` stops a whole project and keeps its named volumes"));
         }
         let seeds = target.seeds.values().copied().map(Artifact::Archive);
         for artifact in BTreeSet::from_iter(target.artifacts().chain(seeds)) {
             let warning = self.blobs.secure(artifact).await.map_err(|why| {
-                ApiError::new(Code::Unavailable, format!("nothing was changed: {why}"))
+                ApiError::new(
+                    ErrorCode::Unavailable,
+                    format!("nothing was changed: {why}"),
+                )
             })?;
             let warning =
                 warning.map(|why| format!("only one node has {}: {why}", artifact.digest()));
@@ -391,7 +395,7 @@ impl ApiContext {
             )
         };
         plan.release = Some(format!("{:016x}", release.id));
-        let begin = Begin {
+        let begin = BeginRelease {
             name: Owner::Project(name),
             release,
             target,
@@ -442,7 +446,9 @@ impl ApiContext {
     /// A short status string for a project's component.
     fn component_state(&self, of: &ProjectName, project: &Project, name: &ComponentName) -> String {
         let (release, definitions) = (&project.release, self.catalog.read());
-        let target = definitions.releases.get(of, release.id, Side::Target);
+        let target = definitions
+            .releases
+            .get(of, release.id, SnapshotKind::Target);
         let target = target.filter(|_| release.stage == Stage::Rolling);
         let wanted = target.and_then(|target| target.components.get(name));
         if wanted.is_some_and(|wanted| definitions.differs(name, wanted, &project.members)) {
@@ -461,7 +467,7 @@ impl ApiContext {
         let (ready, coming, old) = (view.ready, view.coming, view.old);
         let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
         match (component.kind, problem) {
-            _ if component.orders.is_stopped => "stopped".to_owned(),
+            _ if component.overrides.is_stopped => "stopped".to_owned(),
             (Kind::Job, _) if release.ran.contains(name) => "job has run".to_owned(),
             (Kind::Job, _) if ready + coming > 0 => "job is running".to_owned(),
             (Kind::Job, _) if is_due => "waiting".to_owned(),

@@ -6,31 +6,31 @@ use std::time::Duration;
 use aws_sdk_sqs::Client;
 
 use super::ApiContext;
-use crate::admin::api::{ApiError, Code, QueueView};
+use crate::admin::api::{ApiError, ErrorCode, QueueView};
 use crate::base::id::NodeId;
 use crate::base::id::SourceName;
 use crate::model::Source;
-use crate::model::source::{Refused, Sqs, Trigger};
+use crate::model::source::{RejectionPolicy, Sqs, Trigger};
 use crate::registry::catalog::Catalog;
 use crate::source::sqs::advice::advice;
-use crate::source::sqs::error::{Cause, SqsError};
-use crate::source::sqs::inspect::Queues;
-use crate::source::sqs::inspect::{self, FoundQueue, QueueAttributes};
+use crate::source::sqs::error::{SqsError, SqsErrorKind};
+use crate::source::sqs::inspect::SqsClientCache;
+use crate::source::sqs::inspect::{self, QueueAttributes, ResolvedQueue};
 
 /// Total timeout for the read-only calls about one source or queue. A third of the request
 /// deadline, which leaves time for mutations.
-const LOOK: Duration = Duration::from_secs(10);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for the advisory queue check when a source is written. Short, because the user is
 /// waiting.
-const ADVICE: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum queues checked when a source is written. Others with the same prefix are assumed to be
 /// similar.
-const ADVISED: usize = 5;
+const MAX_CHECKED: usize = 5;
 
 /// Maximum queues listed per event source.
-const SHOWN: usize = 200;
+const MAX_LISTED: usize = 200;
 
 /// The SQS limit on queue name length, in bytes.
 const NAME_MAX: usize = 80;
@@ -38,24 +38,24 @@ const NAME_MAX: usize = 80;
 /// A queue and its dead-letter queue, as the service describes them.
 pub(super) struct Queue {
     pub(super) client: Client,
-    pub(super) found: FoundQueue,
+    pub(super) found: ResolvedQueue,
     pub(super) facts: QueueAttributes,
-    dead: Option<Result<FoundQueue, SqsError>>,
-    pub(super) dead_facts: Option<QueueAttributes>,
+    dead: Option<Result<ResolvedQueue, SqsError>>,
+    pub(super) dlq_attributes: Option<QueueAttributes>,
     /// Whether an event source sends messages to the dead-letter queue directly.
-    pub(super) is_buried_in: bool,
+    pub(super) has_direct_dead_letters: bool,
 }
 
 impl Queue {
-    async fn look(client: &Client, found: FoundQueue) -> Result<Self, SqsError> {
+    async fn describe(client: &Client, found: ResolvedQueue) -> Result<Self, SqsError> {
         let facts = inspect::attributes(client, &found).await?;
         let mut dead = None;
-        let mut dead_facts = None;
+        let mut dlq_attributes = None;
         if let Some(redrive) = &facts.redrive {
             let mut at = inspect::dead_letters(client, redrive).await;
             if let Ok(queue) = &at {
                 match inspect::attributes(client, queue).await {
-                    Ok(facts) => dead_facts = Some(facts),
+                    Ok(facts) => dlq_attributes = Some(facts),
                     Err(error) => at = Err(error),
                 }
             }
@@ -66,17 +66,17 @@ impl Queue {
             found,
             facts,
             dead,
-            dead_facts,
-            is_buried_in: false,
+            dlq_attributes,
+            has_direct_dead_letters: false,
         })
     }
 
     /// Its dead-letter queue.
-    pub(super) fn dead(&self) -> Result<&FoundQueue, ApiError> {
+    pub(super) fn dead(&self) -> Result<&ResolvedQueue, ApiError> {
         match &self.dead {
-            Some(dead) => dead.as_ref().map_err(refused),
+            Some(dead) => dead.as_ref().map_err(sqs_api_error),
             None => Err(ApiError::new(
-                Code::NotFound,
+                ErrorCode::NotFound,
                 format!("queue {} has no dead-letter queue", self.found.name),
             )
             .hint("add a redrive policy to the queue")),
@@ -93,7 +93,9 @@ impl Queue {
             in_flight: Some(self.facts.in_flight),
             delayed: Some(self.facts.delayed),
             dlq: redrive.map(|redrive| redrive.name().to_owned()),
-            dlq_messages: self.dead_facts.map(|facts| facts.visible + facts.in_flight),
+            dlq_messages: self
+                .dlq_attributes
+                .map(|facts| facts.visible + facts.in_flight),
             max_receives: redrive.map(|redrive| redrive.max_receives),
             problem: problem.as_ref().map(SqsError::with_hint),
             ..base
@@ -133,11 +135,11 @@ pub(super) async fn queues_of(
     let look = async {
         let client = &context.queues.clients(&inspect::location(sqs)).await.calls;
         let found = inspect::find(client, sqs).await?;
-        let looks = found.into_iter().take(SHOWN).map(|found| async move {
-            let looked = Queue::look(client, found.clone()).await;
+        let looks = found.into_iter().take(MAX_LISTED).map(|found| async move {
+            let looked = Queue::describe(client, found.clone()).await;
             looked.map_err(|error| (found.name, error))
         });
-        let queues = inspect::look_at_all(looks).await.into_iter();
+        let queues = inspect::run_buffered(looks).await.into_iter();
         let views = queues.map(|queue| match queue {
             Ok(queue) => queue.view(base()),
             Err((name, error)) => failed(&name, &error),
@@ -146,7 +148,7 @@ pub(super) async fn queues_of(
     };
     // The service does not report message age, so use that of the pollers' in-flight messages.
     let (looked, (pollers, missing)) = tokio::join!(
-        tokio::time::timeout(LOOK, look),
+        tokio::time::timeout(INSPECT_TIMEOUT, look),
         super::pollers::list(context, &source.name)
     );
     let name = last(&sqs.queue);
@@ -163,7 +165,7 @@ pub(super) async fn queues_of(
 /// Finds a queue by name among those consumed by event sources.
 pub(super) async fn find_queue(
     catalog: &Catalog,
-    queues: &Queues,
+    queues: &SqsClientCache,
     name: String,
     source: Option<SourceName>,
 ) -> Result<Queue, ApiError> {
@@ -203,70 +205,75 @@ pub(super) async fn find_queue(
     let place = inspect::location(sqs);
     if meant.iter().any(|other| inspect::location(other) != place) {
         let message = format!("several regions or endpoints have a queue {name}");
-        return Err(ApiError::new(Code::Conflict, message).hint("choose one with --source"));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint("choose one with --source"));
     }
     let look = async {
         let client = queues.clients(&place).await.calls;
         let found = if sqs.queue.contains("://") {
-            FoundQueue {
+            ResolvedQueue {
                 name,
                 url: sqs.queue.clone(),
             }
         } else {
             inspect::by_name(&client, &name, None).await?
         };
-        Queue::look(&client, found).await
+        Queue::describe(&client, found).await
     };
-    let looked = tokio::time::timeout(LOOK, look).await.map_err(|_| {
-        let message = format!("the queue service did not answer within {LOOK:?}");
-        ApiError::new(Code::Timeout, message).hint("try again in a moment")
-    })?;
+    let looked = tokio::time::timeout(INSPECT_TIMEOUT, look)
+        .await
+        .map_err(|_| {
+            let message = format!("the queue service did not answer within {INSPECT_TIMEOUT:?}");
+            ApiError::new(ErrorCode::Timeout, message).hint("try again in a moment")
+        })?;
     Ok(Queue {
-        is_buried_in: meant.iter().any(is_burying),
-        ..looked.map_err(|error| refused(&error))?
+        has_direct_dead_letters: meant.iter().any(dead_letters_directly),
+        ..looked.map_err(|error| sqs_api_error(&error))?
     })
 }
 
 /// Returns warnings about likely queue misconfiguration, and notices about checks that could not
 /// run.
-pub(super) async fn queue_advice(queues: &Queues, source: &Source) -> (Vec<String>, Vec<String>) {
+pub(super) async fn queue_advice(
+    queues: &SqsClientCache,
+    source: &Source,
+) -> (Vec<String>, Vec<String>) {
     let Trigger::Sqs(sqs) = &source.trigger else {
         return (Vec::new(), Vec::new());
     };
     let name = &sqs.queue;
-    let problem = match tokio::time::timeout(ADVICE, read_advice(queues, sqs)).await {
+    let problem = match tokio::time::timeout(CHECK_TIMEOUT, read_advice(queues, sqs)).await {
         Ok(Ok(warnings)) => return (warnings, Vec::new()),
-        Ok(Err(error)) if error.cause == Cause::NoQueue => {
+        Ok(Err(error)) if error.cause == SqsErrorKind::NoQueue => {
             let warning = format!("queue {name} does not exist, as far as this node can tell");
             return (vec![warning], Vec::new());
         }
         Ok(Err(error)) => error.with_hint(),
-        Err(_) => format!("no answer within {ADVICE:?}"),
+        Err(_) => format!("no answer within {CHECK_TIMEOUT:?}"),
     };
     let note = format!("queue {name} was not looked at: {problem}");
     (Vec::new(), vec![note])
 }
 
-async fn read_advice(queues: &Queues, sqs: &Sqs) -> Result<Vec<String>, SqsError> {
+async fn read_advice(queues: &SqsClientCache, sqs: &Sqs) -> Result<Vec<String>, SqsError> {
     let client = &queues.clients(&inspect::location(sqs)).await.calls;
     let mut found = inspect::find(client, sqs).await?;
     if found.is_empty() {
         let text = format!("no queue has a name that starts with {}", sqs.queue);
         return Ok(vec![text]);
     }
-    found.truncate(ADVISED);
+    found.truncate(MAX_CHECKED);
     let looks = found
         .into_iter()
         .map(|queue| async move { (inspect::attributes(client, &queue).await, queue) });
     let mut warnings = Vec::new();
-    for (facts, queue) in inspect::look_at_all(looks).await {
-        warnings.extend(advice(&queue.name, &facts?, is_burying(sqs)));
+    for (facts, queue) in inspect::run_buffered(looks).await {
+        warnings.extend(advice(&queue.name, &facts?, dead_letters_directly(sqs)));
     }
     Ok(warnings)
 }
 
-fn is_burying(sqs: &Sqs) -> bool {
-    sqs.refused == Refused::DeadLetter
+fn dead_letters_directly(sqs: &Sqs) -> bool {
+    sqs.refused == RejectionPolicy::DeadLetter
 }
 
 /// Extracts the queue name from a name or URL.
@@ -274,18 +281,18 @@ fn last(queue: &str) -> &str {
     queue.rsplit('/').next().unwrap_or_default()
 }
 
-pub(super) fn refused(error: &SqsError) -> ApiError {
+pub(super) fn sqs_api_error(error: &SqsError) -> ApiError {
     let code = match error.cause {
-        Cause::NoQueue => Code::NotFound,
-        Cause::Late => Code::Timeout,
-        Cause::Refused | Cause::Unknown => Code::Invalid,
-        Cause::NoCredentials
-        | Cause::BadCredentials
-        | Cause::Denied
-        | Cause::NoRegion
-        | Cause::Unreachable
-        | Cause::Strange
-        | Cause::Busy => Code::Unavailable,
+        SqsErrorKind::NoQueue => ErrorCode::NotFound,
+        SqsErrorKind::Timeout => ErrorCode::Timeout,
+        SqsErrorKind::Refused | SqsErrorKind::Unsupported => ErrorCode::Invalid,
+        SqsErrorKind::NoCredentials
+        | SqsErrorKind::BadCredentials
+        | SqsErrorKind::Denied
+        | SqsErrorKind::NoRegion
+        | SqsErrorKind::Unreachable
+        | SqsErrorKind::InvalidResponse
+        | SqsErrorKind::Busy => ErrorCode::Unavailable,
     };
     ApiError::new(code, error.to_string()).hint(error.hint())
 }

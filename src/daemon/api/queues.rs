@@ -5,12 +5,12 @@ use std::time::Duration;
 use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as Attribute};
 use axum::extract::State;
 
-use super::queue_service::refused;
+use super::queue_service::sqs_api_error;
 use super::queue_service::{find_queue, queue_sources, queues_of};
-use super::{Answer, Context};
+use super::{ApiResult, Context};
 use crate::admin::api::{
-    List, MessageView, PEEK_BODY, PeekQuery, Peeked, PurgeQuery, Purged, QueueView, RedriveQuery,
-    Redriven, rfc3339,
+    List, MessageView, PEEK_BODY, PeekQuery, PeekResponse, PurgeQuery, PurgeResponse, QueueView,
+    RedriveQuery, RedriveResponse, rfc3339,
 };
 use crate::admin::server::{Json, Name, Query};
 use crate::base::time::Wall;
@@ -26,10 +26,13 @@ const RECEIVE: Duration = Duration::from_secs(15);
 
 /// Lists the queues that event sources read, by name.
 #[utoipa::path(get, path = "/v1/queues", responses((status = 200, body = List<QueueView>)))]
-pub(super) async fn list_queues(State(context): Context, _: Query<()>) -> Answer<List<QueueView>> {
+pub(super) async fn list_queues(
+    State(context): Context,
+    _: Query<()>,
+) -> ApiResult<List<QueueView>> {
     let (context, sources) = (&context, queue_sources(&context.catalog).into_iter());
     let looks = sources.map(|source| async move { queues_of(context, &source).await });
-    let results = inspect::look_at_all(looks).await;
+    let results = inspect::run_buffered(looks).await;
     let (views, missing): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     let mut views: Vec<QueueView> = views.into_iter().flatten().collect();
     views.sort_by(|a, b| (&a.name, &a.source).cmp(&(&b.name, &b.source)));
@@ -41,13 +44,13 @@ pub(super) async fn list_queues(State(context): Context, _: Query<()>) -> Answer
     post,
     path = "/v1/queues/{name}/peek",
     params(PeekQuery),
-    responses((status = 200, body = Peeked))
+    responses((status = 200, body = PeekResponse))
 )]
 pub(super) async fn peek_queue(
     State(context): Context,
     Name(name): Name<String>,
     Query(PeekQuery { source, dlq, limit }): Query<PeekQuery>,
-) -> Answer<Peeked> {
+) -> ApiResult<PeekResponse> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (found, redrive) = if dlq {
         (queue.dead()?.clone(), None)
@@ -58,7 +61,7 @@ pub(super) async fn peek_queue(
     let messages = tokio::time::timeout(RECEIVE, inspect::peek(&queue.client, &found, limit)).await;
     let messages = messages
         .unwrap_or_else(|_| Err(SqsError::late("ReceiveMessage", &found.name)))
-        .map_err(|error| refused(&error))?;
+        .map_err(|error| sqs_api_error(&error))?;
     let redrive = redrive.filter(|_| !messages.is_empty());
     let note = redrive.map(|redrive| {
         format!(
@@ -67,7 +70,7 @@ pub(super) async fn peek_queue(
             redrive.name()
         )
     });
-    Ok(Json(Peeked {
+    Ok(Json(PeekResponse {
         queue: found.name,
         messages: messages.iter().map(message).collect(),
         note,
@@ -81,21 +84,21 @@ pub(super) async fn peek_queue(
     post,
     path = "/v1/queues/{name}/redrive",
     params(RedriveQuery),
-    responses((status = 200, body = Redriven))
+    responses((status = 200, body = RedriveResponse))
 )]
 pub(super) async fn redrive_queue(
     State(context): Context,
     Name(name): Name<String>,
     Query(RedriveQuery { source, max }): Query<RedriveQuery>,
-) -> Answer<Redriven> {
+) -> ApiResult<RedriveResponse> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (client, dead, home) = (&queue.client, queue.dead()?, &queue.found);
     // The service's redrive only moves all messages, and fails for those dead-lettered directly by
     // the event source, which lack a source queue attribute.
     let started = match &queue.facts.redrive {
-        Some(redrive) if max.is_none() && !queue.is_buried_in => {
+        Some(redrive) if max.is_none() && !queue.has_direct_dead_letters => {
             let started = maintenance::start_move(client, dead, &redrive.target).await;
-            started.map_err(|error| refused(&error))?
+            started.map_err(|error| sqs_api_error(&error))?
         }
         _ => false,
     };
@@ -105,7 +108,7 @@ pub(super) async fn redrive_queue(
         let max = max.unwrap_or(u64::MAX);
         let moved = maintenance::move_back(client, dead, home, &queue.facts.arn, max).await;
         moved.map_err(|(count, error)| {
-            let mut error = refused(&error);
+            let mut error = sqs_api_error(&error);
             if count > 0 {
                 error.message =
                     format!("{count} messages were moved before this: {}", error.message);
@@ -115,7 +118,7 @@ pub(super) async fn redrive_queue(
     };
     let (queue, dlq) = (home.name.clone(), dead.name.clone());
     tracing::info!(queue, dlq, started, moved, "dead letters were moved back");
-    Ok(Json(Redriven {
+    Ok(Json(RedriveResponse {
         queue,
         dlq,
         started,
@@ -129,24 +132,24 @@ pub(super) async fn redrive_queue(
     post,
     path = "/v1/queues/{name}/purge",
     params(PurgeQuery),
-    responses((status = 200, body = Purged))
+    responses((status = 200, body = PurgeResponse))
 )]
 pub(super) async fn purge_queue(
     State(context): Context,
     Name(name): Name<String>,
     Query(PurgeQuery { source, dlq }): Query<PurgeQuery>,
-) -> Answer<Purged> {
+) -> ApiResult<PurgeResponse> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (found, facts) = if dlq {
-        (queue.dead()?, queue.dead_facts.as_ref())
+        (queue.dead()?, queue.dlq_attributes.as_ref())
     } else {
         (&queue.found, Some(&queue.facts))
     };
     let messages = facts.map_or(0, |facts| facts.visible);
     let purged = maintenance::purge(&queue.client, found).await;
-    purged.map_err(|error| refused(&error))?;
+    purged.map_err(|error| sqs_api_error(&error))?;
     tracing::info!(queue = found.name, messages, "a queue was emptied");
-    Ok(Json(Purged {
+    Ok(Json(PurgeResponse {
         queue: found.name.clone(),
         messages,
     }))

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context, change};
-use crate::admin::api::{ApiError, List, PutAnswer, RevisionView, RolloutView, UndoQuery};
+use super::{ApiContext, ApiResult, Context, change};
+use crate::admin::api::{ApiError, List, PutResponse, RevisionView, RolloutView, UndoQuery};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::ComponentName;
-use crate::daemon::agent::cron_store::WARM;
+use crate::daemon::agent::cron_store::PREWARM_TIMEOUT;
 use crate::registry::rollout_view;
 use crate::registry::rows::{components, revisions};
 
@@ -22,7 +22,7 @@ pub(super) async fn get_rollout(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-) -> Answer<RolloutView> {
+) -> ApiResult<RolloutView> {
     context.rollout(&name).await
 }
 
@@ -36,11 +36,11 @@ pub(super) async fn start_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-) -> Answer<RolloutView> {
+) -> ApiResult<RolloutView> {
     let view = context.rollout(&name).await?;
     let cron_store = Arc::clone(&context.cron_store);
     crate::base::telemetry::spawn("requested start", async move {
-        if let Err(problem) = cron_store.warm(&name, WARM).await {
+        if let Err(problem) = cron_store.warm(&name, PREWARM_TIMEOUT).await {
             tracing::info!(component = %name, problem, "a requested start failed");
         }
     });
@@ -57,7 +57,7 @@ pub(super) async fn list_revisions(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-) -> Answer<List<RevisionView>> {
+) -> ApiResult<List<RevisionView>> {
     let views = rollout_view::history(&context.catalog.read(), &name);
     let views = views.ok_or_else(|| context.unknown_component(&name))?;
     Ok(context.list(views))
@@ -68,26 +68,29 @@ pub(super) async fn list_revisions(
     post,
     path = "/v1/components/{name}/undo",
     params(UndoQuery),
-    responses((status = 200, body = PutAnswer))
+    responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn undo_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     Query(UndoQuery { to }): Query<UndoQuery>,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     // An unreadable revision is reported by the edit below.
-    let earlier = revisions::earlier(&context.catalog.read(), &name, to).ok();
+    let earlier = revisions::rollback_target(&context.catalog.read(), &name, to).ok();
     if let Some(earlier) =
         earlier.and_then(|(_, doc)| crate::model::Component::parse_stored(&name, &doc, &[]).ok())
     {
         context.may_put(&earlier)?;
     }
     let edit = components::undo(name.clone(), to);
-    Ok(change::answer(name.as_str(), context.edit(edit).await?))
+    Ok(change::put_response(
+        name.as_str(),
+        context.edit(edit).await?,
+    ))
 }
 
 impl ApiContext {
-    async fn rollout(&self, name: &ComponentName) -> Answer<RolloutView> {
+    async fn rollout(&self, name: &ComponentName) -> ApiResult<RolloutView> {
         let counters = super::instances::counters(self, name).await;
         let view = rollout_view::status(&self.catalog, &self.view, name, &counters);
         view.map(Json).ok_or_else(|| self.unknown_component(name))

@@ -6,9 +6,9 @@ use std::time::Duration;
 use axum::extract::State;
 
 use super::nodes::all_nodes;
-use super::{Answer, ApiContext, Context};
-use crate::admin::api::{ApiError, Code, RotationSpec, RotationView, rfc3339};
-use crate::admin::server::{Document, Json, Query};
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
+use crate::admin::server::{Json, JsonBody, Query};
 use crate::pki::keyring::GRACE;
 use crate::registry::rows::alerts::AlertRows;
 use crate::registry::rows::settings::SettingRows;
@@ -17,12 +17,12 @@ use crate::transport::token::Secret;
 
 /// Allowed grace periods: long enough for live nodes to receive the new secret, and at most a node
 /// certificate's 30-day lifetime.
-const GRACES: std::ops::RangeInclusive<Duration> =
+const GRACE_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(5)..=Duration::from_hours(30 * 24);
 
 /// Returns the progress of the latest secret rotation.
 #[utoipa::path(get, path = "/v1/rotation", responses((status = 200, body = RotationView)))]
-pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> Answer<RotationView> {
+pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> ApiResult<RotationView> {
     rotation_view(&context).await
 }
 
@@ -32,11 +32,11 @@ pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> Answe
 pub(super) async fn rotate(
     State(context): Context,
     _: Query<()>,
-    document: Document,
-) -> Answer<RotationView> {
+    document: JsonBody,
+) -> ApiResult<RotationView> {
     let RotationSpec { grace_ms } = document.read()?;
     let grace = grace_ms.map_or(GRACE, Duration::from_millis);
-    if !GRACES.contains(&grace) {
+    if !GRACE_RANGE.contains(&grace) {
         return Err(ApiError::invalid("the grace time must be 5s to 30d"));
     }
     let nodes = all_nodes(&context).await?;
@@ -48,17 +48,17 @@ pub(super) async fn rotate(
             "node {} has a version that cannot change its secret",
             old.name
         );
-        return Err(ApiError::new(Code::Conflict, message).hint("upgrade it first"));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint("upgrade it first"));
     }
-    let secret =
-        Secret::generate().map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    let secret = Secret::generate()
+        .map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string()))?;
     context
         .edit(keyring::rotate(Arc::clone(&context.catalog), secret, grace))
         .await?;
     rotation_view(&context).await
 }
 
-async fn rotation_view(context: &ApiContext) -> Answer<RotationView> {
+async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {
     let nodes = all_nodes(context).await?;
     let (key, definitions) = (&context.catalog.cluster_key, context.catalog.read());
     let keyring = key.keyring.borrow().clone();

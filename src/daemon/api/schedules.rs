@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::extract::State;
 use tokio::sync::oneshot;
 
-use super::{Answer, Context, millis, sources};
-use crate::admin::api::{ApiError, Code, List, NextQuery, NextView, RunView, rfc3339};
+use super::{ApiResult, Context, millis, sources};
+use crate::admin::api::{ApiError, ErrorCode, List, NextRunsQuery, NextRunsView, RunView, rfc3339};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::SourceName;
@@ -16,10 +16,10 @@ use crate::model::source::{Cron, Trigger};
 use crate::node::ClusterView;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::runs;
-use crate::source::cron::history::{Cause, Ended, Ledger, Run, RunId, Status};
+use crate::source::cron::history::{FinishedAttempt, Run, RunHistory, RunId, RunTrigger, Status};
 use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
 use crate::source::cron::times::ZONE_DATA;
-use crate::source::cron::{Runs, Times};
+use crate::source::cron::{FireTimes, SchedulePolicy};
 
 /// Number of upcoming times shown with a source; enough to verify its weekday and time zone.
 pub(super) const SHOWN: usize = 5;
@@ -30,7 +30,7 @@ pub(super) async fn list_runs(
     State(context): Context,
     Name(name): Name<SourceName>,
     _: Query<()>,
-) -> Answer<List<RunView>> {
+) -> ApiResult<List<RunView>> {
     let mut views = run_views(&context.catalog, &context.view, &name)?;
     views.sort_by(|a, b| {
         (&b.planned_at, &b.run, b.attempt).cmp(&(&a.planned_at, &a.run, a.attempt))
@@ -42,19 +42,19 @@ pub(super) async fn list_runs(
 #[utoipa::path(
     get,
     path = "/v1/sources/{name}/next",
-    params(NextQuery),
-    responses((status = 200, body = NextView))
+    params(NextRunsQuery),
+    responses((status = 200, body = NextRunsView))
 )]
 pub(super) async fn next_runs(
     State(context): Context,
     Name(name): Name<SourceName>,
-    Query(NextQuery { count }): Query<NextQuery>,
-) -> Answer<NextView> {
+    Query(NextRunsQuery { count }): Query<NextRunsQuery>,
+) -> ApiResult<NextRunsView> {
     let (source, cron, ledger) = find_schedule(&context.catalog, &name)?;
-    let (rules, now) = (Runs::new(&name, &cron).ok(), Clock::wall());
+    let (rules, now) = (SchedulePolicy::new(&name, &cron).ok(), Clock::wall());
     let floor = rules.as_ref().map(|rules| rules.floor(&ledger, now));
     let count = count.map_or(SHOWN, |count| count as usize);
-    Ok(Json(NextView {
+    Ok(Json(NextRunsView {
         name: name.to_string(),
         schedule: cron.expression.clone(),
         timezone: cron.timezone.clone(),
@@ -71,21 +71,27 @@ pub(super) async fn start_run(
     State(context): Context,
     Name(name): Name<SourceName>,
     _: Query<()>,
-) -> Answer<RunView> {
+) -> ApiResult<RunView> {
     let (source, ..) = find_schedule(&context.catalog, &name)?;
     if !source.enabled {
-        let error = ApiError::new(Code::Conflict, format!("event source {name} is disabled"));
+        let error = ApiError::new(
+            ErrorCode::Conflict,
+            format!("event source {name} is disabled"),
+        );
         return Err(error.hint(format!("`maelctl cron resume {name}` enables it")));
     }
     if context
         .catalog
         .read()
-        .orders
+        .overrides
         .of(&source.component)
         .is_stopped
     {
         let component = &source.component;
-        let error = ApiError::new(Code::Conflict, format!("component {component} is stopped"));
+        let error = ApiError::new(
+            ErrorCode::Conflict,
+            format!("component {component} is stopped"),
+        );
         return Err(error.hint(format!("`maelctl start {component}` starts it")));
     }
     let now = Clock::wall();
@@ -93,10 +99,10 @@ pub(super) async fn start_run(
         planned: now,
         is_manual: true,
     };
-    let run = Run::new(id, Cause::Manual, now);
+    let run = Run::new(id, RunTrigger::Manual, now);
     let (told, is_taken) = oneshot::channel();
     let requested = run.clone();
-    let act = move |ledger: &mut Ledger| {
+    let act = move |ledger: &mut RunHistory| {
         let may = may_request_run(ledger, now);
         if may {
             ledger.set(requested);
@@ -108,14 +114,14 @@ pub(super) async fn start_run(
         let message = format!(
             "too many runs of event source {name} were requested in the last {MANUAL_WAIT:?}"
         );
-        return Err(ApiError::new(Code::Conflict, message).hint("try again in a minute"));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint("try again in a minute"));
     }
     Ok(Json(open_run(&context.view, &name, &run)))
 }
 
 /// The next `count` scheduled times after `after`, with their time zone offsets.
 fn times(cron: &Cron, after: Wall, count: usize) -> Vec<String> {
-    let Ok(times) = Times::new(cron) else {
+    let Ok(times) = FireTimes::new(cron) else {
         return Vec::new();
     };
     let following = times.following(after).take(count);
@@ -131,7 +137,7 @@ pub(super) fn next_times(source: &Source, count: usize) -> Vec<String> {
 }
 
 /// The failure reason of the last finished run, if any.
-pub(super) fn problem(ledger: &Ledger) -> Option<String> {
+pub(super) fn problem(ledger: &RunHistory) -> Option<String> {
     let last = ledger
         .ended()
         .last()
@@ -154,7 +160,7 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
 fn find_schedule(
     catalog: &Catalog,
     name: &SourceName,
-) -> Result<(Arc<Source>, Cron, Ledger), ApiError> {
+) -> Result<(Arc<Source>, Cron, RunHistory), ApiError> {
     let definitions = catalog.read();
     let source = Arc::clone(&sources::source(&definitions, name)?.value);
     let Trigger::Cron(cron) = &source.trigger else {
@@ -164,7 +170,10 @@ fn find_schedule(
         );
         return Err(ApiError::invalid(message).hint("`maelctl cron ls` lists the schedules"));
     };
-    let (cron, ledger) = (cron.clone(), definitions.ledger(name).unwrap_or_default());
+    let (cron, ledger) = (
+        cron.clone(),
+        definitions.run_history(name).unwrap_or_default(),
+    );
     Ok((source, cron, ledger))
 }
 
@@ -183,7 +192,11 @@ pub(super) fn run_views(
 }
 
 /// The current run, or else the last finished one, without its output.
-pub(super) fn last_run(view: &ClusterView, name: &SourceName, ledger: &Ledger) -> Option<RunView> {
+pub(super) fn last_run(
+    view: &ClusterView,
+    name: &SourceName,
+    ledger: &RunHistory,
+) -> Option<RunView> {
     let mut open = ledger.open().iter();
     let last = match open.rfind(|run| run.held.is_some()) {
         Some(run) => open_run(view, name, run),
@@ -214,7 +227,7 @@ fn open_run(view: &ClusterView, name: &SourceName, run: &Run) -> RunView {
     }
 }
 
-fn ended_run(view: &ClusterView, name: &SourceName, ended: &Ended) -> RunView {
+fn ended_run(view: &ClusterView, name: &SourceName, ended: &FinishedAttempt) -> RunView {
     let outcome = ended.outcome.clone();
     RunView {
         run: format!("{name}/{}", ended.id()),

@@ -3,12 +3,13 @@
 use axum::extract::State;
 use axum::response::IntoResponse;
 
-use super::{Answer, ApiContext, Context, change};
+use super::{ApiContext, ApiResult, Context, change};
 use crate::admin::api::{
-    ApiError, BODY_MAX, CfgView, Change, Code, ComponentQuery, ConflictView, DeleteSettingQuery,
-    Expect, List, PutAnswer, PutSettingQuery, Removed, rfc3339,
+    ApiError, BODY_MAX, CfgView, Change, ComponentQuery, ConflictView, DeleteResponse,
+    DeleteSettingQuery, ErrorCode, List, PutResponse, PutSettingQuery, VersionPrecondition,
+    rfc3339,
 };
-use crate::admin::server::{Content, Json, Name, Query, etag};
+use crate::admin::server::{Json, LimitedBody, Name, Query, etag};
 use crate::crdt::Row;
 use crate::model::cfg::{CfgKey, CfgName, VALUE_MAX};
 use crate::registry::catalog::Catalog;
@@ -17,11 +18,14 @@ use crate::registry::rows::{Definitions, Rows as _};
 use crate::registry::secrets;
 
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
-const LISTED: usize = 1024;
+const MAX_LISTED_VALUE: usize = 1024;
 
 /// Lists the settings by name: global ones first, then per component.
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<CfgView>)))]
-pub(super) async fn list_settings(State(context): Context, _: Query<()>) -> Answer<List<CfgView>> {
+pub(super) async fn list_settings(
+    State(context): Context,
+    _: Query<()>,
+) -> ApiResult<List<CfgView>> {
     let definitions = context.catalog.read();
     let caller = super::access::Caller::current()?;
     let is_visible =
@@ -30,8 +34,9 @@ pub(super) async fn list_settings(State(context): Context, _: Query<()>) -> Answ
         .settings
         .iter()
         .filter(|(key, _)| is_visible(key));
-    let views =
-        settings.map(|(key, setting)| setting_view(&context, &definitions, &key, setting, LISTED));
+    let views = settings.map(|(key, setting)| {
+        setting_view(&context, &definitions, &key, setting, MAX_LISTED_VALUE)
+    });
     Ok(context.list(views.collect()))
 }
 
@@ -66,21 +71,21 @@ pub(super) async fn get_setting(
 #[utoipa::path(
     put,
     path = "/v1/cfg/{name}",
-    params(PutSettingQuery, Expect),
+    params(PutSettingQuery, VersionPrecondition),
     request_body(
         content = String,
         content_type = "application/octet-stream",
         description = "The value, byte for byte"
     ),
-    responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
+    responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_setting(
     State(context): Context,
     Name(name): Name<CfgName>,
     Query(query): Query<PutSettingQuery>,
-    expect: Expect,
-    Content(value): Content<BODY_MAX>,
-) -> Result<PutAnswer, ApiError> {
+    expect: VersionPrecondition,
+    LimitedBody(value): LimitedBody<BODY_MAX>,
+) -> Result<PutResponse, ApiError> {
     let key = CfgKey {
         component: query.component,
         name,
@@ -91,7 +96,7 @@ pub(super) async fn put_setting(
     } else {
         let (name, expect) = (key.name.clone(), change::expected(expect)?);
         let edited = context.edit(settings::put(key, row, expect)).await?;
-        change::answer(name.as_str(), edited)
+        change::put_response(name.as_str(), edited)
     };
     answer.warnings.extend(warning);
     Ok(answer)
@@ -101,19 +106,19 @@ pub(super) async fn put_setting(
 #[utoipa::path(
     delete,
     path = "/v1/cfg/{name}",
-    params(DeleteSettingQuery, Expect),
-    responses((status = 200, body = Removed))
+    params(DeleteSettingQuery, VersionPrecondition),
+    responses((status = 200, body = DeleteResponse))
 )]
 pub(super) async fn delete_setting(
     State(context): Context,
     Name(name): Name<CfgName>,
     Query(DeleteSettingQuery { component, force }): Query<DeleteSettingQuery>,
-    expect: Expect,
-) -> Answer<Removed> {
+    expect: VersionPrecondition,
+) -> ApiResult<DeleteResponse> {
     let settings = vec![name.to_string()];
     let edit = settings::remove(CfgKey { component, name }, force, change::expected(expect)?);
     context.edit(edit).await?;
-    Ok(Json(Removed {
+    Ok(Json(DeleteResponse {
         component: None,
         sources: Vec::new(),
         settings,
@@ -141,10 +146,10 @@ impl ApiContext {
         if !is_secret && !was_secret {
             return Ok((secrets::plain(value), None));
         }
-        let place = SettingRows::key(&key.row_name()).map_err(change::refusal)?;
+        let place = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
         let sealed = self.catalog.cluster_key.encrypt(&place, value);
         let row =
-            sealed.map_err(|error| ApiError::new(Code::Internal, format!("{key} {error}")))?;
+            sealed.map_err(|error| ApiError::new(ErrorCode::Internal, format!("{key} {error}")))?;
         let stays = || {
             format!("{key} stays a secret; to change that, remove it first with `maelctl cfg rm`")
         };
@@ -157,8 +162,8 @@ fn check_setting(
     catalog: &Catalog,
     key: &CfgKey,
     row: &Row,
-    expect: &Expect,
-) -> Result<PutAnswer, ApiError> {
+    expect: &VersionPrecondition,
+) -> Result<PutResponse, ApiError> {
     let definitions = catalog.read();
     let setting = definitions.settings.get(key);
     let current = setting.map(|setting| setting.version().to_string());
@@ -173,7 +178,7 @@ fn check_setting(
         .as_ref()
         .filter(|component| definitions.component(component).is_none());
     let absent = absent.map(|component| format!("component {component} does not exist yet"));
-    Ok(PutAnswer {
+    Ok(PutResponse {
         name: key.name.to_string(),
         version: current.unwrap_or_default(),
         changed,
@@ -190,7 +195,7 @@ fn setting_view(
     setting: &Setting,
     longest: usize,
 ) -> CfgView {
-    let value = setting.row().and_then(secrets::shown);
+    let value = setting.row().and_then(secrets::plaintext_value);
     let others: Vec<String> = setting
         .others()
         .map(|other| context.sibling(other))
@@ -219,5 +224,5 @@ fn setting_view(
 
 fn too_large(key: &CfgKey, size: usize) -> ApiError {
     let message = format!("{key} has {size} bytes; a setting can have {VALUE_MAX}");
-    ApiError::new(Code::TooLarge, message).hint("use a volume, or add the file to the image")
+    ApiError::new(ErrorCode::TooLarge, message).hint("use a volume, or add the file to the image")
 }

@@ -5,11 +5,12 @@ use axum::response::IntoResponse;
 
 use super::queue_service::queue_advice;
 use super::schedules::last_run;
-use super::{Answer, ApiContext, Context, change, pollers, schedules};
+use super::{ApiContext, ApiResult, Context, change, pollers, schedules};
 use crate::admin::api::{
-    ApiError, Expect, List, PutAnswer, PutQuery, Removed, SourceDefinition, SourceView, rfc3339,
+    ApiError, DeleteResponse, List, PutQuery, PutResponse, SourceDefinition, SourceView,
+    VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Document, Json, Name, Query, etag};
+use crate::admin::server::{Json, JsonBody, Name, Query, etag};
 use crate::base::id::SourceName;
 use crate::model::Source;
 use crate::model::component::Kind;
@@ -22,7 +23,7 @@ use crate::registry::rows::{Definitions, Entry, sources};
 pub(super) async fn list_sources(
     State(context): Context,
     _: Query<()>,
-) -> Answer<List<SourceView>> {
+) -> ApiResult<List<SourceView>> {
     let (mut unreadable, missing) = pollers::errors(&context).await;
     let (definitions, caller) = (context.catalog.read(), super::access::Caller::current()?);
     let visible = definitions
@@ -67,17 +68,17 @@ pub(super) async fn get_source(
 #[utoipa::path(
     put,
     path = "/v1/sources/{name}",
-    params(PutQuery, Expect),
+    params(PutQuery, VersionPrecondition),
     request_body(content = SourceDefinition, description = "The definition"),
-    responses((status = 200, body = PutAnswer), (status = 201, body = PutAnswer))
+    responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_source(
     State(context): Context,
     Name(name): Name<SourceName>,
     Query(PutQuery { dry_run, .. }): Query<PutQuery>,
-    expect: Expect,
-    Document(doc): Document,
-) -> Result<PutAnswer, ApiError> {
+    expect: VersionPrecondition,
+    JsonBody(doc): JsonBody,
+) -> Result<PutResponse, ApiError> {
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.may_put_source(&new)?;
@@ -88,7 +89,7 @@ pub(super) async fn put_source(
     } else {
         let expect = change::expected(expect)?;
         let edited = context.edit(sources::put(new.clone(), expect)).await?;
-        change::answer(new.name.as_str(), edited)
+        change::put_response(new.name.as_str(), edited)
     };
     answer.notes = schedules::notes(&new);
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
@@ -102,19 +103,19 @@ pub(super) async fn put_source(
 #[utoipa::path(
     delete,
     path = "/v1/sources/{name}",
-    params(Expect),
-    responses((status = 200, body = Removed))
+    params(VersionPrecondition),
+    responses((status = 200, body = DeleteResponse))
 )]
 pub(super) async fn delete_source(
     State(context): Context,
     Name(name): Name<SourceName>,
     _: Query<()>,
-    expect: Expect,
-) -> Answer<Removed> {
+    expect: VersionPrecondition,
+) -> ApiResult<DeleteResponse> {
     let sources = vec![name.to_string()];
     let expect = change::expected(expect)?;
     context.edit(sources::remove(name, expect)).await?;
-    Ok(Json(Removed {
+    Ok(Json(DeleteResponse {
         component: None,
         sources,
         settings: Vec::new(),
@@ -125,13 +126,13 @@ pub(super) async fn delete_source(
 #[utoipa::path(
     post,
     path = "/v1/sources/{name}/enable",
-    responses((status = 200, body = PutAnswer))
+    responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn enable_source(
     State(context): Context,
     Name(name): Name<SourceName>,
     _: Query<()>,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     set_enabled(&context, name, true).await
 }
 
@@ -139,13 +140,13 @@ pub(super) async fn enable_source(
 #[utoipa::path(
     post,
     path = "/v1/sources/{name}/disable",
-    responses((status = 200, body = PutAnswer))
+    responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn disable_source(
     State(context): Context,
     Name(name): Name<SourceName>,
     _: Query<()>,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     set_enabled(&context, name, false).await
 }
 
@@ -179,9 +180,12 @@ async fn set_enabled(
     context: &ApiContext,
     name: SourceName,
     enabled: bool,
-) -> Result<PutAnswer, ApiError> {
+) -> Result<PutResponse, ApiError> {
     let edit = sources::enable(name.clone(), enabled);
-    Ok(change::answer(name.as_str(), context.edit(edit).await?))
+    Ok(change::put_response(
+        name.as_str(),
+        context.edit(edit).await?,
+    ))
 }
 
 fn source_view(
@@ -191,7 +195,7 @@ fn source_view(
 ) -> SourceView {
     let source = &entry.value;
     let ledger = definitions
-        .ledger(&source.name)
+        .run_history(&source.name)
         .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
     let winner = context.catalog.shadowed_by(&source.name);
     let shadowed = winner.map(|winner| {
@@ -199,7 +203,7 @@ fn source_view(
     });
     let closed = context.tcp_problems.lock().get(&source.name).cloned();
     let component = &source.component;
-    let is_stopped = definitions.orders.of(component).is_stopped;
+    let is_stopped = definitions.overrides.of(component).is_stopped;
     SourceView {
         name: source.name.to_string(),
         version: entry.version.to_string(),

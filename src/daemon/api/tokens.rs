@@ -5,19 +5,19 @@ use std::time::Duration;
 use axum::extract::State;
 
 use super::nodes::all_nodes;
-use super::{Answer, Context, access};
-use crate::admin::api::{ApiError, ApiToken, Code, List, Role, TokenSpec, TokenView, rfc3339};
-use crate::admin::server::{Document, Json, Name, Query};
+use super::{ApiResult, Context, access};
+use crate::admin::api::{ApiError, ApiToken, ErrorCode, List, Role, TokenSpec, TokenView, rfc3339};
+use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::check_name;
 use crate::daemon::config::host_port;
 use crate::daemon::monitor::event_log::AUTHOR;
-use crate::registry::rows::tokens::{self, Grant};
+use crate::registry::rows::tokens::{self, TokenGrant};
 use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
 
 /// Allowed token lifetimes.
-const LIVES: std::ops::RangeInclusive<Duration> =
+const LIFETIME_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_hours(10 * 365 * 24);
 
 /// Maximum name patterns per token.
@@ -26,7 +26,10 @@ const ADDRESSES_MAX: usize = 5;
 
 /// Lists the tokens by name.
 #[utoipa::path(get, path = "/v1/tokens", responses((status = 200, body = List<TokenView>)))]
-pub(super) async fn list_tokens(State(context): Context, _: Query<()>) -> Answer<List<TokenView>> {
+pub(super) async fn list_tokens(
+    State(context): Context,
+    _: Query<()>,
+) -> ApiResult<List<TokenView>> {
     let definitions = context.catalog.read();
     Ok(context.list(
         definitions
@@ -44,8 +47,8 @@ pub(super) async fn create_token(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
-    document: Document,
-) -> Answer<TokenView> {
+    document: JsonBody,
+) -> ApiResult<TokenView> {
     let spec: TokenSpec = document.read()?;
     check(&name, &spec)?;
     let mut addresses = spec.addresses;
@@ -58,7 +61,8 @@ pub(super) async fn create_token(
                 .take(ADDRESSES_MAX),
         );
     }
-    let internal = |error: &dyn std::fmt::Display| ApiError::new(Code::Internal, error.to_string());
+    let internal =
+        |error: &dyn std::fmt::Display| ApiError::new(ErrorCode::Internal, error.to_string());
     let newest = Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
     let token = ApiToken {
         secret: *Secret::generate()
@@ -70,7 +74,7 @@ pub(super) async fn create_token(
         addresses,
     };
     let created = Clock::wall();
-    let grant = Grant {
+    let grant = TokenGrant {
         hash: access::hash(&token.secret),
         role: spec.role,
         only: spec.only,
@@ -94,7 +98,7 @@ pub(super) async fn revoke_token(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
-) -> Answer<TokenView> {
+) -> ApiResult<TokenView> {
     let view = {
         let all = &context.catalog.read().tokens;
         all.0.get(&name).map(|grant| TokenView {
@@ -120,7 +124,7 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
         )
     } else if spec.role == Role::Admin && !spec.only.is_empty() {
         "only: an admin can reach all names anyway; use the role deploy or view".to_owned()
-    } else if !LIVES.contains(&Duration::from_millis(spec.valid_ms)) {
+    } else if !LIFETIME_RANGE.contains(&Duration::from_millis(spec.valid_ms)) {
         "a token is valid for 1s to 3650d".to_owned()
     } else if spec.addresses.len() > ADDRESSES_MAX
         || spec
@@ -135,7 +139,7 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     Err(ApiError::invalid(problem))
 }
 
-fn view(name: &str, grant: &Grant) -> TokenView {
+fn view(name: &str, grant: &TokenGrant) -> TokenView {
     TokenView {
         name: name.to_owned(),
         role: grant.role,

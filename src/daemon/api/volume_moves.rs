@@ -4,11 +4,11 @@
 use axum::extract::State;
 
 use super::nodes::find_node;
-use super::{Answer, Context};
-use crate::admin::api::{ApiError, Code, MoveQuery, MoveView};
+use super::{ApiResult, Context};
+use crate::admin::api::{ApiError, ErrorCode, MoveQuery, MoveView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
-use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::rpc::volume_moves::{GetMove, StartMove, movable, move_view};
 use crate::registry::catalog::Catalog;
 
@@ -25,7 +25,7 @@ pub(super) async fn move_volume(
     State(context): Context,
     Name(name): Name<String>,
     Query(query): Query<MoveQuery>,
-) -> Answer<MoveView> {
+) -> ApiResult<MoveView> {
     let node = query.node.parse();
     let node = node.map_err(|error| ApiError::invalid(format!("node: {error}")))?;
     let (target, _) = find_node(&context, &node).await?;
@@ -35,7 +35,15 @@ pub(super) async fn move_volume(
     let is_alive = context.cluster.live_nodes().contains(&from);
     let started = context.cluster.call(from, &StartMove { volume, to }).await;
     started
-        .map_err(|_| unanswered(&context.catalog, &context.homes, &name, from, is_alive))?
+        .map_err(|_| {
+            unanswered(
+                &context.catalog,
+                &context.node_bindings,
+                &name,
+                from,
+                is_alive,
+            )
+        })?
         .map(Json)
 }
 
@@ -45,7 +53,7 @@ pub(super) async fn get_move(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
-) -> Answer<MoveView> {
+) -> ApiResult<MoveView> {
     let last = context.catalog.read().volume_moves.get(&name).cloned();
     // Only the source node tracks transfer progress.
     if let Some(last) = last
@@ -58,30 +66,35 @@ pub(super) async fn get_move(
         return Ok(Json(view));
     }
     let view = move_view(&context, &name).map(Json);
-    view.ok_or_else(|| ApiError::new(Code::NotFound, format!("volume {name} was never moved")))
+    view.ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::NotFound,
+            format!("volume {name} was never moved"),
+        )
+    })
 }
 
 fn unanswered(
     catalog: &Catalog,
-    homes: &HomeFinder,
+    node_bindings: &BindingResolver,
     volume: &str,
     node: NodeId,
     is_alive: bool,
 ) -> ApiError {
-    let home = catalog.read().homes.having(volume).next();
-    let name = home.map(|(_, home)| homes.with(|places| places.name_of(&home)));
+    let home = catalog.read().node_bindings.having(volume).next();
+    let name = home.map(|(_, home)| node_bindings.with(|places| places.name_of(&home)));
     let name = name.unwrap_or_else(|| node.to_string());
-    let (code, what, hint) = if homes.removed.borrow().contains(&node) {
+    let (code, what, hint) = if node_bindings.removed.borrow().contains(&node) {
         let hint = "let its machine join again, or restore the volume on another node and run \
                     `maelctl comp set NAME --constraint node=OTHER`";
-        (Code::Conflict, "was removed", hint)
+        (ErrorCode::Conflict, "was removed", hint)
     } else if is_alive {
         let hint = "the same command shows whether the move has begun";
         let what = "does not answer";
-        (Code::Timeout, what, hint)
+        (ErrorCode::Timeout, what, hint)
     } else {
         let hint = "only that node has the data; start it again";
-        (Code::Unavailable, "is down", hint)
+        (ErrorCode::Unavailable, "is down", hint)
     };
     let message = format!("volume {volume} is on node {name}, which {what}");
     ApiError::new(code, message).hint(hint)

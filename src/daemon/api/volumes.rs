@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 
-use super::{Answer, ApiContext, Context};
-use crate::admin::api::{ApiError, Code, InstanceView, List, VolumeQuery, VolumeView};
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{ApiError, ErrorCode, InstanceView, List, VolumeQuery, VolumeView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
@@ -20,14 +20,14 @@ use crate::registry::rows::{image_volumes, volume_claims};
 
 /// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
-const UNUSED_CHECK: Duration = Duration::from_millis(200);
+const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Lists the volumes on all nodes.
 #[utoipa::path(get, path = "/v1/volumes", responses((status = 200, body = List<VolumeView>)))]
 pub(super) async fn list_volumes(
     State(context): Context,
     _: Query<()>,
-) -> Answer<List<VolumeView>> {
+) -> ApiResult<List<VolumeView>> {
     let (volumes, missing) = gather(&context.cluster).await;
     Ok(context.partial_list(volumes, &missing))
 }
@@ -44,16 +44,16 @@ pub(super) async fn remove_volume(
     State(context): Context,
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
-) -> Answer<VolumeView> {
+) -> ApiResult<VolumeView> {
     let (volume, others, missing_nodes) = find_volume(&context, &name, &query).await?;
     let existing = |name: &String| {
         let name = name.parse().ok()?;
         context.catalog.read().component(&name).map(|_| name)
     };
     let last = context.catalog.read().volume_moves.get(&name).cloned();
-    if volume.moving || last.as_ref().is_some_and(|last| last.is_under_way()) {
+    if volume.moving || last.as_ref().is_some_and(|last| last.is_in_progress()) {
         let message = format!("volume {name} is being moved");
-        return Err(ApiError::new(Code::Conflict, message));
+        return Err(ApiError::new(ErrorCode::Conflict, message));
     }
     let user = volume.components.iter().find_map(existing);
     if volume.recreated && user.is_some() {
@@ -62,12 +62,12 @@ pub(super) async fn remove_volume(
             "`maelctl volume accept {name} --on {}` uses it as it is",
             volume.node
         );
-        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
         let message = format!("component {user} keeps its data in volume {name}");
         let hint = format!("`maelctl comp rm {user}` first, if the data is not needed any more");
-        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     let mut copies = others.iter().filter(|other| other.name == name);
     let is_last = !volume.stale && copies.clone().next().is_none();
@@ -81,7 +81,7 @@ pub(super) async fn remove_volume(
         let hint = format!(
             "run `maelctl volume accept {name} --on {node}` after restoring it there, or to continue without its data"
         );
-        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     if volume.missing && !volume.recreated {
         // Do not touch the container engine: the operator may have restored the volume in the
@@ -93,7 +93,7 @@ pub(super) async fn remove_volume(
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
         let message = format!("node {} has an old copy of volume {name}", old.node);
         let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
-        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     // The checks above compare old copies with the current one, so the other side must have responded.
     let has_counterpart = |node: &NodeId| {
@@ -119,7 +119,7 @@ pub(super) async fn remove_volume(
     });
     removal.await.unwrap_or_else(|_| {
         let message = "the removal failed, see the log of maelstromd";
-        Err(ApiError::new(Code::Internal, message))
+        Err(ApiError::new(ErrorCode::Internal, message))
     })
 }
 
@@ -134,12 +134,12 @@ pub(super) async fn accept_volume(
     State(context): Context,
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
-) -> Answer<VolumeView> {
+) -> ApiResult<VolumeView> {
     let (volume, ..) = find_volume(&context, &name, &query).await?;
     if volume.stale {
         let message = format!("volume {name} on node {} is an old copy", volume.node);
         let hint = "restore the volume on its current node from this copy, and accept it there";
-        return Err(ApiError::new(Code::Conflict, message).hint(hint));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     if volume.missing {
         let accept = volume_claims::accept(node_of(&volume)?, name);
@@ -161,7 +161,7 @@ async fn gather(cluster: &Cluster) -> (Vec<VolumeView>, BTreeSet<NodeId>) {
 
 fn not_removed(volume: &VolumeView, why: &str) -> ApiError {
     let message = format!("volume {} was not removed: {why}", volume.name);
-    ApiError::new(Code::Conflict, message)
+    ApiError::new(ErrorCode::Conflict, message)
 }
 
 fn removal_failed(volume: &VolumeView, error: &RpcError) -> ApiError {
@@ -177,7 +177,7 @@ fn node_of(volume: &VolumeView) -> Result<NodeId, ApiError> {
     volume
         .node_id
         .parse()
-        .map_err(|_| ApiError::new(Code::Internal, message))
+        .map_err(|_| ApiError::new(ErrorCode::Internal, message))
 }
 
 impl ApiContext {
@@ -217,7 +217,9 @@ async fn find_volume(
     if let Some(other) = found.pop() {
         let (one, other) = (volume.node, other.node);
         let message = format!("nodes {other} and {one} both have a volume {name}");
-        return Err(ApiError::new(Code::Conflict, message).hint("say which one with `--on NODE`"));
+        return Err(
+            ApiError::new(ErrorCode::Conflict, message).hint("say which one with `--on NODE`")
+        );
     }
     Ok((volume, others, missing))
 }
@@ -237,7 +239,7 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
             (Ok(Some(user)), true) => {
                 let message = format!("instance {} still uses volume {}", user.id, volume.name);
                 let hint = "try again when `maelctl ps` no longer shows the instance";
-                return Err(ApiError::new(Code::Conflict, message).hint(hint));
+                return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
             (Err(error), true) => return Err(removal_failed(volume, &error)),
             // Let Docker reject the removal: its error names the container.
@@ -250,7 +252,7 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
             }
             (_, false) => {}
         }
-        tokio::time::sleep(UNUSED_CHECK).await;
+        tokio::time::sleep(UNUSED_POLL_INTERVAL).await;
     }
 }
 

@@ -25,10 +25,10 @@ use tokio::sync::watch;
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Initial backoff; doubles after each failure.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum backoff, so that a recovered seed is found within a minute.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum dials per round, so that a long list of dead peers does not flood the network.
 const SEEDS_PER_ROUND: usize = 4;
@@ -50,7 +50,7 @@ pub(crate) struct Discovery {
 #[derive(Debug)]
 struct Seed {
     next: Mono,
-    pause: Duration,
+    backoff: Duration,
     /// ID of the node last reached through this seed, or 0.
     found: Arc<AtomicU64>,
 }
@@ -59,7 +59,7 @@ impl Default for Seed {
     fn default() -> Self {
         Self {
             next: Mono(0),
-            pause: PAUSE_MIN,
+            backoff: BACKOFF_MIN,
             found: Arc::default(),
         }
     }
@@ -146,12 +146,12 @@ impl Discovery {
             .chain(places)
             .filter(|(at, _, seed)| seed.next <= now && !is_alive(*at, seed));
         for (at, given, seed) in due.take(SEEDS_PER_ROUND) {
-            let pause = if is_alone { seed.pause } else { PAUSE_MAX };
+            let backoff = if is_alone { seed.backoff } else { BACKOFF_MAX };
             // Jitter of up to half the backoff, so that nodes started together do not dial in
             // lockstep.
-            let jitter = rng.below(u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX) / 2 + 1);
-            seed.next = now.after(DIAL_TIMEOUT + pause + Duration::from_nanos(jitter));
-            seed.pause = (pause * 2).min(PAUSE_MAX);
+            let jitter = rng.below(u64::try_from(backoff.as_nanos()).unwrap_or(u64::MAX) / 2 + 1);
+            seed.next = now.after(DIAL_TIMEOUT + backoff + Duration::from_nanos(jitter));
+            seed.backoff = (backoff * 2).min(BACKOFF_MAX);
             let text = given
                 .cloned()
                 .or_else(|| Some(at?.to_string()))
@@ -168,7 +168,7 @@ impl Discovery {
         if !is_alone {
             self.addresses
                 .values_mut()
-                .for_each(|seed| seed.pause = PAUSE_MIN);
+                .for_each(|seed| seed.backoff = BACKOFF_MIN);
         }
     }
 }
@@ -203,12 +203,12 @@ async fn dial(
         match transport.dial(address, DIAL_TIMEOUT).await {
             Ok(peer) => return Some(peer.hello.node),
             // This node was removed. Continuing would run the cluster's jobs twice.
-            Err(DialError::BannedHere) => {
+            Err(DialError::BannedLocally) => {
                 fatal.send_replace(Some(super::REMOVED.to_owned()));
                 return None;
             }
             // Dialing ourselves is expected when all hosts share one seed list.
-            Err(DialError::Myself) => {}
+            Err(DialError::SelfConnection) => {}
             Err(error) => log_failure(given, text, &error.to_string()),
         }
     }

@@ -12,10 +12,10 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::base::wire;
 use crate::crdt::Kind;
 use crate::pki::keyring::{Generation, Keyring};
-use crate::registry::store::{Loaded, Store, StoreError};
+use crate::registry::store::{LoadedState, Store, StoreError};
 use crate::transport::join::JoinError;
 use crate::transport::token::{Secret, Token};
-use crate::transport::trust::{Trust, TrustError};
+use crate::transport::trust::{TlsIdentity, TrustError};
 
 /// Metadata key for the cluster secret.
 pub(crate) const SECRET: &str = "secret";
@@ -76,7 +76,7 @@ pub(crate) fn stored(store: &mut Store) -> Result<Option<Secret>, IdentityError>
         let damaged = |bytes: Vec<u8>| IdentityError::Damaged(format!("{} bytes", bytes.len()));
         bytes.try_into().map(Secret::from_bytes).map_err(damaged)
     };
-    store.note(SECRET)?.map(parse).transpose()
+    store.metadata(SECRET)?.map(parse).transpose()
 }
 
 /// Derives a node's TLS certificates from the keyring.
@@ -87,19 +87,19 @@ pub(crate) fn trust(
     cluster: ClusterId,
     keyring: &Keyring,
     node: NodeId,
-) -> Result<Trust, TrustError> {
+) -> Result<TlsIdentity, TrustError> {
     let secrets =
         |all: &[Generation]| Vec::from_iter(all.iter().map(|one| Secret::from_bytes(one.secret)));
     let mut live = secrets(keyring.live());
     live.pop();
     let newest = Secret::from_bytes(keyring.newest().secret);
-    Trust::new(cluster, &newest, node, Clock::wall())?
+    TlsIdentity::new(cluster, &newest, node, Clock::wall())?
         .with_earlier(&live, &secrets(keyring.ended()))
 }
 
 /// Whether the node loses nothing by joining another cluster: it never had a peer, and has no registry
 /// rows except the TLS keys that it generates by itself.
-pub(crate) fn is_unused(store: &mut Store, loaded: &Loaded) -> Result<bool, StoreError> {
+pub(crate) fn is_unused(store: &mut Store, loaded: &LoadedState) -> Result<bool, StoreError> {
     let is_empty = loaded
         .registers
         .iter()
@@ -111,9 +111,9 @@ pub(crate) fn is_unused(store: &mut Store, loaded: &Loaded) -> Result<bool, Stor
 ///
 /// # Errors
 /// The token and the data directory belong to different clusters, or disk I/O fails.
-pub(crate) fn settle(
+pub(crate) fn resolve_secret(
     store: &mut Store,
-    loaded: &mut Loaded,
+    loaded: &mut LoadedState,
     token: Option<&Token>,
     has_seeds: bool,
 ) -> Result<Secret, IdentityError> {
@@ -145,7 +145,7 @@ pub(crate) fn settle(
             Secret::generate().map_err(|error| IdentityError::Random(error.to_string()))?
         }
     };
-    store.set_note(SECRET, Some(secret.as_bytes()))?;
+    store.set_metadata(SECRET, Some(secret.as_bytes()))?;
     Ok(secret)
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn read<T: DeserializeOwned + Default>(
     store: &mut Store,
     name: &str,
 ) -> Result<T, StoreError> {
-    let note = store.note(name)?.unwrap_or_default();
+    let note = store.metadata(name)?.unwrap_or_default();
     Ok(wire::decode::<T, { 1 << 20 }>(&note).unwrap_or_default())
 }
 

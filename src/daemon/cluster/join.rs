@@ -25,12 +25,12 @@ const JOINED: &str = "joined";
 
 /// Total time to retry the seeds. The node then exits with a visible error, and the service manager
 /// restarts it.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
 
 /// Timeout and poll interval for a running node to reload.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
-const RELOAD_CHECK: Duration = Duration::from_millis(50);
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Redeems the token, trying the addresses in `more` and in the token until one responds.
 pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
@@ -60,10 +60,10 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
                 tracing::warn!("no seed has answered. {NEEDS_MEMBER}");
             }
             failures += 1;
-            tokio::time::sleep(PAUSES.pause(failures, fastrand::u64(..))).await;
+            tokio::time::sleep(RETRY_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
     };
-    let answer = tokio::time::timeout(PATIENCE, ask).await;
+    let answer = tokio::time::timeout(JOIN_TIMEOUT, ask).await;
     let secret = answer.map_err(|_| IdentityError::NoMember(problem))??;
     Ok(Token {
         cluster: token.cluster,
@@ -125,7 +125,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         }
         let taken = async {
             while joined(data_dir).is_some() {
-                tokio::time::sleep(RELOAD_CHECK).await;
+                tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
             }
         };
         let late = |_| {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::base::atomic_file::{self, Durability};
 use crate::base::clock;
 use crate::daemon::DaemonError;
-use crate::transport::join::{JoinToken, Ticket};
+use crate::transport::join::{JoinTicket, JoinToken};
 use crate::transport::token::{Secret, Token};
 
 /// The file in the data directory that holds the newest secret. Only its owner can read it.
@@ -28,7 +28,7 @@ pub fn token(
     is_single_use: bool,
 ) -> Result<JoinToken, DaemonError> {
     let io = DaemonError::io("make a join token");
-    let ticket = Ticket::new(
+    let ticket = JoinTicket::new(
         clock::seed().map_err(&io)?,
         clock::Clock::wall(),
         life,

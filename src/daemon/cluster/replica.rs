@@ -17,10 +17,10 @@ use crate::registry::secrets::ClusterKey;
 use crate::registry::writer::RegistryWriter;
 
 /// Maximum time a joining node waits for the initial registry sync before it starts serving.
-const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Poll interval for the initial registry sync.
-const COPY_CHECK: Duration = Duration::from_millis(10);
+const INITIAL_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The running registry.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng
 impl Registry {
     /// Waits for the initial sync from a peer. Without the event sources, this node would respond
     /// with 404.
-    pub(crate) async fn first_copy(&self, cluster: &Cluster) {
+    pub(crate) async fn wait_for_initial_sync(&self, cluster: &Cluster) {
         let copied = async {
             loop {
                 let peers = cluster.transport.connections().into_iter();
@@ -66,10 +66,13 @@ impl Registry {
                 if lags.await.iter().any(|lag| lag.is_heard) {
                     return;
                 }
-                tokio::time::sleep(COPY_CHECK).await;
+                tokio::time::sleep(INITIAL_SYNC_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(COPY_TIMEOUT, copied).await.is_err() {
+        if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, copied)
+            .await
+            .is_err()
+        {
             tracing::warn!("serving without all definitions: other nodes have not sent them yet");
         }
     }

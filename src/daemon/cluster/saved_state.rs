@@ -11,13 +11,15 @@ use crate::crdt::Registry;
 use crate::crdt::replica::SyncState;
 use crate::daemon::DaemonError;
 use crate::daemon::cluster::identity::IdentityError;
-use crate::daemon::cluster::{ADDRESS, KNOWN, NAMES, PEERS, copied, identity, join, join_token};
+use crate::daemon::cluster::{
+    ADDRESS, KNOWN, NAMES, PEERS, clone_marker, identity, join, join_token,
+};
 use crate::daemon::config::Config;
 use crate::node::KnownNodes;
 use crate::pki::keyring::{self, Keyring};
 use crate::registry::rows::keyring::generations;
 use crate::registry::store::{SYNCED, Store, StoreError};
-use crate::runtime::reserve::Reserve;
+use crate::runtime::ballast::BallastFile;
 use crate::transport::join::AnyToken;
 use crate::transport::token::{Secret, Token};
 
@@ -52,11 +54,11 @@ impl SavedState {
     pub(crate) async fn open(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
         let dir = &config.data_dir;
         let mut original = None;
-        if copied::check_note(dir, config.new_id)? {
+        if clone_marker::check_marker(dir, config.new_id)? {
             let opened = Store::open(dir, 0, Clock::wall());
             original = opened.ok().map(|(_, loaded)| loaded.node);
-            let kept = Store::put_aside(dir, "copied", Clock::wall())?;
-            copied::remove_note(dir)
+            let kept = Store::quarantine_database(dir, "copied", Clock::wall())?;
+            clone_marker::remove_marker(dir)
                 .map_err(DaemonError::io(format!("write to {}", dir.display())))?;
             tracing::warn!(
                 kept = %kept.display(),
@@ -65,7 +67,7 @@ impl SavedState {
             );
         }
         let damage = match Self::read(config, rng).await {
-            Err(error) if is_damage(&error) && join_token::last_cluster(dir).is_some() => error,
+            Err(error) if is_corruption(&error) && join_token::last_cluster(dir).is_some() => error,
             Ok(mut opened) => {
                 // Cloned volumes must not be mistaken for the original node's volumes.
                 if let Some(original) = original {
@@ -75,7 +77,7 @@ impl SavedState {
             }
             failed => return failed,
         };
-        let kept = Store::put_aside(dir, "damaged", Clock::wall())?;
+        let kept = Store::quarantine_database(dir, "damaged", Clock::wall())?;
         tracing::error!(
             kept = %kept.display(), %damage,
             "the registry is damaged and was put aside"
@@ -97,7 +99,7 @@ impl SavedState {
     async fn read(config: &Config, rng: &mut Rng) -> Result<Self, DaemonError> {
         let (data_dir, seed) = (config.data_dir.clone(), rng.next_u64());
         let opened = tokio::task::spawn_blocking(move || {
-            Reserve::new(&data_dir).give_up_if_full();
+            BallastFile::new(&data_dir).release_if_full();
             Store::open(&data_dir, seed, Clock::wall())
         })
         .await;
@@ -133,8 +135,8 @@ impl SavedState {
         let token = token.as_ref();
         let mut seeds = config.join.clone();
         seeds.extend(token.iter().flat_map(|token| token.seeds.iter().cloned()));
-        let secret = identity::settle(&mut store, &mut loaded, token, !seeds.is_empty())?;
-        let synced = match store.note(SYNCED)? {
+        let secret = identity::resolve_secret(&mut store, &mut loaded, token, !seeds.is_empty())?;
+        let synced = match store.metadata(SYNCED)? {
             Some(bytes) => SyncState::decode(&bytes).map_err(|error| StoreError::Damaged {
                 path: config.data_dir.clone(),
                 why: error.to_string(),
@@ -173,7 +175,7 @@ async fn token(
     let is_free = is_unused || stored.is_none();
     match join::joined(&config.data_dir) {
         Some(token) if token.cluster == own || is_free => {
-            store.set_note(identity::SECRET, Some(token.secret.as_bytes()))?;
+            store.set_metadata(identity::SECRET, Some(token.secret.as_bytes()))?;
             return Ok(Some(token));
         }
         // Stay in the current cluster.
@@ -209,7 +211,7 @@ async fn token(
 }
 
 /// Whether the error indicates a corrupt registry rather than a disk or configuration problem.
-fn is_damage(error: &DaemonError) -> bool {
+fn is_corruption(error: &DaemonError) -> bool {
     matches!(
         error,
         DaemonError::Store(StoreError::Damaged { .. })

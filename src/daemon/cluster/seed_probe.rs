@@ -18,15 +18,15 @@ use crate::transport::{DialError, Transport};
 
 /// Backoff between probe rounds. Short, because the cluster is unavailable until the last seed is
 /// found.
-const PAUSES: Backoff = Backoff::new(std::time::Duration::from_millis(250), DIAL_TIMEOUT);
+const PROBE_BACKOFF: Backoff = Backoff::new(std::time::Duration::from_millis(250), DIAL_TIMEOUT);
 
 /// The nodes behind each seed; `None` if any of them does not respond.
-type Round = BTreeMap<String, Option<BTreeSet<NodeId>>>;
+type ProbeResults = BTreeMap<String, Option<BTreeSet<NodeId>>>;
 
 #[derive(Debug)]
 pub(crate) struct SeedProbe {
-    last: Round,
-    running: Option<oneshot::Receiver<Round>>,
+    last: ProbeResults,
+    running: Option<oneshot::Receiver<ProbeResults>>,
     rounds: u32,
     next: Mono,
 }
@@ -55,7 +55,7 @@ impl SeedProbe {
         }
         if self.running.is_none() && self.next <= now {
             self.rounds = self.rounds.saturating_add(1);
-            self.next = now.after(PAUSES.pause(self.rounds, fastrand::u64(..)));
+            self.next = now.after(PROBE_BACKOFF.pause(self.rounds, fastrand::u64(..)));
             let me = *membership.me();
             let live = membership.live_members().map(|member| member.peer);
             let live = live
@@ -105,7 +105,7 @@ async fn identify(
         }
         match transport.dial(address, DIAL_TIMEOUT).await {
             Ok(peer) => Some(peer.hello.node),
-            Err(error) => (error == DialError::Myself).then_some(me),
+            Err(error) => (error == DialError::SelfConnection).then_some(me),
         }
     };
     for family in [v4, v6] {

@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 
 use super::saved_state::SavedState;
-use super::{ADDRESS, Cluster, Discovery, Members, copied, identity, join, join_token};
+use super::{ADDRESS, Cluster, Discovery, Members, clone_marker, identity, join, join_token};
 use crate::base::clock::Clock;
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
@@ -20,23 +20,23 @@ use crate::daemon::rpc::server::{RequestQueue, Requests};
 use crate::gossip::Peer;
 use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};
-use crate::transport::{DialError, Hello, Incoming, Transport};
+use crate::transport::{DialError, Hello, Transport, TransportEvent};
 
 /// Time a rejected node waits for its connections to close.
-const GOODBYE: Duration = Duration::from_millis(100);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Response timeout: a handshake with one retransmission, plus one second. Only reached if no peer
 /// responds at startup.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of peers queried. One response suffices, and most peers are usually up.
-const ASKED_MAX: usize = 16;
+const QUERIED_PEERS_MAX: usize = 16;
 
 /// Inputs the node task needs to discover and join the cluster.
-pub(crate) struct Joining {
+pub(crate) struct JoinContext {
     /// This node's membership identity.
     pub(crate) me: Peer,
-    pub(crate) incoming: mpsc::Receiver<Incoming>,
+    pub(crate) incoming: mpsc::Receiver<TransportEvent>,
     pub(crate) discovery: Discovery,
     pub(crate) has_peers: bool,
     /// Whether this node joins an existing cluster with an empty registry.
@@ -55,7 +55,7 @@ pub(crate) async fn start(
     http: SocketAddr,
     socket: UdpSocket,
     rng: Rng,
-) -> Result<(Cluster, Joining, Requests), DaemonError> {
+) -> Result<(Cluster, JoinContext, Requests), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
     check_with_peers(config, saved, &transport, me.address).await?;
     // Keep a host name unresolved, because its address can change.
@@ -74,7 +74,7 @@ pub(crate) async fn start(
     // The first node of a cluster may be given its own address as the only seed.
     let is_first = !seeds.is_empty() && seeds.iter().all(|seed| *seed == own_seed);
     let fatal = watch::Sender::new(None);
-    let joining = Joining {
+    let joining = JoinContext {
         me,
         incoming,
         has_peers: !seeds.is_empty() || !last_peers.is_empty(),
@@ -111,50 +111,54 @@ async fn check_with_peers(
     address: SocketAddr,
 ) -> Result<(), DaemonError> {
     let last_own = saved.last_own.filter(|last| *last != address);
-    if let Some((by, why)) = refusal(transport, last_own, &saved.last_peers).await {
-        transport.goodbye(GOODBYE).await;
-        if why == DialError::SecretEnded {
-            return Err(DaemonError::SecretEnded { by });
+    if let Some((by, why)) = find_rejection(transport, last_own, &saved.last_peers).await {
+        transport.goodbye(CLOSE_TIMEOUT).await;
+        if why == DialError::SecretExpired {
+            return Err(DaemonError::SecretExpired { by });
         }
         // Free the port for the next attempt under a new node ID.
         let _ = transport.release_port();
         // The token lets this node rejoin under a new ID, through the peer that rejected it.
         let doing = format!("write to {}", config.data_dir.display());
         write_token(config, saved, by.to_string()).map_err(DaemonError::io(doing))?;
-        return Err(copied::note(&config.data_dir, by, &saved.last_peers));
+        return Err(clone_marker::write_marker(
+            &config.data_dir,
+            by,
+            &saved.last_peers,
+        ));
     }
     if saved.last_own != Some(address) && saved.disk_works {
         // The stored address is needed to detect a clone of a single-node cluster.
         let bytes = crate::base::wire::encode(&Some(address)).unwrap_or_default();
-        saved.store.set_note(ADDRESS, Some(&bytes))?;
+        saved.store.set_metadata(ADDRESS, Some(&bytes))?;
     }
     Ok(())
 }
 
 /// Checks whether peers accept this process. On rejection, returns the peer's address and
-/// [`DialError::Copied`] or [`DialError::SecretEnded`].
+/// [`DialError::DuplicateNodeId`] or [`DialError::SecretExpired`].
 ///
 /// `last_own` is this node's previous address, if it changed. A clone's original may still be
 /// running there, even in a single-node cluster.
-async fn refusal(
+async fn find_rejection(
     transport: &Transport,
     last_own: Option<SocketAddr>,
     peers: &[SocketAddr],
 ) -> Option<(SocketAddr, DialError)> {
-    let peers = &peers[..peers.len().min(ASKED_MAX)];
+    let peers = &peers[..peers.len().min(QUERIED_PEERS_MAX)];
     let places = peers.iter().map(|peer| (*peer, true));
     let mut asked: FuturesUnordered<_> = places
         .chain(last_own.map(|place| (place, false)))
         .map(async |(place, is_peer)| {
-            let answer = transport.introduce(place, ANSWER_TIMEOUT).await;
+            let answer = transport.introduce(place, RESPONSE_TIMEOUT).await;
             (place, is_peer, answer)
         })
         .collect();
     let (mut refusal, mut may_accept) = (None, peers.len());
     while let Some((place, is_peer, answer)) = asked.next().await {
         match answer {
-            Err(why @ DialError::Copied) => return Some((place, why)),
-            Err(why @ DialError::SecretEnded) if is_peer => {
+            Err(why @ DialError::DuplicateNodeId) => return Some((place, why)),
+            Err(why @ DialError::SecretExpired) if is_peer => {
                 (refusal, may_accept) = (Some((place, why)), may_accept - 1);
                 // The remaining responses cannot change the outcome.
                 if keyring::must_stop(may_accept, peers.len()) {
@@ -174,7 +178,7 @@ fn start_transport(
     saved: &SavedState,
     http: SocketAddr,
     socket: UdpSocket,
-) -> Result<(Transport, mpsc::Receiver<Incoming>, Peer), DaemonError> {
+) -> Result<(Transport, mpsc::Receiver<TransportEvent>, Peer), DaemonError> {
     let trust = identity::trust(saved.cluster, &saved.keyring(), saved.node);
     let trust = trust.map_err(|error| DaemonError::peer(config.peer, error))?;
     // Peers can use the HTTP listener only if it listens on the address at which they reach this

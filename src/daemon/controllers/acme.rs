@@ -11,12 +11,12 @@ use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::time::{Backoff, Now};
 use crate::daemon::agent::Services;
-use crate::daemon::config::{Acme, Config};
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::config::{AcmeConfig, Config};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::node::ClusterView;
 use crate::node::status::NodeInfo;
-use crate::pki::certificates::{self, Fault, Outcome, Step, TICKET_PERIOD};
+use crate::pki::certificates::{self, AcmeAction, OrderErrorKind, Outcome, TICKET_PERIOD};
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
 use crate::registry::catalog::Catalog;
@@ -29,13 +29,13 @@ mod client;
 mod precheck;
 
 /// Poll interval for certificate records.
-const TURN: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for one ACME step. The order can be resumed afterwards.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Backoff after failing to persist a result, since the record's own retry time was not updated.
-const UNSAVED: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(1800));
+const SAVE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(1800));
 
 /// The node that orders certificates, if any has a CA configured.
 pub(crate) fn leader(view: &ClusterView, now: Now) -> Option<NodeId> {
@@ -55,7 +55,7 @@ pub(super) struct AcmeController {
     view: Arc<ClusterView>,
     clock: Clock,
     /// Without a CA, only the session ticket keys are rotated.
-    authority: Option<Acme>,
+    authority: Option<AcmeConfig>,
     wanted: BTreeSet<String>,
     made_progress: bool,
 }
@@ -77,15 +77,15 @@ impl AcmeController {
 
 impl Controller for AcmeController {
     const NAME: &str = "acme";
-    const BACKOFF: Backoff = UNSAVED;
-    type Key = Singleton;
+    const BACKOFF: Backoff = SAVE_BACKOFF;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    fn scope(&self, _: &Singleton) -> Scope {
+    fn scope(&self, _: &SingletonKey) -> Scope {
         match leader(&self.view, self.clock.now()) {
             Some(_) => Scope::Leader(election_key()),
             // Ticket keys still need rotation. The last write wins.
@@ -97,7 +97,7 @@ impl Controller for AcmeController {
         node.orders_certificates
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         // The election treats a restarted node that reaches no peer as a single node, but its rows may be stale.
         if self.view.current_since(self.clock.now()).is_none() {
             return Ok(());
@@ -105,8 +105,8 @@ impl Controller for AcmeController {
         if self.changes.borrow_and_update().has_changed() {
             self.wanted = self.catalog.read().wanted_certificates();
         }
-        self.made_progress = match turn(self, self.authority.as_ref(), &self.wanted).await {
-            Err(EditError::Overtaken) => true,
+        self.made_progress = match reconcile(self, self.authority.as_ref(), &self.wanted).await {
+            Err(EditError::Conflict) => true,
             result => result?,
         };
         Ok(())
@@ -114,18 +114,18 @@ impl Controller for AcmeController {
 
     async fn wait(&mut self) {
         if !std::mem::take(&mut self.made_progress) {
-            tokio::time::sleep(TURN).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
         }
     }
 }
 
 /// Runs one reconciliation step. Returns whether there was work to do.
-async fn turn(
+async fn reconcile(
     context: &AcmeController,
-    authority: Option<&Acme>,
+    authority: Option<&AcmeConfig>,
     wanted: &BTreeSet<String>,
 ) -> Result<bool, EditError> {
-    change_tickets(context).await?;
+    rotate_ticket_keys(context).await?;
     let next = {
         let records = &context.catalog.read().certificates.0;
         let (key, now) = (&context.catalog.cluster_key, Clock::wall());
@@ -133,7 +133,7 @@ async fn turn(
             let mut used = records.iter().filter(|(name, _)| wanted.contains(*name));
             let (name, _) =
                 used.find(|(name, one)| is_exposed(key, name, one) && one.may_replace(now))?;
-            Some((name.clone(), Step::Order))
+            Some((name.clone(), AcmeAction::Order))
         });
         next.map(|(name, step)| (records.get(&name).cloned(), name, step))
     };
@@ -142,16 +142,16 @@ async fn turn(
     };
     let work = async {
         match &step {
-            Step::Order => client::order(context, authority, &name).await,
-            Step::Complete(order) => client::complete(context, authority, &name, order).await,
-            Step::Abandon => Ok(Outcome::Abandoned),
+            AcmeAction::Order => client::order(context, authority, &name).await,
+            AcmeAction::Complete(order) => client::complete(context, authority, &name, order).await,
+            AcmeAction::Abandon => Ok(Outcome::Abandoned),
         }
     };
     let outcome = match tokio::time::timeout(STEP_TIMEOUT, work).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(failed)) => Outcome::Failed(failed.fault, failed.reason),
         Err(_) => Outcome::Failed(
-            Fault::Passing,
+            OrderErrorKind::Transient,
             format!("the CA did not finish within {STEP_TIMEOUT:?}"),
         ),
     };
@@ -164,7 +164,7 @@ async fn turn(
         .map(|_| true)
 }
 
-async fn change_tickets(context: &AcmeController) -> Result<(), EditError> {
+async fn rotate_ticket_keys(context: &AcmeController) -> Result<(), EditError> {
     let (now, old) = (Clock::wall(), TicketKeys::load(&context.catalog));
     if old
         .as_ref()
@@ -175,7 +175,7 @@ async fn change_tickets(context: &AcmeController) -> Result<(), EditError> {
     let random = || {
         let key =
             ring::rand::generate(&SystemRandom::new()).map(ring::rand::Random::<[u8; 32]>::expose);
-        key.map_err(|_| EditError::Refused("the system returned no random bytes".to_owned()))
+        key.map_err(|_| EditError::Rejected("the system returned no random bytes".to_owned()))
     };
     let keys = match old.map(|old| old.keys) {
         Some([current, _, next]) => [next, current, random()?],

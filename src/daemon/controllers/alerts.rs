@@ -25,13 +25,13 @@ use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::model::alert::Alert;
 use crate::node::ClusterView;
-use crate::observe::alerts::{Notifier, Problem, Undelivered};
+use crate::observe::alerts::{NotificationError, Notifier, Problem};
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
 use crate::registry::rows::alerts::AlertRows;
-use crate::registry::rows::{Rows as _, alert_ledgers};
+use crate::registry::rows::{Rows as _, notification_logs};
 
 pub(crate) mod receiver;
 
@@ -49,12 +49,12 @@ pub(crate) fn leader(view: &ClusterView, name: &AlertName, now: Now) -> Option<N
 
 /// The decrypted contents of an alert row. Does not implement `Debug`, as the URL is secret.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Definition {
+pub(crate) struct AlertDefinition {
     pub(crate) url: String,
     pub(crate) alert: Alert,
 }
 
-impl Definition {
+impl AlertDefinition {
     pub(crate) fn decrypt(
         catalog: &Catalog,
         name: &AlertName,
@@ -78,7 +78,7 @@ pub(super) struct AlertState {
 
 enum Completion {
     Saved(Result<(), EditError>),
-    Sent(Result<(), Undelivered>),
+    Sent(Result<(), NotificationError>),
 }
 
 impl AlertState {
@@ -92,7 +92,7 @@ impl AlertState {
             Completion::Saved(result) => {
                 self.notifier.handle_saved(result.is_ok(), now.mono);
                 match result {
-                    Ok(()) | Err(EditError::Overtaken) => Ok(()),
+                    Ok(()) | Err(EditError::Conflict) => Ok(()),
                     Err(error) => Err(error.into()),
                 }
             }
@@ -159,8 +159,8 @@ impl Controller for AlertController {
         let state = match slot.take().filter(|state| state.version == entry.version) {
             Some(state) => slot.insert(state),
             None => {
-                let Definition { url, alert } =
-                    Definition::decrypt(&self.catalog, name, &entry.value)?;
+                let AlertDefinition { url, alert } =
+                    AlertDefinition::decrypt(&self.catalog, name, &entry.value)?;
                 slot.insert(AlertState {
                     version: entry.version,
                     receiver: Arc::new(Receiver::new(&url, alert.format)?),
@@ -181,13 +181,16 @@ impl Controller for AlertController {
         };
         let all = Arc::clone(&self.problems.borrow());
         let open = all.iter().filter(|view| view.until.is_none()).map(problem);
-        let stored = self.catalog.read().alert_ledgers.of(name);
+        let stored = self.catalog.read().notification_logs.of(name);
         let is_leader = leader(&self.view, name, now) == Some(self.view.me());
         state
             .notifier
-            .handle_turn(open.collect(), stored, is_leader, now);
+            .handle_tick(open.collect(), stored, is_leader, now);
         if let Some(save) = state.notifier.poll_save(now.mono) {
-            let (writer, edit) = (self.writer.clone(), alert_ledgers::save(name.clone(), save));
+            let (writer, edit) = (
+                self.writer.clone(),
+                notification_logs::save(name.clone(), save),
+            );
             state.spawn(async move { Completion::Saved(writer.edit(edit).await.map(drop)) });
         }
         if let Some(message) = state.notifier.poll_send(now.mono) {

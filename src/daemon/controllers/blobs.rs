@@ -12,16 +12,16 @@ use crate::base::id::NodeId;
 use crate::base::time::{Backoff, Mono};
 use crate::daemon::agent::Services;
 use crate::daemon::agent::blobs::ClusterBlobs;
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::placement::controller::Scope;
-use crate::runtime::Blobs as _;
-use crate::runtime::blobs::KEPT_FOR;
+use crate::runtime::BlobFetcher as _;
+use crate::runtime::blobs::BLOB_RETENTION;
 
 /// Repair interval while membership is unchanged.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Poll interval for membership changes.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct BlobController {
     node: NodeId,
@@ -47,20 +47,20 @@ impl BlobController {
 impl Controller for BlobController {
     const NAME: &str = "blobs";
     /// Short, because one failing artifact also delays the repair of the others.
-    const BACKOFF: Backoff = Backoff::new(LOOK, Duration::from_secs(10));
-    type Key = Singleton;
+    const BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(10));
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    fn scope(&self, _: &Singleton) -> Scope {
+    fn scope(&self, _: &SingletonKey) -> Scope {
         Scope::EveryNode
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
-        self.nodes = self.blobs.staying();
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        self.nodes = self.blobs.eligible_nodes();
         self.next_pass = self.clock.mono().after(INTERVAL);
         let store = self.blobs.store().clone();
         if on_disk(move || store.exists()).await != Some(true) {
@@ -68,21 +68,21 @@ impl Controller for BlobController {
         }
         let needed = self.blobs.needed().await?;
         let mut result = Ok(());
-        for (artifact, shortage) in self.blobs.shortages(&needed).await {
+        for (artifact, shortage) in self.blobs.replication_deficits(&needed).await {
             if shortage.asker == Some(self.node)
                 && let Some(problem) = self.blobs.copy(artifact, shortage).await
             {
                 result = Err(format!("cannot replicate {}: {problem}", artifact.digest()).into());
             }
         }
-        self.blobs.sweep(KEPT_FOR).await;
+        self.blobs.sweep(BLOB_RETENTION).await;
         result
     }
 
     async fn wait(&mut self) {
         loop {
-            tokio::time::sleep(LOOK).await;
-            if self.blobs.staying() != self.nodes || self.next_pass <= self.clock.mono() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.blobs.eligible_nodes() != self.nodes || self.next_pass <= self.clock.mono() {
                 break;
             }
         }

@@ -3,4 +3,3 @@
 pub(crate) mod images;
 pub(crate) mod logs;
 pub(crate) mod orphans;
-

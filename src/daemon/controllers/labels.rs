@@ -9,7 +9,7 @@ use crate::admin::api::NodeChange;
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::{InfoChange, Message};
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::registry::catalog::Catalog;
 
 pub(super) struct LabelController {
@@ -34,14 +34,14 @@ impl LabelController {
 
 impl Controller for LabelController {
     const NAME: &str = "labels";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let change = self.catalog.read().node_labels.0.get(&self.node).cloned();
         if let Some(change) = change.filter(|change| self.applied.as_ref() != Some(change)) {
             self.applied = Some(change.clone());

@@ -12,18 +12,20 @@ use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Mono;
-use crate::crdt::Expect;
+use crate::crdt::WritePrecondition;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::cron_store::CronStore;
 use crate::daemon::agent::deliveries::JobSearch;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::rpc::instances::FindJob;
 use crate::daemon::rpc::releases::GetLockHolder;
 use crate::deploy::ChangeReason;
-use crate::deploy::release::{Health, Part, Problem, Project, Stage, Step};
+use crate::deploy::release::{
+    Health, Project, ReleaseAction, ReleaseComponent, ReleaseFailure, Stage,
+};
 use crate::model::component::Kind;
 use crate::model::{Component, Source};
 use crate::node::ClusterView;
@@ -31,20 +33,20 @@ use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::{Owner, Seen};
-use crate::registry::rows::releases::{Content, Side, dropped_sources};
+use crate::registry::rows::projects::{ObservedRelease, Owner};
+use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
 use crate::registry::rows::{components, revisions, sources};
-use crate::runtime::delivery::EndSignal;
+use crate::runtime::delivery::TerminationSignal;
 use crate::source::event_sender::EventSender;
 
 mod component;
 mod health;
 
-use health::Observer;
+use health::HealthTracker;
 
 /// Poll interval for open releases. A new release waits one interval, so a concurrent release from
 /// another node is detected before anything changes.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for a release's definition rows to replicate. Covers one anti-entropy round in case a
 /// push was lost.
@@ -55,10 +57,10 @@ const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// In-memory controller state for one release.
 #[derive(Debug, Default)]
-pub(super) struct Driver {
+pub(super) struct ReleaseProgress {
     first_seen: Option<Mono>,
     ready_since: Option<Mono>,
-    observer: Observer,
+    observer: HealthTracker,
     /// When the rollback began to terminate the jobs.
     terminating_since: Option<Mono>,
     /// The jobs being awaited. Dropping a guard cancels the wait.
@@ -83,7 +85,7 @@ pub(super) struct ReleaseController {
     changes: watch::Receiver<u64>,
     writer: AuditedWriter,
     view: Arc<ClusterView>,
-    homes: HomeFinder,
+    node_bindings: BindingResolver,
     cluster: Cluster,
     jobs: Arc<JobSearch>,
     clock: Clock,
@@ -100,7 +102,7 @@ impl ReleaseController {
             changes: services.catalog.changes(),
             writer: services.audited_writer(),
             view: Arc::clone(&services.view),
-            homes: services.homes.clone(),
+            node_bindings: services.node_bindings.clone(),
             cluster: services.cluster.clone(),
             jobs: Arc::clone(&services.jobs),
             clock: services.clock,
@@ -114,7 +116,7 @@ impl ReleaseController {
 impl Controller for ReleaseController {
     const NAME: &str = "release";
     type Key = ReleaseKey;
-    type State = Driver;
+    type State = ReleaseProgress;
 
     fn keys(&mut self) -> BTreeSet<ReleaseKey> {
         self.changes.mark_unchanged();
@@ -131,8 +133,12 @@ impl Controller for ReleaseController {
         Scope::release(key.id, self.open[key].release.driver)
     }
 
-    async fn reconcile(&mut self, key: &ReleaseKey, driver: &mut Driver) -> Result<(), BoxError> {
-        let seen = Seen {
+    async fn reconcile(
+        &mut self,
+        key: &ReleaseKey,
+        driver: &mut ReleaseProgress,
+    ) -> Result<(), BoxError> {
+        let seen = ObservedRelease {
             name: key.owner.clone(),
             project: Arc::clone(&self.open[key]),
         };
@@ -145,7 +151,7 @@ impl Controller for ReleaseController {
         };
         match result {
             // After a conflict, the next pass starts from the new row.
-            Ok(()) | Err(EditError::Overtaken) => Ok(()),
+            Ok(()) | Err(EditError::Conflict) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -154,12 +160,16 @@ impl Controller for ReleaseController {
         if self.open.is_empty() {
             let _ = self.changes.changed().await;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-impl Driver {
-    async fn advance(&mut self, context: &ReleaseController, seen: &Seen) -> Result<(), EditError> {
+impl ReleaseProgress {
+    async fn advance(
+        &mut self,
+        context: &ReleaseController,
+        seen: &ObservedRelease,
+    ) -> Result<(), EditError> {
         let (release, now) = (&seen.project.release, context.clock.mono());
         let waited = now.since(*self.first_seen.get_or_insert(now));
         let content = |side| {
@@ -170,10 +180,12 @@ impl Driver {
                 .get(&seen.name, release.id, side)
                 .cloned()
         };
-        let Some((target, before)) = content(Side::Target).zip(content(Side::Before)) else {
+        let Some((target, before)) =
+            content(SnapshotKind::Target).zip(content(SnapshotKind::Before))
+        else {
             if waited >= ROW_TIMEOUT {
                 let text = "its definitions were lost, and nothing was taken back".to_owned();
-                let lost = Problem {
+                let lost = ReleaseFailure {
                     component: None,
                     text,
                 };
@@ -187,32 +199,32 @@ impl Driver {
         let parts = self.parts(context, seen, &target);
         for step in release.next(&parts, &mut self.ready_since, now) {
             let (component, done) = match step {
-                Step::Lock => return context.lock(seen, waited).await,
-                Step::Put(name) if matches!(seen.name, Owner::Component(_)) => {
+                ReleaseAction::Lock => return context.lock(seen, waited).await,
+                ReleaseAction::Put(name) if matches!(seen.name, Owner::Component(_)) => {
                     let done = component::commit(context, seen, &name, &before, &target).await;
                     (Some(name), done)
                 }
-                Step::Put(name) => (
+                ReleaseAction::Put(name) => (
                     Some(name.clone()),
                     context.put_member(seen, &target, name).await,
                 ),
-                Step::Run(name) => {
+                ReleaseAction::Run(name) => {
                     self.run_job(context, seen, &target, name);
                     continue;
                 }
-                Step::Ran(name) => {
+                ReleaseAction::Ran(name) => {
                     let edit = seen.with(None, |_, project| _ = project.release.ran.insert(name));
                     (None, context.writer.edit(edit).await.map(drop))
                 }
-                Step::Finish => (None, context.finish(seen, &target).await),
-                Step::GiveUp(problem) => {
+                ReleaseAction::Finish => (None, context.finish(seen, &target).await),
+                ReleaseAction::Abort(problem) => {
                     return context
                         .writer
                         .edit(seen.enter(Stage::GoingBack(problem)))
                         .await
                         .map(drop);
                 }
-                Step::Restore(names, problem) => {
+                ReleaseAction::Restore(names, problem) => {
                     if !self.terminate_jobs(context, seen, &target).await {
                         return Ok(());
                     }
@@ -221,8 +233,8 @@ impl Driver {
                         .await;
                 }
             };
-            if let Some(text) = refusal(done)? {
-                let stage = Stage::GoingBack(Problem { component, text });
+            if let Some(text) = permanent_failure(done)? {
+                let stage = Stage::GoingBack(ReleaseFailure { component, text });
                 return context.writer.edit(seen.enter(stage)).await.map(drop);
             }
         }
@@ -232,9 +244,9 @@ impl Driver {
     fn parts(
         &mut self,
         context: &ReleaseController,
-        seen: &Seen,
-        target: &Content,
-    ) -> BTreeMap<ComponentName, Part> {
+        seen: &ObservedRelease,
+        target: &ProjectSnapshot,
+    ) -> BTreeMap<ComponentName, ReleaseComponent> {
         let mut parts = BTreeMap::new();
         for name in target.components.keys().chain(target.external_jobs()) {
             let (wanted, members) = (target.components.get(name), &seen.project.members);
@@ -257,7 +269,7 @@ impl Driver {
             let after = after.chain(target.migrations.get(name)).cloned().collect();
             parts.insert(
                 name.clone(),
-                Part {
+                ReleaseComponent {
                     after,
                     differs,
                     runs,
@@ -272,8 +284,8 @@ impl Driver {
     async fn terminate_jobs(
         &mut self,
         context: &ReleaseController,
-        seen: &Seen,
-        target: &Content,
+        seen: &ObservedRelease,
+        target: &ProjectSnapshot,
     ) -> bool {
         self.jobs.clear();
         let (release, now) = (&seen.project.release, context.clock.mono());
@@ -285,7 +297,7 @@ impl Driver {
                 end: self
                     .terminating_since
                     .is_none()
-                    .then_some(EndSignal::Terminate),
+                    .then_some(TerminationSignal::Terminate),
             };
             let (found, _) = context.jobs.find(&request).await;
             is_running |= found.is_some_and(|found| found.is_running());
@@ -297,8 +309,8 @@ impl Driver {
     fn run_job(
         &mut self,
         context: &ReleaseController,
-        seen: &Seen,
-        target: &Content,
+        seen: &ObservedRelease,
+        target: &ProjectSnapshot,
         name: ComponentName,
     ) {
         // Each node runs a global job by itself.
@@ -323,7 +335,7 @@ impl Driver {
 }
 
 /// A `before` job runs once per release even if it is global.
-fn is_global(context: &ReleaseController, target: &Content, name: &ComponentName) -> bool {
+fn is_global(context: &ReleaseController, target: &ProjectSnapshot, name: &ComponentName) -> bool {
     let definitions = context.catalog.read();
     definitions
         .component(name)
@@ -333,14 +345,14 @@ fn is_global(context: &ReleaseController, target: &Content, name: &ComponentName
 
 /// Classifies an edit result: a permanent failure becomes `Ok(Some(reason))`, and a transient one
 /// stays `Err`.
-fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
+fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
     match done {
         Ok(()) => Ok(None),
         Err(
             error @ (EditError::Disk(_)
             | EditError::Busy
             | EditError::Stopping
-            | EditError::Overtaken),
+            | EditError::Conflict),
         ) => Err(error),
         Err(error) => Ok(Some(error.to_string())),
     }
@@ -348,7 +360,7 @@ fn refusal(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
 
 impl ReleaseController {
     /// Records the lock once all nodes confirm it.
-    async fn lock(&self, seen: &Seen, waited: Duration) -> Result<(), EditError> {
+    async fn lock(&self, seen: &ObservedRelease, waited: Duration) -> Result<(), EditError> {
         let mut nodes = self.cluster.live_nodes();
         // A node with a full disk can neither replicate this release nor begin another.
         nodes.retain(|node| {
@@ -373,7 +385,7 @@ impl ReleaseController {
     }
 
     /// Applies an edit only if the release is still in the observed state.
-    async fn edit_in(&self, seen: &Seen, edit: Edit) -> Result<(), EditError> {
+    async fn edit_in(&self, seen: &ObservedRelease, edit: Edit) -> Result<(), EditError> {
         self.writer
             .edit(seen.with(Some(edit), |_, _| {}))
             .await
@@ -383,12 +395,12 @@ impl ReleaseController {
     /// Reconciles a component to its state in `content`.
     async fn put_member(
         &self,
-        seen: &Seen,
-        content: &Content,
+        seen: &ObservedRelease,
+        content: &ProjectSnapshot,
         name: ComponentName,
     ) -> Result<(), EditError> {
         let Some(wanted) = content.components.get(&name) else {
-            let remove = components::remove(name.clone(), Expect::Any);
+            let remove = components::remove(name.clone(), WritePrecondition::Any);
             let edit = seen.with(Some(remove), |_, project| {
                 _ = project.release.put.insert(name)
             });
@@ -414,22 +426,25 @@ impl ReleaseController {
                 .iter()
                 .filter(|one| one.component == name)
             {
-                self.edit_in(seen, sources::remove(source.name.clone(), Expect::Any))
-                    .await?;
+                self.edit_in(
+                    seen,
+                    sources::remove(source.name.clone(), WritePrecondition::Any),
+                )
+                .await?;
             }
         }
         let (component, home) = self
-            .homes
+            .node_bindings
             .bind(&self.catalog, new, &coming)
-            .map_err(|error| EditError::Refused(error.to_string()))?;
+            .map_err(|error| EditError::Rejected(error.to_string()))?;
         // Recorded as an undo, so that neither failed requests nor a later undo bring the bad revision back.
         let restored = revisions::matching(&self.catalog.read(), &component)
             .filter(|_| seen.project.release.stage != Stage::Rolling);
-        let put = components::Put {
+        let put = components::PutComponent {
             why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
             component,
-            says_kind: true,
-            expect: Expect::Any,
+            has_explicit_kind: true,
+            expect: WritePrecondition::Any,
             ends: false,
             home,
             serves: rollout_view::serves(&self.catalog, &self.view, &name),
@@ -440,7 +455,7 @@ impl ReleaseController {
             .map(drop)
     }
 
-    fn member_sources(&self, seen: &Seen) -> Vec<Source> {
+    fn member_sources(&self, seen: &ObservedRelease) -> Vec<Source> {
         let definitions = self.catalog.read();
         let names = seen.project.members.sources.iter();
         let found = names.filter_map(|name| definitions.sources.get(name));
@@ -448,21 +463,28 @@ impl ReleaseController {
     }
 
     /// Reconciles the project's event sources to `content`.
-    async fn put_sources(&self, seen: &Seen, content: &Content) -> Result<(), EditError> {
+    async fn put_sources(
+        &self,
+        seen: &ObservedRelease,
+        content: &ProjectSnapshot,
+    ) -> Result<(), EditError> {
         for source in Vec::from_iter(dropped_sources(self.member_sources(seen).iter(), content)) {
-            self.edit_in(seen, sources::remove(source.name.clone(), Expect::Any))
-                .await?;
+            self.edit_in(
+                seen,
+                sources::remove(source.name.clone(), WritePrecondition::Any),
+            )
+            .await?;
         }
         for (name, doc) in &content.sources {
             let source = Source::parse(name, doc).map_err(EditError::Invalid)?;
-            let put = || self.edit_in(seen, sources::put(source.clone(), Expect::Any));
+            let put = || self.edit_in(seen, sources::put(source.clone(), WritePrecondition::Any));
             match put().await {
                 // Two sources are swapping hosts. Remove the other one; it is recreated later in
                 // this loop.
-                Err(EditError::Taken { other })
+                Err(EditError::RouteInUse { other })
                     if other > *name && content.sources.contains_key(&other) =>
                 {
-                    self.edit_in(seen, sources::remove(other, Expect::Any))
+                    self.edit_in(seen, sources::remove(other, WritePrecondition::Any))
                         .await?;
                     put().await?;
                 }
@@ -472,7 +494,11 @@ impl ReleaseController {
         Ok(())
     }
 
-    async fn finish(&self, seen: &Seen, target: &Content) -> Result<(), EditError> {
+    async fn finish(
+        &self,
+        seen: &ObservedRelease,
+        target: &ProjectSnapshot,
+    ) -> Result<(), EditError> {
         self.put_sources(seen, target).await?;
         let members = seen.project.members.components.iter();
         let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
@@ -480,18 +506,18 @@ impl ReleaseController {
         for name in pruned {
             // Failing to prune a component that is already gone or still needed does not fail the
             // release.
-            refusal(self.put_member(seen, target, name).await)?;
+            permanent_failure(self.put_member(seen, target, name).await)?;
         }
         self.writer.edit(seen.enter(Stage::Done)).await.map(drop)
     }
 
     async fn restore(
         &self,
-        seen: &Seen,
-        before: &Content,
-        target: &Content,
+        seen: &ObservedRelease,
+        before: &ProjectSnapshot,
+        target: &ProjectSnapshot,
         names: BTreeSet<ComponentName>,
-        mut problem: Problem,
+        mut problem: ReleaseFailure,
     ) -> Result<(), EditError> {
         let mut refusals = Vec::new();
         let names = self.catalog.read().removal_order(&names);
@@ -514,11 +540,11 @@ impl ReleaseController {
                 });
                 self.writer.edit(keep).await?;
             } else if current.is_some() || before.components.contains_key(&name) {
-                let why = refusal(self.put_member(seen, before, name.clone()).await)?;
+                let why = permanent_failure(self.put_member(seen, before, name.clone()).await)?;
                 refusals.extend(why.map(|why| format!("; {name} could not go back: {why}")));
             }
         }
-        let why = refusal(self.put_sources(seen, before).await)?;
+        let why = permanent_failure(self.put_sources(seen, before).await)?;
         refusals.extend(why.map(|why| format!("; an event source could not go back: {why}")));
         problem.text.extend(refusals);
         self.writer

@@ -13,8 +13,8 @@ use crate::crdt::Version;
 use crate::daemon::agent::Services;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
-use crate::deploy::{CHECK_INTERVAL, Decision, Revision, Trials, decide};
-use crate::model::trial::TRIAL_MAX;
+use crate::deploy::{CHECK_INTERVAL, Decision, Revision, RolloutTracker, decide};
+use crate::model::bake::BAKE_TIME_MAX;
 use crate::node::ClusterView;
 use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
@@ -22,7 +22,7 @@ use crate::registry::edit::Edit;
 use crate::registry::rows::{components, revisions};
 
 /// Cached state of a component whose current revision has started.
-struct Settled {
+struct SettledRevision {
     /// Cache key: the definition version, the revision history version and the settings hash.
     versions: (Version, Option<Version>, Option<String>),
     /// The revision's fingerprint during its bake time, while error responses can still trigger a
@@ -35,8 +35,8 @@ pub(super) struct RolloutController {
     catalog: Arc<Catalog>,
     writer: AuditedWriter,
     clock: Clock,
-    settled: BTreeMap<ComponentName, Settled>,
-    trials: Trials,
+    settled: BTreeMap<ComponentName, SettledRevision>,
+    trials: RolloutTracker,
 }
 
 impl RolloutController {
@@ -47,7 +47,7 @@ impl RolloutController {
             writer: services.audited_writer(),
             clock: services.clock,
             settled: BTreeMap::new(),
-            trials: Trials::default(),
+            trials: RolloutTracker::default(),
         }
     }
 
@@ -67,17 +67,15 @@ impl RolloutController {
             return Some(false);
         }
         let definitions = self.catalog.read();
-        let revision = revisions::in_force(&definitions, name)?;
+        let revision = revisions::current_revision(&definitions, name)?;
         self.settled.remove(name);
         if revision.is_healthy() || revision.has_errors() {
             self.trials.retain(|open| open != name);
             let age = now.wall.since(revision.at());
-            let is_baking = definitions
-                .revisions(name)?
-                .is_on_trial(revision.number, age);
+            let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
             let on_trial = is_baking.then_some(revision.fingerprint);
             self.settled
-                .insert(name.clone(), Settled { versions, on_trial });
+                .insert(name.clone(), SettledRevision { versions, on_trial });
         }
         Some(true)
     }
@@ -87,7 +85,7 @@ impl RolloutController {
         let (definitions, now) = (self.catalog.read(), self.clock.now());
         let component = Arc::clone(&definitions.component(name)?.value);
         let (revision, all) = (
-            revisions::in_force(&definitions, name)?,
+            revisions::current_revision(&definitions, name)?,
             definitions.revisions(name)?,
         );
         drop(definitions);
@@ -104,14 +102,19 @@ impl RolloutController {
             |good: &Revision| revisions::is_other(&self.catalog.read(), name, good, fingerprint);
         // After the bake time a failed start is an outage, which an old definition would not fix.
         let mut rollout = component.rollout;
-        rollout.rollback &= age < TRIAL_MAX;
+        rollout.rollback &= age < BAKE_TIME_MAX;
         let Decision { outcome, back_to } = evidence
             .decide(&all, (number, age), rollout, is_other)
             .or_else(|| decide(&all, number, &observed?, rollout, is_other))?;
         if let Some(problem) = outcome.problem() {
             tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
         }
-        Some(components::judge(name.clone(), number, outcome, back_to))
+        Some(components::record_outcome(
+            name.clone(),
+            number,
+            outcome,
+            back_to,
+        ))
     }
 }
 

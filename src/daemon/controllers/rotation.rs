@@ -16,7 +16,7 @@ use crate::daemon::agent::Services;
 use crate::daemon::agent::task::{InfoChange, Message};
 use crate::daemon::cluster::{Cluster, identity, join_token};
 use crate::daemon::config::Config;
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::node::ClusterView;
 use crate::pki::keyring::Keyring;
@@ -25,7 +25,7 @@ use crate::registry::rows::keyring;
 use crate::transport::token::Secret;
 
 /// Poll interval for rotation completion.
-const CHECK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Installs the keyring in the transport, and advertises its newest secret to peers.
 pub(super) struct KeyringController {
@@ -55,14 +55,14 @@ impl KeyringController {
 
 impl Controller for KeyringController {
     const NAME: &str = "keyring";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let keyring = self.keyring.borrow_and_update().clone();
         let trust = identity::trust(self.catalog.cluster_key.cluster, &keyring, self.node)?;
         self.cluster.transport.set_trust(trust)?;
@@ -121,7 +121,8 @@ impl RotationController {
     /// The ID of each node's newest secret, or `None` for a node that is not live.
     fn holders(&self) -> Vec<Option<String>> {
         // After a restore, bindings are the only record of the nodes that were lost.
-        let mut nodes = BTreeSet::from_iter(self.catalog.read().homes.by_node().into_keys());
+        let mut nodes =
+            BTreeSet::from_iter(self.catalog.read().node_bindings.by_node().into_keys());
         nodes.retain(|node| !self.catalog.removed.borrow().contains(node));
         let members = self.cluster.members.load();
         nodes.extend(members.all.iter().map(|member| member.peer.node));
@@ -137,14 +138,14 @@ impl RotationController {
 
 impl Controller for RotationController {
     const NAME: &str = "rotation";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        BTreeSet::from_iter(self.keyring.borrow().deadline().map(|_| Singleton))
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        BTreeSet::from_iter(self.keyring.borrow().deadline().map(|_| SingletonKey))
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let edit = keyring::complete(Arc::clone(&self.catalog), self.holders());
         self.writer.edit(edit).await?;
         Ok(())
@@ -155,6 +156,6 @@ impl Controller for RotationController {
             .keyring
             .wait_for(|keyring| keyring.deadline().is_some())
             .await;
-        tokio::time::sleep(CHECK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

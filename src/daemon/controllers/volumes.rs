@@ -13,9 +13,9 @@ use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::{InfoChange, Message};
 use crate::daemon::agent::volume_guard::VolumeGuard;
-use crate::daemon::cluster::homes::HomeFinder;
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
-use crate::node::home::formerly;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
+use crate::node::binding::infer_former_ids;
 use crate::registry::catalog::Catalog;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::Runtime;
@@ -28,7 +28,7 @@ pub(super) mod moves;
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Minimum interval between listings.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum total bytes of published volume names. They share a status row with the image list.
 const NAMES_MAX: usize = 16 << 10;
@@ -37,7 +37,7 @@ pub(super) struct VolumeController {
     runtime: Arc<dyn Runtime>,
     catalog: Arc<Catalog>,
     changes: watch::Receiver<u64>,
-    homes: HomeFinder,
+    node_bindings: BindingResolver,
     registry: RegistryWriter,
     messages: mpsc::Sender<Message>,
     guard: Arc<VolumeGuard>,
@@ -49,7 +49,7 @@ impl VolumeController {
             runtime: Arc::clone(&services.runtime),
             catalog: Arc::clone(&services.catalog),
             changes: services.catalog.changes(),
-            homes: services.homes.clone(),
+            node_bindings: services.node_bindings.clone(),
             registry: services.registry_writer.clone(),
             messages: services.messages.clone(),
             guard: Arc::clone(&services.volume_guard),
@@ -59,19 +59,22 @@ impl VolumeController {
 
 impl Controller for VolumeController {
     const NAME: &str = "volumes";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let Some(volumes) = self.runtime.volumes().await else {
             return Ok(());
         };
-        let volumes = fitting(volumes, |name| self.catalog.read().homes.has_users(name));
-        let former = former_nodes(&*self.runtime, &self.catalog, &self.homes, &volumes).await;
+        let volumes = fitting(volumes, |name| {
+            self.catalog.read().node_bindings.has_users(name)
+        });
+        let former =
+            former_nodes(&*self.runtime, &self.catalog, &self.node_bindings, &volumes).await;
         let report = (volumes.clone(), former);
         let change = InfoChange(Box::new(move |info| (info.volumes, info.formerly) = report));
         // The channel is only closed when the daemon stops.
@@ -81,11 +84,11 @@ impl Controller for VolumeController {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_INTERVAL).await;
         tokio::select! {
             // The senders live as long as the catalog.
             _ = self.changes.changed() => {}
-            _ = self.homes.removed.changed() => {}
+            _ = self.node_bindings.removed.changed() => {}
             () = tokio::time::sleep(INTERVAL) => {}
         }
     }
@@ -96,15 +99,15 @@ impl Controller for VolumeController {
 async fn former_nodes(
     runtime: &dyn Runtime,
     catalog: &Catalog,
-    homes: &HomeFinder,
+    node_bindings: &BindingResolver,
     volumes: &BTreeSet<String>,
 ) -> BTreeSet<NodeId> {
-    let met = homes.cluster.members.load().known.met.clone();
+    let met = node_bindings.cluster.members.load().known.met.clone();
     let found = {
         let definitions = catalog.read();
-        formerly(
-            definitions.homes.iter().map(|(_, home)| home),
-            &homes.removed.borrow(),
+        infer_former_ids(
+            definitions.node_bindings.iter().map(|(_, home)| home),
+            &node_bindings.removed.borrow(),
             &met,
             volumes,
         )
@@ -138,13 +141,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_names_are_told_as_there_is_room_for_and_first_those_that_components_use() {
+    fn published_volumes_fit_limit_and_prefer_those_in_use() {
         let name = |n: usize| format!("{n:0>64}");
         let names = |count: usize| (0..count).map(name).collect();
         let is_used = |one: &String| *one == name(999);
         assert_eq!(fitting(names(100), is_used).len(), 100);
-        let told = fitting(names(1000), is_used);
-        assert_eq!(told.len(), NAMES_MAX / 64);
-        assert!(told.contains(&name(999)) && told.contains(&name(0)));
+        let published = fitting(names(1000), is_used);
+        assert_eq!(published.len(), NAMES_MAX / 64);
+        assert!(published.contains(&name(999)) && published.contains(&name(0)));
     }
 }

@@ -15,22 +15,22 @@ use crate::daemon::DaemonError;
 use crate::daemon::cluster::identity::SECRET;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
-use crate::registry::rows::{Definitions, homes, orders, runs};
-use crate::registry::store::{Loaded, SYNCED, Snapshot, Store, StoreError};
+use crate::registry::rows::{Definitions, node_bindings, overrides, runs};
+use crate::registry::store::{LoadedState, SYNCED, Snapshot, Store, StoreError};
 
 /// Metadata keys that are cluster-wide rather than node-specific.
-const NOTES: [&str; 2] = [SYNCED, SECRET];
+const CLUSTER_METADATA_KEYS: [&str; 2] = [SYNCED, SECRET];
 
 /// Counts of the resources in a restored backup.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Restored {
+pub struct RestoreSummary {
     pub components: usize,
     pub sources: usize,
 }
 
 /// Writes a backup to a new file that only its owner can read.
 pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
-    snapshot.write(to, &NOTES)
+    snapshot.write(to, &CLUSTER_METADATA_KEYS)
 }
 
 /// Restores a backup into an empty data directory. It then starts as a new node without peers, and
@@ -39,7 +39,7 @@ pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
 /// # Errors
 /// The directory is not empty, the backup is unreadable, or disk I/O fails. No node is created in
 /// that case.
-pub fn restore(backup: &Path, data_dir: &Path) -> Result<Restored, DaemonError> {
+pub fn restore(backup: &Path, data_dir: &Path) -> Result<RestoreSummary, DaemonError> {
     let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
     restore_as(|_| NodeId(seed), false, backup, data_dir)
 }
@@ -51,53 +51,59 @@ pub(crate) fn restore_as(
     is_copy: bool,
     backup: &Path,
     data_dir: &Path,
-) -> Result<Restored, DaemonError> {
-    let mut restored = Restored::default();
+) -> Result<RestoreSummary, DaemonError> {
+    let mut restored = RestoreSummary::default();
     let original = Cell::new(None);
     let node = |old| {
         original.set(Some(old));
         node(old)
     };
-    Store::restore(backup, data_dir, node, &NOTES, |store, loaded| {
-        let Loaded {
-            node,
-            hlc,
-            registers,
-            ..
-        } = loaded;
-        let mut registry = Registry::restore(node, hlc, registers);
-        let definitions = Definitions::of(&registry);
-        restored = Restored {
-            components: definitions.names().count(),
-            sources: definitions.sources.len(),
-        };
-        let now = clock::Clock::wall();
-        let writes = runs::restored(&definitions, now);
-        let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
-            doing: "continue the schedules of the backup".to_owned(),
-            source: std::io::Error::other(error.to_string()),
-        };
-        let mut writes = writes.map_err(|error| refused(&error))?;
-        match original.get() {
-            Some(original) if is_copy => {
-                let moved = definitions.homes.moved(original, node);
-                writes.extend(moved.map_err(|error| refused(&error))?);
-                let claims = &definitions.volume_claims;
-                let claims = claims.transfer(&claims.on(original), original, node);
-                writes.extend(claims.map_err(|error| refused(&error))?);
-                let stopped = stop_workers(&definitions, now);
-                writes.extend(stopped.map_err(|error| refused(&error))?);
+    Store::restore(
+        backup,
+        data_dir,
+        node,
+        &CLUSTER_METADATA_KEYS,
+        |store, loaded| {
+            let LoadedState {
+                node,
+                hlc,
+                registers,
+                ..
+            } = loaded;
+            let mut registry = Registry::restore(node, hlc, registers);
+            let definitions = Definitions::of(&registry);
+            restored = RestoreSummary {
+                components: definitions.names().count(),
+                sources: definitions.sources.len(),
+            };
+            let now = clock::Clock::wall();
+            let writes = runs::restored(&definitions, now);
+            let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
+                doing: "continue the schedules of the backup".to_owned(),
+                source: std::io::Error::other(error.to_string()),
+            };
+            let mut writes = writes.map_err(|error| refused(&error))?;
+            match original.get() {
+                Some(original) if is_copy => {
+                    let moved = definitions.node_bindings.moved(original, node);
+                    writes.extend(moved.map_err(|error| refused(&error))?);
+                    let claims = &definitions.volume_claims;
+                    let claims = claims.transfer(&claims.on(original), original, node);
+                    writes.extend(claims.map_err(|error| refused(&error))?);
+                    let stopped = stop_workers(&definitions, now);
+                    writes.extend(stopped.map_err(|error| refused(&error))?);
+                }
+                _ => {
+                    let node_bindings = node_bindings::restored(&definitions);
+                    writes.extend(node_bindings.map_err(|error| refused(&error))?);
+                }
             }
-            _ => {
-                let homes = homes::restored(&definitions);
-                writes.extend(homes.map_err(|error| refused(&error))?);
-            }
-        }
-        let written = registry
-            .write(writes, now)
-            .map_err(|error| refused(&error))?;
-        Ok::<_, DaemonError>(store.commit(&written.changed, registry.hlc())?)
-    })?;
+            let written = registry
+                .write(writes, now)
+                .map_err(|error| refused(&error))?;
+            Ok::<_, DaemonError>(store.commit(&written.changed, registry.hlc())?)
+        },
+    )?;
     Ok(restored)
 }
 
@@ -107,7 +113,7 @@ fn stop_workers(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, Edit
     let workers = definitions.components().map(|entry| &entry.value);
     let mut writes = Vec::new();
     for worker in workers.filter(|component| component.kind == Kind::Worker) {
-        let edit = orders::stop(worker.name.clone(), true);
+        let edit = overrides::stop(worker.name.clone(), true);
         writes.extend(edit.check(definitions, now)?.writes);
     }
     Ok(writes)

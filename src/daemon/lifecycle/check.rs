@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use crate::base::telemetry;
-use crate::daemon::cluster::copied;
+use crate::daemon::cluster::clone_marker;
 use crate::daemon::config::{Config, RuntimeChoice};
 use crate::daemon::lifecycle::listeners;
 use crate::daemon::{DaemonError, ServeError};
@@ -26,7 +26,7 @@ pub fn check(config: &Config) -> Result<(), ServeError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    copied::check_note(&config.data_dir, config.new_id || config.alone)?;
+    clone_marker::check_marker(&config.data_dir, config.new_id || config.alone)?;
     Store::check_holder(&config.data_dir).map_err(DaemonError::from)?;
     runtime.block_on(async {
         check_free_space(&config.data_dir).map_err(|source| DaemonError::Io {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, UnixListener};
 
 use self::bind::{allow, bind_tcp, bind_udp, bind_unix};
-use self::handover::given;
+use self::handover::take_inherited;
 use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
 
@@ -35,7 +35,7 @@ const SOURCE: &str = "--tcp";
 /// Timeout and retry interval for binding a changed address that conflicts with a socket of the old
 /// process, which closes it promptly.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-const RELEASE_CHECK: Duration = Duration::from_millis(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A configured listen address.
 #[derive(Debug)]
@@ -200,13 +200,13 @@ impl Address {
 
 /// An open socket.
 #[derive(Debug)]
-struct Open {
+struct BoundSocket {
     flag: String,
     address: Address,
     socket: OwnedFd,
 }
 
-impl Open {
+impl BoundSocket {
     fn is_for(&self, listener: &Listener) -> bool {
         self.flag == listener.flag && self.address == listener.address
     }
@@ -224,7 +224,7 @@ impl Open {
 /// drop.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    open: Vec<Open>,
+    open: Vec<BoundSocket>,
     pub(crate) sources: SourcePorts,
     has_predecessor: bool,
 }
@@ -234,7 +234,7 @@ pub(crate) struct Sockets {
 #[derive(Debug, Clone)]
 pub(crate) struct SourcePorts {
     ip: IpAddr,
-    open: Arc<Mutex<Vec<Open>>>,
+    open: Arc<Mutex<Vec<BoundSocket>>>,
 }
 
 impl SourcePorts {
@@ -249,7 +249,7 @@ impl SourcePorts {
         }
         let socket = bind_tcp(address)?;
         let listener = listen(socket.try_clone()?)?;
-        all.push(Open {
+        all.push(BoundSocket {
             flag: SOURCE.to_owned(),
             address: Address::Tcp(address),
             socket,
@@ -268,7 +268,7 @@ impl Sockets {
     /// Inherits the previous process's sockets, if any, and closes those that are no longer
     /// configured.
     pub(crate) fn inherited(config: &Config) -> io::Result<Self> {
-        let mut open = given()?;
+        let mut open = take_inherited()?;
         let has_predecessor = !open.is_empty();
         let sources = open.extract_if(.., |open| open.flag == SOURCE).collect();
         let mut sockets = Self {
@@ -280,7 +280,7 @@ impl Sockets {
             has_predecessor,
         };
         let wanted = all(config);
-        let is_wanted = |open: &Open| wanted.iter().any(|listener| open.is_for(listener));
+        let is_wanted = |open: &BoundSocket| wanted.iter().any(|listener| open.is_for(listener));
         sockets.close(|open| !is_wanted(open) || !open.is_reachable());
         Ok(sockets)
     }
@@ -342,16 +342,16 @@ impl Sockets {
             let copy = known.socket.try_clone();
             return copy.map_err(|source| listener.failed(source));
         }
-        let mut patience = if self.has_predecessor {
+        let mut remaining = if self.has_predecessor {
             RELEASE_TIMEOUT
         } else {
             Duration::ZERO
         };
         let socket = loop {
             match listener.address.bind().await {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && !patience.is_zero() => {
-                    patience = patience.saturating_sub(RELEASE_CHECK);
-                    tokio::time::sleep(RELEASE_CHECK).await;
+                Err(error) if error.kind() == ErrorKind::AddrInUse && !remaining.is_zero() => {
+                    remaining = remaining.saturating_sub(RELEASE_POLL_INTERVAL);
+                    tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
                 }
                 bound => break bound.map_err(|source| listener.failed(source))?,
             }
@@ -362,7 +362,7 @@ impl Sockets {
             net::listen(&socket, BACKLOG).map_err(|errno| listener.failed(errno.into()))?;
         }
         let copy = socket.try_clone();
-        self.open.push(Open {
+        self.open.push(BoundSocket {
             flag: listener.flag.to_owned(),
             address: listener.address.clone(),
             socket,
@@ -377,7 +377,7 @@ impl Sockets {
         self.close(|open| !matches!(open.address, Address::Unix(_)));
     }
 
-    fn close(&mut self, which: impl Fn(&Open) -> bool) {
+    fn close(&mut self, which: impl Fn(&BoundSocket) -> bool) {
         for closed in self.open.extract_if(.., |open| which(open)) {
             if let Address::Unix(path) = &closed.address
                 && let Err(error) = fs::remove_file(path)
@@ -405,7 +405,8 @@ impl Drop for Sockets {
 /// node, which passes its sockets on at reload.
 pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     check_distinct(&all(config))?;
-    let given = given().map_err(DaemonError::io("take over the sockets of the running node"))?;
+    let given =
+        take_inherited().map_err(DaemonError::io("take over the sockets of the running node"))?;
     // If at most the HTTP socket was inherited, the running node's other ports are unknown.
     let knows_all = given.len() > 1;
     for listener in all(config) {
@@ -413,7 +414,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
         if is_given || matches!(listener.address, Address::Unix(_)) {
             continue;
         }
-        let is_ours = |open: &Open| open.address.may_exclude(&listener.address);
+        let is_ours = |open: &BoundSocket| open.address.may_exclude(&listener.address);
         if let Err(error) = listener.address.bind().await {
             let may_be_ours = !knows_all || given.iter().any(is_ours);
             if error.kind() != ErrorKind::AddrInUse || !may_be_ours {

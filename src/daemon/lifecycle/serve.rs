@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use sd_notify::NotifyState;
 
 use super::signals::SignalAction;
-use super::systemd::tell_systemd;
+use super::systemd::notify_systemd;
 use crate::base::telemetry::{self, TaskFailure, TracingError};
 use crate::daemon::config::Config;
 use crate::daemon::lifecycle::listeners::Sockets;
@@ -41,7 +41,7 @@ pub enum ServeError {
     Daemon(#[from] DaemonError),
     /// The node hit a fatal condition and must exit.
     #[error("{0}")]
-    Ended(String),
+    Fatal(String),
     /// The successor could not be started after this daemon had released its resources.
     #[error("cannot start the new program {program}: {source}")]
     Successor {
@@ -59,7 +59,7 @@ pub enum ServeError {
 /// Startup failed, or the node hit a fatal condition.
 pub fn serve(config: Config) -> Result<(), ServeError> {
     telemetry::init_tracing(config.log_format, &config.log)?;
-    allow_many_files();
+    raise_nofile_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
@@ -87,7 +87,7 @@ fn crash(failure: TaskFailure) -> ! {
 /// Raises the soft limit of open files to the hard limit. Every connection needs a file, and 1,024,
 /// the usual soft limit, only exists for programs that use `select`. Instances get the old limit
 /// ([`crate::runtime::set_file_limit`]).
-fn allow_many_files() {
+fn raise_nofile_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     crate::runtime::set_file_limit(current);
@@ -107,25 +107,25 @@ async fn run(config: Config) -> Result<(), ServeError> {
     let mut sockets = Sockets::inherited(&config)?;
     let mut daemon = match Daemon::build(config.clone(), &mut sockets).await {
         // The clone marker now exists, so the retry takes a new ID.
-        Err(DaemonError::Copied { .. }) if config.new_id => {
+        Err(DaemonError::ClonedDataDir { .. }) if config.new_id => {
             Daemon::build(config, &mut sockets).await?
         }
         built => built?,
     };
-    tell_systemd(NotifyState::Ready);
+    notify_systemd(NotifyState::Ready);
     let reason = loop {
         tokio::select! {
             reason = daemon.failed() => break Some(reason),
             failure = telemetry::task_exited() => crash(failure),
             action = signals.next() => match action {
-                SignalAction::End => break None,
-                SignalAction::Replace => {
+                SignalAction::Shutdown => break None,
+                SignalAction::Reload => {
                     // `ExecReload` of the systemd unit waits for one of these status lines.
-                    tell_systemd(NotifyState::Status("checking the new program"));
+                    notify_systemd(NotifyState::Status("checking the new program"));
                     let preparation = async {
                         check_successor(&sockets).await?;
                         let input = sockets.share()?;
-                        daemon.make_room().await;
+                        daemon.prepare_handover().await;
                         Ok::<_, SuccessorError>(input)
                     };
                     let result = tokio::select! {
@@ -143,27 +143,27 @@ async fn run(config: Config) -> Result<(), ServeError> {
                                 "the daemon was not replaced, because the new program cannot \
                                  start"
                             );
-                            tell_systemd(NotifyState::Status(&format!("not replaced: {error}")));
+                            notify_systemd(NotifyState::Status(&format!("not replaced: {error}")));
                         }
                     }
                 }
             },
         }
     };
-    tell_systemd(NotifyState::Stopping);
-    signals.end_at_second_signal(reason.is_none());
+    notify_systemd(NotifyState::Stopping);
+    signals.exit_on_second_signal(reason.is_none());
     sockets.close_ports();
     daemon.stop().await;
-    reason.map_or(Ok(()), |reason| Err(ServeError::Ended(reason)))
+    reason.map_or(Ok(()), |reason| Err(ServeError::Fatal(reason)))
 }
 
 /// Releases exclusive resources, starts the successor with the listening sockets on stdin, and
 /// drains in-flight requests.
 async fn replace(daemon: Daemon, input: OwnedFd, signals: Signals) -> Result<(), ServeError> {
-    signals.end_at_second_signal(true);
+    signals.exit_on_second_signal(true);
     let retired = daemon.retire().await;
     let pid = start_successor(input).await?;
-    tell_systemd(NotifyState::MainPid(pid));
+    notify_systemd(NotifyState::MainPid(pid));
     tracing::info!(
         pid,
         "started the new program; this process finishes its requests and then exits"
@@ -193,7 +193,7 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         // disabled.
         command.env_remove("WATCHDOG_PID");
         // The successor gets a full timeout to start its node task.
-        tell_systemd(NotifyState::Watchdog);
+        notify_systemd(NotifyState::Watchdog);
     }
     let child = command
         .stdin(input)
@@ -203,13 +203,13 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
     let output = child.wait_with_output().await.map_err(failed)?;
     let id = String::from_utf8_lossy(&output.stdout).trim().parse();
     let id = id.map_err(|_| failed(std::io::Error::other("see the messages above")))?;
-    until_it_can_be_stopped(id).await;
+    wait_for_sigterm_handler(id).await;
     Ok(id)
 }
 
 /// Waits until a process has installed its SIGTERM handler or exited. An earlier signal would kill
 /// it without cleanup.
-async fn until_it_can_be_stopped(id: u32) {
+async fn wait_for_sigterm_handler(id: u32) {
     let catches = || {
         let process = procfs::process::Process::new(id.cast_signed()).ok()?;
         Some(process.status().ok()?.sigcgt & (1 << (Signal::TERM.as_raw() - 1)) != 0)

@@ -16,9 +16,9 @@ pub struct Signals {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalAction {
     /// Shut down gracefully.
-    End,
+    Shutdown,
     /// Replace this process with a successor.
-    Replace,
+    Reload,
 }
 
 impl Signals {
@@ -46,15 +46,15 @@ impl Signals {
     /// Waits for any handled signal.
     pub(crate) async fn next(&mut self) -> SignalAction {
         tokio::select! {
-            _ = self.interrupt.recv() => SignalAction::End,
-            _ = self.terminate.recv() => SignalAction::End,
-            _ = self.replace.recv() => SignalAction::Replace,
+            _ = self.interrupt.recv() => SignalAction::Shutdown,
+            _ = self.terminate.recv() => SignalAction::Shutdown,
+            _ = self.replace.recv() => SignalAction::Reload,
         }
     }
 
     /// Makes a second termination signal exit the process immediately. The next start adopts or
     /// removes the instances. `had_first` says whether the first signal was already received.
-    pub(crate) fn end_at_second_signal(mut self, had_first: bool) {
+    pub(crate) fn exit_on_second_signal(mut self, had_first: bool) {
         telemetry::spawn("second signal", async move {
             if !had_first {
                 self.end().await;

@@ -11,11 +11,11 @@ use crate::registry::store::Store;
 use crate::runtime::Runtime;
 
 /// Subdirectory of the data directory that holds the registry copy.
-const FOLDER: &str = "alone";
+const SUBDIRECTORY: &str = "alone";
 
 /// Makes a fresh copy of the registry and returns the standalone node's configuration.
 pub(crate) fn prepare(config: Config) -> Result<Config, DaemonError> {
-    let (data_dir, folder) = (&config.data_dir, config.data_dir.join(FOLDER));
+    let (data_dir, folder) = (&config.data_dir, config.data_dir.join(SUBDIRECTORY));
     let _lock = Store::lock(data_dir)?;
     Store::remove(&folder)?;
     // The ID is deterministic, so that the node finds its instances after a crash. It differs from

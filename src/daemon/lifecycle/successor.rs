@@ -11,30 +11,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::agent::task::Message;
-use crate::daemon::servers::{Calls, Servers};
+use crate::daemon::servers::{MeshServer, Servers};
 use crate::daemon::{Daemon, OnShutdown};
 use crate::gossip::State;
 
 /// How often to check whether requests still wait for an instance.
-const WAITING_CHECK: Duration = Duration::from_millis(10);
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Final grace period, after accepting has stopped, for requests that are queued for an instance or
 /// forwarded to peers. Usually there are none. New connections are delayed meanwhile, which is
 /// better than failing a request.
-const LAST_WAIT: Duration = Duration::from_secs(5);
+const FINAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Time for the draining state to propagate to peers, which normally takes milliseconds.
 const ANNOUNCE_TIME: Duration = Duration::from_millis(200);
 
 /// A daemon that has released its resources and only drains in-flight requests.
 #[derive(Debug)]
-pub struct Retired {
+pub struct DrainingDaemon {
     servers: Servers,
-    calls: Calls,
+    calls: MeshServer,
     drain_timeout: Duration,
 }
 
-impl Retired {
+impl DrainingDaemon {
     /// Waits for in-flight requests to complete, up to the drain timeout.
     pub async fn finished(mut self) {
         let ended = async {
@@ -50,7 +50,7 @@ impl Daemon {
     /// Prepares for [`Daemon::retire`] while still accepting requests: closes connections as they
     /// become idle, releases event sources and stops the admin API. Usually takes a second; each
     /// step is bounded by the drain timeout. A normal stop remains possible.
-    pub async fn make_room(&mut self) {
+    pub async fn prepare_handover(&mut self) {
         // The client of a deploy waits for its response on a connection to this process. The job has a time limit.
         let deploys = Arc::clone(&self.node.services.deploys);
         if deploys.try_write().is_err() {
@@ -85,7 +85,10 @@ impl Daemon {
             tokio::time::sleep(ANNOUNCE_TIME).await;
             self.finish_peer_requests().await;
             let ended = async {
-                tokio::join!(self.servers.early_ended(), self.calls.early_ended());
+                tokio::join!(
+                    self.servers.old_connections_closed(),
+                    self.calls.old_connections_closed()
+                );
                 self.node.services.forwarder.tunnels_ended().await;
             };
             let _ = tokio::time::timeout(limit, ended).await;
@@ -97,18 +100,18 @@ impl Daemon {
 
     /// Releases everything that the successor needs. New connections wait for the successor from
     /// now on, and instances keep running.
-    pub async fn retire(mut self) -> Retired {
+    pub async fn retire(mut self) -> DrainingDaemon {
         self.shutdown.servers.cancel();
         if self.has_peers() {
-            let _ = tokio::time::timeout(LAST_WAIT, self.servers.drained()).await;
+            let _ = tokio::time::timeout(FINAL_GRACE_PERIOD, self.servers.drained()).await;
         }
         self.calls.stop_accepting();
-        self.wait_for_queued_requests(LAST_WAIT).await;
+        self.wait_for_queued_requests(FINAL_GRACE_PERIOD).await;
         self.end(OnShutdown::Leave).await;
         if let Err(error) = self.node.services.cluster.transport.release_port() {
             tracing::warn!(%error, "packets of other nodes may get lost until this process has ended");
         }
-        Retired {
+        DrainingDaemon {
             drain_timeout: self.config.drain_timeout,
             servers: self.servers,
             calls: self.calls,
@@ -127,7 +130,7 @@ impl Daemon {
     async fn wait_for_queued_requests(&self, limit: Duration) {
         let nobody = async {
             while self.registry.catalog.endpoint_sets.waiting() > 0 {
-                tokio::time::sleep(WAITING_CHECK).await;
+                tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(limit, nobody).await.is_err() {

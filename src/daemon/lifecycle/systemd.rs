@@ -22,14 +22,14 @@ pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
             if node.send(Message::Total { reply }).await.is_err() || answer.await.is_err() {
                 return;
             }
-            let _ = tokio::task::spawn_blocking(|| tell_systemd(NotifyState::Watchdog)).await;
+            let _ = tokio::task::spawn_blocking(|| notify_systemd(NotifyState::Watchdog)).await;
             tokio::time::sleep(timeout / PINGS_PER_TIMEOUT).await;
         }
     });
 }
 
 /// Does nothing if systemd did not start this process, or does not listen.
-pub(super) fn tell_systemd(state: NotifyState<'_>) {
+pub(super) fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "cannot report the state of this daemon to systemd");
     }

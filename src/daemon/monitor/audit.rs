@@ -6,7 +6,7 @@ use super::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::registry::audit::{AuditEntry, fingerprint};
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::revisions;
 use crate::registry::writer::RegistryWriter;
 
@@ -23,7 +23,7 @@ impl AuditedWriter {
     ///
     /// # Errors
     /// The edit was rejected.
-    pub(crate) async fn edit(&self, edit: Edit) -> Result<Edited, EditError> {
+    pub(crate) async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         let mut edited = self.writer.edit(edit).await?;
         if let Some(entry) = edited.audit.take().filter(|_| edited.changed) {
             write(entry, &self.catalog, &self.event_log);
@@ -39,7 +39,8 @@ fn write(entry: AuditEntry, catalog: &Catalog, event_log: &EventLog) {
         return;
     };
     if fingerprint(&catalog.read(), name).is_some_and(|now| now != before) {
-        let revision = revisions::in_force(&catalog.read(), name).map_or(0, |one| one.number);
+        let revision =
+            revisions::current_revision(&catalog.read(), name).map_or(0, |one| one.number);
         let text =
             format!("revision {revision} is in force; instances of other revisions are replaced");
         event_log.note(EventKind::Rollout, subject, component, &text);

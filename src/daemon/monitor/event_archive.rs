@@ -10,12 +10,12 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Wall;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{EventRecord, Filter};
-use crate::runtime::logs::{LogBook, LogKind, Selection};
+use crate::runtime::logs::{LogFilter, LogKind, LogStore};
 
 /// Persists local and replicated event log entries.
 #[derive(Debug)]
 pub(crate) struct Archive {
-    pub(crate) logs: Arc<LogBook>,
+    pub(crate) logs: Arc<LogStore>,
     pub(crate) me: NodeId,
     /// Daemon start time. Earlier entries that peers resend are already stored.
     pub(crate) started: Wall,
@@ -55,15 +55,15 @@ fn log_of(kind: EventKind) -> &'static str {
 }
 
 /// Builds a log selection that includes the last `tail` entries matching the filter.
-pub(crate) fn selection(filter: &Filter, tail: usize) -> Selection {
-    Selection {
+pub(crate) fn selection(filter: &Filter, tail: usize) -> LogFilter {
+    LogFilter {
         kind: LogKind::Events,
         since: filter.since,
         until: filter.until,
         // Component names need no JSON or regex escaping.
         grep: (filter.component.as_ref()).map(|name| format!("\"component\":\"{name}\"")),
         tail,
-        ..Selection::default()
+        ..LogFilter::default()
     }
 }
 
@@ -81,9 +81,9 @@ mod tests {
     use crate::runtime::logs::Search;
 
     #[tokio::test]
-    async fn ten_thousand_starts_at_once_are_all_stored_beside_the_release_before_them() {
+    async fn burst_of_ten_thousand_starts_is_stored_without_evicting_a_release() {
         let dir = tempfile::tempdir().expect("a directory");
-        let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
         let address = ([127, 0, 0, 1], 1).into();
         let me = Peer {
             node: NodeId(1),

@@ -23,9 +23,11 @@ use crate::daemon::rpc::monitor::GetPastEvents;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::FORMAT;
-use crate::observe::events::{Block, Entry, EventRecord, Filter, Ring, Subject, Timeline};
+use crate::observe::events::{
+    Block, Entry, EventRecord, EventRing, Filter, MergedEventLog, Subject,
+};
 use crate::placement::rendezvous;
-use crate::runtime::logs::LogBook;
+use crate::runtime::logs::LogStore;
 
 tokio::task_local! {
     /// Identity and origin of the current request's caller, attached to every entry that the task
@@ -42,11 +44,11 @@ const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 
 /// Number of peers queried after startup for departed nodes' entries. More than one, in case a peer
 /// has just started too.
-const PEERS_ASKED_MAX: u32 = 3;
+const QUERIED_PEERS_MAX: u32 = 3;
 
 /// Maximum history response size in bytes. Fits 16 departed nodes at 150 KiB each, which is below
 /// the message size limit.
-const PAST_MAX: usize = 4 << 20;
+const HISTORY_BYTES_MAX: usize = 4 << 20;
 
 /// Number of nodes that publish a membership event immediately. More than one, in case a reporter
 /// fails too.
@@ -54,13 +56,13 @@ const REPORTERS: usize = 2;
 
 /// Controls when an entry is replicated to peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Publish {
+pub(crate) enum PublishMode {
     Now,
     /// Piggybacked on the next published entry.
     Deferred,
 }
 
-impl Publish {
+impl PublishMode {
     /// For a membership event about `subject`. Every node records it, and if all published it, each
     /// flap of an overloaded node would cost N² messages. So only elected nodes do.
     pub(crate) fn membership(
@@ -81,26 +83,26 @@ impl Publish {
 
 /// The instances of one component that were lost with a node.
 #[derive(Debug)]
-struct Lost {
+struct LostInstances {
     node: String,
     instances: u32,
     at: Wall,
 }
 
 #[derive(Debug)]
-struct Contents {
-    ring: Ring,
-    timeline: Timeline,
-    /// Rows whose new entries are all [`Publish::Deferred`]; at most one per block of the ring.
+struct EventLogState {
+    ring: EventRing,
+    timeline: MergedEventLog,
+    /// Rows whose new entries are all [`PublishMode::Deferred`]; at most one per block of the ring.
     deferred: BTreeMap<Key, Row>,
-    lost: BTreeMap<ComponentName, Lost>,
+    lost: BTreeMap<ComponentName, LostInstances>,
 }
 
 /// The local view of the cluster event log.
 #[derive(Debug)]
 pub(crate) struct EventLog {
     me: NodeId,
-    contents: Mutex<Contents>,
+    contents: Mutex<EventLogState>,
     archive: Archive,
     new_records: broadcast::Sender<Arc<EventRecord>>,
     /// Rows pending publication; at most one per ring block.
@@ -110,10 +112,10 @@ pub(crate) struct EventLog {
 }
 
 impl EventLog {
-    pub(crate) fn new(me: Peer, name: &str, logs: &Arc<LogBook>) -> Self {
-        let contents = Contents {
-            ring: Ring::new(me.start, name),
-            timeline: Timeline::default(),
+    pub(crate) fn new(me: Peer, name: &str, logs: &Arc<LogStore>) -> Self {
+        let contents = EventLogState {
+            ring: EventRing::new(me.start, name),
+            timeline: MergedEventLog::default(),
             deferred: BTreeMap::new(),
             lost: BTreeMap::new(),
         };
@@ -133,14 +135,14 @@ impl EventLog {
     }
 
     fn write(&self, entry: Entry) {
-        self.record(entry, Publish::Now);
+        self.record(entry, PublishMode::Now);
     }
 
     /// Records an entry and queues its row for replication.
-    fn record(&self, mut entry: Entry, publish: Publish) {
+    fn record(&self, mut entry: Entry, publish: PublishMode) {
         entry.by = AUTHOR.try_with(Clone::clone).ok();
         let mut contents = self.contents.lock();
-        let Contents { ring, timeline, .. } = &mut *contents;
+        let EventLogState { ring, timeline, .. } = &mut *contents;
         let (place, block) = ring.push(entry);
         let row = Row {
             format: FORMAT,
@@ -155,7 +157,7 @@ impl EventLog {
         if let Ok(key) = Key::new(Kind::EVENTS, &place.to_string()) {
             contents.deferred.insert(key, row);
         }
-        if publish == Publish::Now {
+        if publish == PublishMode::Now {
             self.rows.lock().append(&mut contents.deferred);
             self.has_rows.notify_one();
         }
@@ -198,8 +200,9 @@ impl EventLog {
     pub(crate) fn part(&self, node: NodeId, name: &str, instances: BTreeMap<ComponentName, u32>) {
         let (now, mut contents) = (Clock::wall(), self.contents.lock());
         contents.timeline.mark_gone(node);
-        let is_late =
-            |lost: &Lost| now.0.saturating_sub(lost.at.0) > TAKEOVER_TIME.as_millis() as u64;
+        let is_late = |lost: &LostInstances| {
+            now.0.saturating_sub(lost.at.0) > TAKEOVER_TIME.as_millis() as u64
+        };
         contents.lost.retain(|_, lost| !is_late(lost));
         let lost = instances
             .into_iter()
@@ -207,7 +210,7 @@ impl EventLog {
         let lost = lost.map(|(component, instances)| {
             (
                 component,
-                Lost {
+                LostInstances {
                     node: name.to_owned(),
                     instances,
                     at: now,
@@ -247,7 +250,7 @@ impl EventLog {
         let mut bytes = 0;
         let fit = blocks.into_iter().take_while(|(_, block)| {
             bytes += block.encode().len() + 16;
-            bytes < PAST_MAX / 2
+            bytes < HISTORY_BYTES_MAX / 2
         });
         fit.collect()
     }
@@ -270,7 +273,7 @@ impl EventLog {
     }
 
     /// Records an event of an instance on this node.
-    pub(crate) fn note_instance(&self, what: EventKind, instance: &InstanceId, text: &str) {
+    pub(crate) fn record_instance_event(&self, what: EventKind, instance: &InstanceId, text: &str) {
         let (component, now) = (instance.component(), Clock::wall());
         let lost = (what == EventKind::Starting)
             .then(|| self.takes_over(&component, now))
@@ -288,13 +291,13 @@ impl EventLog {
     }
 
     /// Records an event about a peer, deduplicated across the nodes that observe it.
-    pub(crate) fn note_peer(
+    pub(crate) fn record_peer_event(
         &self,
         what: EventKind,
         peer: &Peer,
         name: &str,
         text: &str,
-        publish: Publish,
+        publish: PublishMode,
     ) {
         let entry = Entry::new(
             Clock::wall(),
@@ -309,8 +312,8 @@ impl EventLog {
 
     /// Fetches departed nodes' entries from a peer, unless enough peers have been queried since
     /// startup.
-    pub(crate) fn ask_for_past(self: &Arc<Self>, cluster: &Cluster, peer: Peer) {
-        if self.peers_asked.fetch_add(1, Ordering::Relaxed) >= PEERS_ASKED_MAX {
+    pub(crate) fn fetch_history(self: &Arc<Self>, cluster: &Cluster, peer: Peer) {
+        if self.peers_asked.fetch_add(1, Ordering::Relaxed) >= QUERIED_PEERS_MAX {
             return;
         }
         let (log, cluster) = (Arc::clone(self), cluster.clone());
@@ -333,7 +336,8 @@ mod tests {
     #[test]
     fn two_nodes_other_than_its_subject_publish_a_membership_event() {
         let publishes = |me: &u64| {
-            Publish::membership(NodeId(*me), NodeId(1), (1..=50).map(NodeId)) == Publish::Now
+            PublishMode::membership(NodeId(*me), NodeId(1), (1..=50).map(NodeId))
+                == PublishMode::Now
         };
         assert_eq!((2..=50).filter(publishes).count(), 2);
     }

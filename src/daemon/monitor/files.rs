@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::admin::api::{ProblemView, Usage};
 use crate::base::atomic_file::{self, Durability};
 use crate::base::time::Wall;
-use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, Range, Step};
+use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, MetricsRange, StepMetrics};
 
 /// Hours retained at minute resolution: two days plus a partial hour at each end.
 pub(crate) const HOURS_BY_MINUTES: usize = 50;
@@ -29,12 +29,12 @@ const BYTES_MAX: u64 = 32 << 20;
 const PROBLEMS: &str = "problems.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum Resolution {
     Minutes,
     Hour,
 }
 
-impl Kind {
+impl Resolution {
     fn ending(self) -> String {
         match self {
             Self::Minutes => format!(".minutes{FORMAT}"),
@@ -44,26 +44,26 @@ impl Kind {
 }
 
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct MetricsStore {
     dir: PathBuf,
     /// The hour whose file is known to have no torn trailing block. Also serves as the lock for
     /// file access.
     open_hour: Mutex<Option<u64>>,
 }
 
-impl Files {
+impl MetricsStore {
     pub(super) fn new(dir: PathBuf) -> Self {
         let open_hour = Mutex::default();
         Self { dir, open_hour }
     }
 
     /// `hour` is in hours since the Unix epoch.
-    fn path(&self, hour: u64, kind: Kind) -> PathBuf {
+    fn path(&self, hour: u64, kind: Resolution) -> PathBuf {
         self.dir.join(format!("{hour}{}", kind.ending()))
     }
 
     /// The sizes of the files of this kind, keyed by hour.
-    fn list(&self, kind: Kind) -> BTreeMap<u64, u64> {
+    fn list(&self, kind: Resolution) -> BTreeMap<u64, u64> {
         let (entries, ending) = (
             fs::read_dir(&self.dir).into_iter().flatten().flatten(),
             kind.ending(),
@@ -81,7 +81,7 @@ impl Files {
     }
 
     /// Calls `each` for every complete block in a file, and returns their total length in bytes.
-    fn read(&self, hour: u64, kind: Kind, mut each: impl FnMut(Block)) -> u64 {
+    fn read(&self, hour: u64, kind: Resolution, mut each: impl FnMut(Block)) -> u64 {
         let bytes = fs::read(self.path(hour, kind)).unwrap_or_default();
         let mut rest = bytes.as_slice();
         while let Some(block) = Block::take(&mut rest) {
@@ -91,7 +91,7 @@ impl Files {
     }
 
     /// Appends a block. Unless `is_whole`, first truncates any torn trailing block.
-    fn write(&self, block: &Block, kind: Kind, is_whole: bool) -> io::Result<()> {
+    fn write(&self, block: &Block, kind: Resolution, is_whole: bool) -> io::Result<()> {
         let hour = block.at.0 / HOUR_MS;
         let mut file = OpenOptions::new()
             .create(true)
@@ -112,17 +112,20 @@ impl Files {
         let is_open = open_hour.take() == Some(hour);
         if !is_open {
             fs::create_dir_all(&self.dir)?;
-            self.make_room(hour)?;
+            self.apply_retention(hour)?;
         }
-        self.write(minute, Kind::Minutes, is_open)?;
+        self.write(minute, Resolution::Minutes, is_open)?;
         *open_hour = Some(hour);
         Ok(())
     }
 
     /// Downsamples or deletes files over the retention limits, keeping those closest to the hour
     /// `now`.
-    fn make_room(&self, now: u64) -> io::Result<()> {
-        for (kind, most) in [(Kind::Minutes, HOURS_BY_MINUTES), (Kind::Hour, HOURS)] {
+    fn apply_retention(&self, now: u64) -> io::Result<()> {
+        for (kind, most) in [
+            (Resolution::Minutes, HOURS_BY_MINUTES),
+            (Resolution::Hour, HOURS),
+        ] {
             let mut files = Vec::from_iter(self.list(kind));
             files.sort_by_key(|(hour, _)| hour.abs_diff(now));
             let mut bytes = 0;
@@ -132,14 +135,18 @@ impl Files {
                     continue;
                 }
                 let mut minutes = Vec::new();
-                if kind == Kind::Minutes {
+                if kind == Resolution::Minutes {
                     self.read(hour, kind, |minute| minutes.push(minute));
                 }
                 // Delete before writing, because the disk may be full.
                 fs::remove_file(self.path(hour, kind))?;
                 if !minutes.is_empty() {
                     let at = Wall(hour.saturating_mul(HOUR_MS));
-                    self.write(&Block::hour(at, minutes.into_iter()), Kind::Hour, false)?;
+                    self.write(
+                        &Block::hour(at, minutes.into_iter()),
+                        Resolution::Hour,
+                        false,
+                    )?;
                 }
             }
         }
@@ -148,11 +155,11 @@ impl Files {
 
     /// Returns the non-empty steps in a range. Downsampled hours are included only for steps of an
     /// hour or more.
-    pub(super) fn steps(&self, range: &Range) -> BTreeMap<Wall, Step> {
+    pub(super) fn steps(&self, range: &MetricsRange) -> BTreeMap<Wall, StepMetrics> {
         let (_unchanged, mut steps) = (self.open_hour.lock(), BTreeMap::new());
         let hours = range.since.0 / HOUR_MS..=range.until.0 / HOUR_MS;
-        for kind in [Kind::Minutes, Kind::Hour] {
-            if kind == Kind::Minutes || range.step_ms >= HOUR_MS {
+        for kind in [Resolution::Minutes, Resolution::Hour] {
+            if kind == Resolution::Minutes || range.step_ms >= HOUR_MS {
                 for hour in self
                     .list(kind)
                     .into_keys()
@@ -191,13 +198,13 @@ impl Files {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::metrics::Sums;
+    use crate::observe::metrics::MetricCounters;
     use crate::observe::metrics::blocks::{MINUTE_MS, Record};
 
-    fn append(files: &Files, hour: u64, minute: u64) {
-        let sums = Sums {
+    fn append(files: &MetricsStore, hour: u64, minute: u64) {
+        let sums = MetricCounters {
             classes: [1, 0, 0, 0, 0],
-            ..Sums::default()
+            ..MetricCounters::default()
         };
         let records = vec![Record {
             component: "shop".to_owned(),
@@ -208,9 +215,9 @@ mod tests {
         files.append(&Block { at, records }).expect("written");
     }
 
-    fn requests(files: &Files, hours: std::ops::Range<u64>, step_ms: u64) -> u64 {
+    fn requests(files: &MetricsStore, hours: std::ops::Range<u64>, step_ms: u64) -> u64 {
         let (since, until) = (Wall(hours.start * HOUR_MS), Wall(hours.end * HOUR_MS));
-        let steps = files.steps(&Range {
+        let steps = files.steps(&MetricsRange {
             component: None,
             since,
             until,
@@ -220,9 +227,9 @@ mod tests {
     }
 
     #[test]
-    fn two_days_are_kept_by_minutes_and_a_month_by_hours_also_after_the_clock_has_jumped() {
+    fn retention_and_downsampling_survive_clock_jump() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = Files::new(dir.path().join("metrics"));
+        let files = MetricsStore::new(dir.path().join("metrics"));
         for hour in 0..900 {
             append(&files, hour, 0);
             append(&files, hour, 59);
@@ -239,15 +246,15 @@ mod tests {
     }
 
     #[test]
-    fn the_next_process_cuts_off_a_block_that_was_half_written() {
+    fn torn_block_is_truncated_after_restart() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = Files::new(dir.path().to_owned());
+        let files = MetricsStore::new(dir.path().to_owned());
         append(&files, 7, 0);
         append(&files, 7, 1);
-        let path = files.path(7, Kind::Minutes);
+        let path = files.path(7, Resolution::Minutes);
         let whole = fs::read(&path).expect("a file");
         fs::write(&path, &whole[..whole.len() - 3]).expect("written");
-        let next = Files::new(dir.path().to_owned());
+        let next = MetricsStore::new(dir.path().to_owned());
         append(&next, 7, 2);
         assert_eq!(requests(&next, 7..8, MINUTE_MS), 2);
     }

@@ -19,13 +19,13 @@ use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
 use crate::node::status::NodeInfo;
 use crate::observe::events::Subject;
-use crate::observe::metrics::Wave;
+use crate::observe::metrics::Spike;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
 
 /// A disk is nearly full if its free space is below both 10% and this many bytes.
-const ROOM_LEAST: u64 = 10 << 30;
+const MIN_FREE_BYTES: u64 = 10 << 30;
 
 /// A queue is backing up if it has at least this many messages and has not shrunk for
 /// [`FILL_TIME`].
@@ -35,9 +35,9 @@ const FILL_TIME: Duration = Duration::from_secs(35);
 /// Time a problem stays open after a dead letter.
 const DEAD_LETTER_TIME: Duration = Duration::from_secs(300);
 
-/// Interval between clock skew checks against up to `CLOCKS_ASKED` peers.
+/// Interval between clock skew checks against up to `CLOCK_PEERS` peers.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
-const CLOCKS_ASKED: usize = 4;
+const CLOCK_PEERS: usize = 4;
 const CLOCK_TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Debug, Default)]
@@ -130,7 +130,7 @@ impl LocalProblems {
             self.queues.insert(key, watch);
         }
         if let Some(Usage { used, total }) = disk
-            && total - used < ROOM_LEAST.min(total / 10)
+            && total - used < MIN_FREE_BYTES.min(total / 10)
         {
             let (room, total) = (round_bytes(total - used), round_bytes(total));
             found.push(problem(
@@ -157,13 +157,13 @@ impl LocalProblems {
 impl Monitor {
     /// Publishes this node's problems if any has opened or resolved.
     pub(super) fn report_local_problems(&self) {
-        let wave = |(name, wave): (&ComponentName, &Wave)| LocalProblem {
+        let wave = |(name, wave): (&ComponentName, &Spike)| LocalProblem {
             kind: wave.kind,
             subject: name.to_string(),
             since: wave.since,
             text: wave.text.clone(),
         };
-        let waves: Vec<LocalProblem> = self.recorder.lock().waves().map(wave).collect();
+        let waves: Vec<LocalProblem> = self.recorder.lock().spikes().map(wave).collect();
         let (queues, disk) = (self.own_queues(), self.disk());
         let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disk, self.clock.now());
@@ -189,11 +189,11 @@ impl Monitor {
         // If the node task is too busy, the next call tries again.
         if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
             local.reported = found;
-            begun.iter().for_each(|problem| self.note_wave(problem));
+            begun.iter().for_each(|problem| self.log_spike(problem));
         }
     }
 
-    fn note_wave(&self, problem: &LocalProblem) {
+    fn log_spike(&self, problem: &LocalProblem) {
         let kinds = [
             (ProblemKind::Errors, EventKind::Errors),
             (ProblemKind::Slow, EventKind::Slow),
@@ -239,9 +239,7 @@ pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) 
         let met = live
             .map(|member| member.peer.node)
             .filter(|node| members.peers.contains_key(node));
-        let offsets = met
-            .take(CLOCKS_ASKED)
-            .map(|node| monitor.clock_offset(node));
+        let offsets = met.take(CLOCK_PEERS).map(|node| monitor.clock_offset(node));
         let offsets = futures_util::future::join_all(offsets).await;
         let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
         offsets.sort_by_key(|offset| offset.unsigned_abs());
@@ -256,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_fills_if_its_backlog_does_not_shrink_and_is_well_again_when_it_is_nearly_empty() {
+    fn backlog_problem_opens_when_not_shrinking_and_resolves_when_nearly_empty() {
         let mut watch = QueueWatch::default();
         let mut fills = |second, waiting| {
             let queue = QueueSummary {

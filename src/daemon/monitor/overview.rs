@@ -14,16 +14,16 @@ use crate::gossip::State as MemberState;
 use crate::model::instance::InstanceState;
 use crate::model::source::Trigger;
 use crate::observe::events::{EventRecord, Filter};
-use crate::observe::metrics::{Span, Sums};
+use crate::observe::metrics::{MetricCounters, MetricsWindow};
 
 /// Number of recent events in the overview.
 const EVENTS: usize = 200;
 
 pub(crate) fn recent_rates(
     samples: &BTreeMap<NodeId, Sample>,
-    span: Span,
+    span: MetricsWindow,
 ) -> BTreeMap<String, Rates> {
-    let mut all: BTreeMap<&ComponentName, Sums> = BTreeMap::new();
+    let mut all: BTreeMap<&ComponentName, MetricCounters> = BTreeMap::new();
     for (name, sums) in samples.values().flat_map(|sample| &sample.recent) {
         all.entry(name).or_default().add(sums);
     }
@@ -68,7 +68,7 @@ impl Monitor {
             at: now.0,
             node: self.node_name(self.cluster.me),
             nodes: self.node_summaries(samples, now),
-            rates: recent_rates(samples, Span::TenSeconds),
+            rates: recent_rates(samples, MetricsWindow::TenSeconds),
             problems,
             events: events.collect(),
             ..Overview::default()
@@ -205,7 +205,7 @@ impl Monitor {
                     .get(name)
                     .map(|trigger| [trigger.name().to_owned(), address(trigger)]),
                 max: component.max_instances.get(),
-                stopped: component.orders.is_stopped,
+                stopped: component.overrides.is_stopped,
             };
             overview.components.insert(name.to_string(), summary);
         }
@@ -236,7 +236,7 @@ pub(crate) fn short(number: f64) -> f64 {
     (number * 1e4).round() / 1e4
 }
 
-pub(crate) fn rates(sums: &Sums, length: Duration) -> Rates {
+pub(crate) fn rates(sums: &MetricCounters, length: Duration) -> Rates {
     let quantile_ms = |share| short(sums.times.quantile(share).as_secs_f64() * 1e3);
     Rates {
         requests: sums.requests() as f64 / length.as_secs_f64(),

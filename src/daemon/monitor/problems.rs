@@ -19,10 +19,10 @@ use crate::model::event_kind::EventKind;
 use crate::observe::events::{Filter, Subject};
 
 /// Time a problem stays open after a crash or rollback.
-const AFTERMATH: Duration = Duration::from_secs(300);
+const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 
 /// Lookback window for a change that may have caused a problem.
-const BEFORE: Duration = Duration::from_secs(3600);
+const CHANGE_LOOKBACK: Duration = Duration::from_secs(3600);
 
 /// Maximum number of resolved problems retained. `PAST_TIME` limits their age.
 const PAST_MAX: usize = 200;
@@ -140,12 +140,12 @@ impl Monitor {
     /// Recent crashes and failed revisions of components that have not been changed since.
     fn recent_failures(&self, now: Wall) -> Vec<LocalProblem> {
         let mut found: Vec<LocalProblem> = Vec::new();
-        for record in self.event_log.read(&since(now, AFTERMATH)) {
+        for record in self.event_log.read(&since(now, FAILURE_WINDOW)) {
             let (entry, Some(component)) = (&record.entry, &record.entry.component) else {
                 continue;
             };
             let is_of_component = matches!(entry.subject, Subject::Component(_));
-            if entry.at > now.after(AFTERMATH) {
+            if entry.at > now.after(FAILURE_WINDOW) {
                 // Ignore future-dated events from a skewed clock; they would stay recent for too
                 // long.
             } else if entry.what == EventKind::Crashed {
@@ -185,7 +185,7 @@ impl Monitor {
         problems.collect()
     }
 
-    /// Reports nodes that are down. With `is_informed`, includes known nodes not seen since
+    /// Reports nodes that are down. With `has_synced`, includes known nodes not seen since
     /// startup.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
         let members = self.cluster.members.load();
@@ -209,7 +209,7 @@ impl Monitor {
 
     /// The last change of a component, or of a setting for all components, before a time.
     fn change_before(&self, component: &str, time: Wall) -> Option<EventSummary> {
-        let records = self.event_log.read(&since(time, BEFORE));
+        let records = self.event_log.read(&since(time, CHANGE_LOOKBACK));
         let change = records.iter().rfind(|record| {
             let entry = &record.entry;
             let is_shared = matches!(entry.subject, Subject::Setting(_));
@@ -231,7 +231,7 @@ impl Monitor {
             since,
             text,
         } = found;
-        let (what, title, commands) = words(kind);
+        let (what, title, commands) = templates(kind);
         let component = match what {
             "component" => Some(subject.clone()),
             "source" => subject.parse().ok().and_then(|name| {
@@ -271,7 +271,7 @@ fn since(now: Wall, time: Duration) -> Filter {
 
 /// Returns a problem's subject kind, title and suggested commands. `{}` is a placeholder for the
 /// subject.
-fn words(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
+fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
     const LOGS: [&str; 2] = ["maelctl logs {component}", "read what it wrote"];
     const HISTORY: [&str; 2] = [
         "maelctl comp rollout history {}",

@@ -15,7 +15,7 @@ use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::model::alert::ProblemKind;
-use crate::observe::metrics::{Class, Levels, Sums};
+use crate::observe::metrics::{Gauges, MetricCounters, StatusClass};
 
 /// Histogram bucket bounds in microseconds. Each aligns with a bound of the internal histogram.
 const LIMITS: [u64; 15] = [
@@ -38,9 +38,9 @@ const LIMITS: [u64; 15] = [
 
 /// The output buffer and the name of the current metric.
 #[derive(Default)]
-struct Text(String, &'static str);
+struct TextEncoder(String, &'static str);
 
-impl Text {
+impl TextEncoder {
     /// Starts a metric family, inferring its type from the name suffix.
     fn metric(&mut self, name: &'static str, help: &str) -> &mut Self {
         let kind = match name {
@@ -67,7 +67,7 @@ impl Monitor {
     /// Takes a fresh sample and renders all metrics.
     pub(crate) async fn render_prometheus(&self) -> String {
         self.measure().await;
-        let mut text = Text::default();
+        let mut text = TextEncoder::default();
         self.write_components(&mut text);
         self.write_cluster(&mut text);
         self.write_queues(&mut text);
@@ -76,18 +76,19 @@ impl Monitor {
     }
 
     /// Writes per-component metrics accumulated since this node started.
-    fn write_components(&self, text: &mut Text) {
-        type Value = fn(&Sums, Levels) -> f64;
-        let own = |(name, sums, levels): (&ComponentName, &Sums, Levels)| {
+    fn write_components(&self, text: &mut TextEncoder) {
+        type Value = fn(&MetricCounters, Gauges) -> f64;
+        let own = |(name, sums, levels): (&ComponentName, &MetricCounters, Gauges)| {
             (format!("component=\"{name}\""), sums.clone(), levels)
         };
-        let all: Vec<(String, Sums, Levels)> = self.recorder.lock().totals().map(own).collect();
+        let all: Vec<(String, MetricCounters, Gauges)> =
+            self.recorder.lock().totals().map(own).collect();
         text.metric(
             "maelstrom_http_requests_total",
             "Requests, runs and messages, by the class of their status.",
         );
         for (label, sums, _) in &all {
-            for (code, count) in Class::NAMES.iter().zip(sums.classes) {
+            for (code, count) in StatusClass::NAMES.iter().zip(sums.classes) {
                 text.sample(format_args!("{{{label},code=\"{code}\"}}"), count);
             }
         }
@@ -164,7 +165,7 @@ impl Monitor {
     }
 
     /// Writes the cluster-wide metrics, which every node exports.
-    fn write_cluster(&self, text: &mut Text) {
+    fn write_cluster(&self, text: &mut TextEncoder) {
         text.metric(
             "maelstrom_problems",
             "Open problems of the cluster, by kind.",
@@ -221,7 +222,7 @@ impl Monitor {
 
     /// Writes queue metrics per event source to bound cardinality, since a prefix source may have
     /// any number of queues.
-    fn write_queues(&self, text: &mut Text) {
+    fn write_queues(&self, text: &mut TextEncoder) {
         let mut queues: BTreeMap<(String, String), QueueSummary> = BTreeMap::new();
         for (name, queue) in self.own_queues() {
             queues
@@ -252,7 +253,7 @@ impl Monitor {
         }
     }
 
-    fn write_node(&self, text: &mut Text) {
+    fn write_node(&self, text: &mut TextEncoder) {
         let labels = format!(
             "{{node=\"{}\",version=\"{}\"}}",
             self.name,

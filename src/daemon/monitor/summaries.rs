@@ -12,15 +12,15 @@ use crate::model::Source;
 use crate::model::alert::ProblemKind;
 use crate::model::source::{Cron, Trigger};
 use crate::registry::rows::{Definitions, Entry};
-use crate::source::cron::Times;
-use crate::source::cron::history::{Ended, Ledger, Status};
+use crate::source::cron::FireTimes;
+use crate::source::cron::history::{FinishedAttempt, RunHistory, Status};
 
 /// A run counts as missed if it has not succeeded within this grace period plus twice its usual
 /// duration.
 const GRACE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default)]
-pub(super) struct Summaries {
+pub(super) struct SummaryCache {
     revisions: BTreeMap<ComponentName, RevisionNumbers>,
     schedules: BTreeMap<SourceName, Schedule>,
 }
@@ -51,7 +51,7 @@ pub(super) struct Schedule {
     pub(super) problem: Option<(ProblemKind, Wall, String)>,
 }
 
-impl Summaries {
+impl SummaryCache {
     pub(super) fn revisions(
         &mut self,
         definitions: &Definitions,
@@ -98,7 +98,7 @@ impl Summaries {
             else {
                 continue;
             };
-            let rests = !enabled || definitions.orders.of(component).is_stopped;
+            let rests = !enabled || definitions.overrides.of(component).is_stopped;
             let key = (entry.version, definitions.runs.version(name), rests);
             let known = before.remove(name);
             // Runs that fell due while the schedule was suspended do not count as missed.
@@ -107,7 +107,7 @@ impl Summaries {
                 known.key == key && known.summary.next.is_none_or(|next| next > now.0)
             };
             let schedule = known.filter(is_valid).unwrap_or_else(|| {
-                let mut ledger = definitions.ledger(name).unwrap_or_default();
+                let mut ledger = definitions.run_history(name).unwrap_or_default();
                 ledger.since = ledger.since.max(if has_woken { now } else { Wall(0) });
                 Schedule::of(entry, cron, &ledger, key, now)
             });
@@ -126,11 +126,11 @@ impl Schedule {
     fn of(
         entry: &Entry<Source>,
         cron: &Cron,
-        ledger: &Ledger,
+        ledger: &RunHistory,
         key: (Version, Option<Version>, bool),
         now: Wall,
     ) -> Self {
-        let times = Times::new(cron).ok().filter(|_| !key.2);
+        let times = FireTimes::new(cron).ok().filter(|_| !key.2);
         let ended = ledger.ended().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: millis(took(run)),
@@ -166,14 +166,14 @@ impl Schedule {
     }
 }
 
-fn took(run: &Ended) -> Duration {
+fn took(run: &FinishedAttempt) -> Duration {
     run.held
         .map_or(Duration::ZERO, |(_, began)| run.at.since(began))
 }
 
 /// The last executed run, if it failed with no retries left.
-fn failed(ledger: &Ledger) -> Option<&Ended> {
-    let is_retried = |run: &Ended| ledger.open().iter().any(|open| open.id() == run.id());
+fn failed(ledger: &RunHistory) -> Option<&FinishedAttempt> {
+    let is_retried = |run: &FinishedAttempt| ledger.open().iter().any(|open| open.id() == run.id());
     let mut runs = ledger.ended().iter().filter(|run| !is_retried(run));
     let last = runs.rfind(|run| {
         matches!(
@@ -184,7 +184,11 @@ fn failed(ledger: &Ledger) -> Option<&Ended> {
     (last.outcome.status != Status::Ok && !last.outcome.is_stopped).then_some(last)
 }
 
-fn problem(times: &Times, cron: &Cron, ledger: &Ledger) -> Option<(ProblemKind, Wall, String)> {
+fn problem(
+    times: &FireTimes,
+    cron: &Cron,
+    ledger: &RunHistory,
+) -> Option<(ProblemKind, Wall, String)> {
     if let Some(run) = failed(ledger) {
         let reason = run
             .outcome
@@ -197,7 +201,8 @@ fn problem(times: &Times, cron: &Cron, ledger: &Ledger) -> Option<(ProblemKind, 
             format!("Run {}: {reason}.", run.id()),
         ));
     }
-    let is_done = |run: &&Ended| run.outcome.status == Status::Ok || run.outcome.is_stopped;
+    let is_done =
+        |run: &&FinishedAttempt| run.outcome.status == Status::Ok || run.outcome.is_stopped;
     let usual = ledger.ended().iter().filter(is_done).map(took).max();
     if usual.is_none() && ledger.open().iter().any(|run| run.held.is_some()) {
         // There is no duration baseline for the first run.
@@ -245,7 +250,7 @@ mod tests {
             runs.iter().map(run).partition(|run| run["status"] == "");
         let ledger = serde_json::from_value(json!({"since": 1, "open": open, "ended": ended}))
             .expect("a ledger");
-        let (kind, since, _) = problem(&Times::new(cron).expect("times"), cron, &ledger)?;
+        let (kind, since, _) = problem(&FireTimes::new(cron).expect("times"), cron, &ledger)?;
         Some((kind, since.0 / MINUTE_MS))
     }
 

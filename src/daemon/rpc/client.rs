@@ -16,13 +16,13 @@ use crate::node;
 
 /// A cluster-wide result that may lack some nodes.
 #[derive(Debug)]
-pub(crate) struct Partial<T> {
+pub(crate) struct PartialResult<T> {
     pub(crate) responses: BTreeMap<NodeId, T>,
     /// The nodes whose call failed, and the known nodes that are down.
     pub(crate) missing: BTreeSet<NodeId>,
 }
 
-impl<T> Partial<Vec<T>> {
+impl<T> PartialResult<Vec<T>> {
     /// The concatenated responses, and the missing nodes.
     pub(crate) fn flatten(self) -> (Vec<T>, BTreeSet<NodeId>) {
         (
@@ -67,7 +67,7 @@ impl Cluster {
         &self,
         nodes: BTreeSet<NodeId>,
         request: &R,
-    ) -> Partial<R::Response> {
+    ) -> PartialResult<R::Response> {
         let mut missing = self.down_nodes();
         let mut responses = BTreeMap::new();
         for (node, result) in self.broadcast(nodes, request).await {
@@ -79,11 +79,11 @@ impl Cluster {
                 }
             }
         }
-        Partial { responses, missing }
+        PartialResult { responses, missing }
     }
 
     /// [`Self::gather`] from every node.
-    pub(crate) async fn gather_all<R: Rpc>(&self, request: &R) -> Partial<R::Response> {
+    pub(crate) async fn gather_all<R: Rpc>(&self, request: &R) -> PartialResult<R::Response> {
         self.gather(self.live_nodes(), request).await
     }
 
@@ -93,7 +93,7 @@ impl Cluster {
         peer: Peer,
         request: node::Request,
         timeout: Duration,
-    ) -> Result<Option<node::Answer>, RpcError> {
+    ) -> Result<Option<node::NodeResponse>, RpcError> {
         let response = self
             .exchange(peer, Envelope::Node(request), timeout)
             .await?;

@@ -18,7 +18,7 @@ pub(super) const MESSAGE_MAX: usize = 2 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Envelope {
     /// Served inline by the node task, so that RPC load cannot delay leases. The response is a binary
-    /// `Option<node::Answer>`.
+    /// `Option<node::NodeResponse>`.
     Node(node::Request),
     /// The response is a JSON `Result<Rpc::Response, RpcError>`.
     Rpc(Request),

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcError, RpcResult};
 use crate::base::id::{ComponentName, SourceName};
-use crate::daemon::agent::cron_store::{CronStore, WARM};
+use crate::daemon::agent::cron_store::{CronStore, PREWARM_TIMEOUT};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::runs::RunClaim;
-use crate::source::cron::Ledger;
+use crate::source::cron::RunHistory;
 
 /// Returns the node's replica of a schedule's run history.
 #[derive(Debug, Serialize, Deserialize)]
@@ -20,11 +20,11 @@ impl Rpc for GetRuns {
     const METHOD: &'static str = "get_runs";
     /// Many round trips.
     const TIMEOUT: Duration = Duration::from_secs(1);
-    type Response = Option<Ledger>;
+    type Response = Option<RunHistory>;
     type State = Catalog;
 
     async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
-        Ok(catalog.read().ledger(&self.0))
+        Ok(catalog.read().run_history(&self.0))
     }
 }
 
@@ -51,12 +51,12 @@ pub(crate) struct WarmUp(pub(crate) ComponentName);
 impl Rpc for WarmUp {
     const METHOD: &'static str = "warm_up";
     /// Outlasts the handler's own timeout, whose error is more specific.
-    const TIMEOUT: Duration = Duration::from_secs(WARM.as_secs() + 5);
+    const TIMEOUT: Duration = Duration::from_secs(PREWARM_TIMEOUT.as_secs() + 5);
     type Response = ();
     type State = CronStore;
 
     async fn handle(self, store: Arc<CronStore>) -> RpcResult<Self> {
-        let ready = store.event_sender.warm(&self.0, WARM).await;
+        let ready = store.event_sender.warm(&self.0, PREWARM_TIMEOUT).await;
         ready.map_err(RpcError::remote)
     }
 }

@@ -6,17 +6,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcError, RpcResult};
-use crate::activation::{self, Fact};
+use crate::activation::{self, ActivationInput};
 use crate::admin::api::{InstanceView, rfc3339};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::millis;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::deliveries::{FoundJob, JobSearch};
+use crate::daemon::agent::deliveries::{JobLocation, JobSearch};
 use crate::daemon::agent::task::{Message, Status};
 use crate::node::ClusterView;
 use crate::node::status::Counters;
-use crate::proxy::KeptFiles;
-use crate::runtime::delivery::EndSignal;
+use crate::proxy::AssetCache;
+use crate::runtime::delivery::TerminationSignal;
 
 /// Lists the node's instances of one component, or of all.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl Rpc for StopInstance {
     type State = Services;
 
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let message = Message::Fact(self.0.component(), Fact::End(self.0));
+        let message = Message::Input(self.0.component(), ActivationInput::Terminate(self.0));
         let sent = services.messages.send(message).await;
         sent.map_err(|_| RpcError::Stopping)
     }
@@ -79,14 +79,14 @@ pub(crate) struct FindJob {
     pub(crate) component: Option<ComponentName>,
     /// The delivery ID of the event.
     pub(crate) id: String,
-    pub(crate) end: Option<EndSignal>,
+    pub(crate) end: Option<TerminationSignal>,
 }
 
 impl Rpc for FindJob {
     const METHOD: &'static str = "find_job";
     /// The node queries each of its jobs.
     const TIMEOUT: Duration = Duration::from_secs(3);
-    type Response = Option<FoundJob>;
+    type Response = Option<JobLocation>;
     type State = JobSearch;
 
     async fn handle(self, jobs: Arc<JobSearch>) -> RpcResult<Self> {
@@ -115,9 +115,9 @@ pub(crate) struct PurgeAssets(pub(crate) ComponentName);
 impl Rpc for PurgeAssets {
     const METHOD: &'static str = "purge_assets";
     type Response = ();
-    type State = KeptFiles;
+    type State = AssetCache;
 
-    async fn handle(self, cache: Arc<KeptFiles>) -> RpcResult<Self> {
+    async fn handle(self, cache: Arc<AssetCache>) -> RpcResult<Self> {
         cache.forget(&self.0);
         Ok(())
     }

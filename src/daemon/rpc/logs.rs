@@ -23,18 +23,18 @@ use crate::gossip::Peer;
 use crate::model::terminal::sanitized;
 use crate::proxy::PeerStream;
 use crate::runtime::logs::{
-    Follow, Followed, Found, Line, LogBook, LogKind, Search, Selection, Stream,
+    FollowEvent, Line, LogFilter, LogKind, LogStore, LogSubscription, Search, SearchResult, Stream,
 };
-use crate::transport::{DataIncoming, Transport};
+use crate::transport::{DataReader, Transport};
 
 /// Per-line read timeout for a peer's tail. Allows for a few round trips and a busy disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Search time limit per node. A plain-text search scans a gigabyte in seconds.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
 /// Keep-alive interval during a search.
-const SEARCHING: Duration = Duration::from_millis(500);
+const SEARCH_KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Disk read timeout: the search time limit plus time to finish the last file.
 const DISK_TIMEOUT: Duration = Duration::from_secs(12);
@@ -47,7 +47,7 @@ const TAIL_TIMEOUT: Duration = Duration::from_secs(20);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Idle timeout of a peer's stream. Keep-alives reset it.
-const SILENCE_MAX: Duration = Duration::from_secs(25);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Memory budget in bytes for the tails of all nodes, split evenly. Fits 100,000 typical lines from
 /// each of two nodes.
@@ -66,7 +66,7 @@ const LINE_MAX: usize = 128 * 1024;
 /// Selects log lines of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogRequest {
-    pub(crate) selection: Selection,
+    pub(crate) selection: LogFilter,
     /// Whether to continue with new lines as they are written.
     pub(crate) follow: bool,
 }
@@ -79,11 +79,11 @@ impl LogRequest {
 }
 
 /// Returns the local log tail and, in follow mode, a stream of new lines.
-pub(crate) async fn own(
-    logs: &Arc<LogBook>,
+pub(crate) async fn read_local(
+    logs: &Arc<LogStore>,
     node: &NodeName,
     request: &LogRequest,
-) -> (Vec<LogLine>, Option<Follow>) {
+) -> (Vec<LogLine>, Option<LogSubscription>) {
     let kind = request.selection.kind;
     if kind == LogKind::Output {
         logs.catch_up().await;
@@ -110,7 +110,7 @@ pub(crate) async fn own(
         } else {
             (logs.search(&search, go_on), None)
         };
-        let mut lines = notes(&found, kind, name.as_str());
+        let mut lines = search_warnings(&found, kind, name.as_str());
         lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));
         (lines, follow)
     });
@@ -125,7 +125,7 @@ pub(crate) async fn own(
 }
 
 /// Builds warnings that explain why search results are incomplete.
-fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
+fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLine> {
     let mut notes = Vec::new();
     if let Some((at, name)) = &found.begins {
         let what = match kind {
@@ -136,7 +136,7 @@ fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
         let text = format!("on node {node} {what} at {at}; what is older was removed");
         notes.push(LogLine {
             at: rfc3339(*at),
-            ..note(node, text)
+            ..diagnostic_line(node, text)
         });
     }
     if let Some(first) = found.lines.first().filter(|_| found.is_too_large) {
@@ -161,10 +161,14 @@ fn notes(found: &Found, kind: LogKind, node: &str) -> Vec<LogLine> {
 }
 
 /// The next local log line, or `None` at the end of the stream.
-pub(crate) async fn next(follow: &mut Follow, kind: LogKind, node: &NodeName) -> Option<LogLine> {
+pub(crate) async fn next(
+    follow: &mut LogSubscription,
+    kind: LogKind,
+    node: &NodeName,
+) -> Option<LogLine> {
     Some(match follow.next().await? {
-        Followed::Line(line) => log_line(&line, kind, node),
-        Followed::Gap(count) => note(
+        FollowEvent::Line(line) => log_line(&line, kind, node),
+        FollowEvent::Gap(count) => diagnostic_line(
             node.as_str(),
             format!("{count} lines were skipped, because the client reads too slowly"),
         ),
@@ -197,7 +201,7 @@ fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
 }
 
 /// Builds a diagnostic line about the response itself.
-fn note(node: &str, text: String) -> LogLine {
+fn diagnostic_line(node: &str, text: String) -> LogLine {
     LogLine {
         at: rfc3339(Clock::wall()),
         node: node.to_owned(),
@@ -213,7 +217,7 @@ fn note(node: &str, text: String) -> LogLine {
 pub(crate) fn missing(node: &str, text: String) -> LogLine {
     LogLine {
         missing: true,
-        ..note(node, text)
+        ..diagnostic_line(node, text)
     }
 }
 
@@ -242,7 +246,7 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
 
 /// Serves a peer's log request until all lines are sent or the peer closes the stream.
 pub(crate) async fn serve(
-    logs: Arc<LogBook>,
+    logs: Arc<LogStore>,
     node: NodeName,
     request: LogRequest,
     send: Box<dyn AsyncWrite + Send + Unpin>,
@@ -261,15 +265,15 @@ pub(crate) async fn serve(
 }
 
 async fn write(
-    logs: &Arc<LogBook>,
+    logs: &Arc<LogStore>,
     node: &NodeName,
     request: &LogRequest,
     send: Box<dyn AsyncWrite + Send + Unpin>,
 ) -> std::io::Result<()> {
     let mut send = BufWriter::with_capacity(CHUNK, send);
-    let mut searching = std::pin::pin!(own(logs, node, request));
+    let mut searching = std::pin::pin!(read_local(logs, node, request));
     let (lines, follow) = loop {
-        if let Ok(found) = tokio::time::timeout(SEARCHING, &mut searching).await {
+        if let Ok(found) = tokio::time::timeout(SEARCH_KEEP_ALIVE, &mut searching).await {
             break found;
         }
         send.write_all(b" \n").await?;
@@ -320,13 +324,13 @@ pub(crate) enum TailError {
 }
 
 /// A stream of log lines from another node.
-pub(crate) struct PeerLines {
-    lines: FramedRead<DataIncoming, LinesCodec>,
+pub(crate) struct PeerLogStream {
+    lines: FramedRead<DataReader, LinesCodec>,
 }
 
-impl PeerLines {
+impl PeerLogStream {
     /// Requests a peer's logs. Returns the tail and the stream of later lines, or an error message.
-    pub(crate) async fn ask(
+    pub(crate) async fn open(
         transport: &Transport,
         peer: Peer,
         request: &LogRequest,
@@ -350,7 +354,7 @@ impl PeerLines {
     async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, TailError> {
         let (mut tail, mut bytes) = (Vec::new(), 0);
         loop {
-            let line = tokio::time::timeout(ANSWER_TIMEOUT, self.lines.next()).await;
+            let line = tokio::time::timeout(READ_TIMEOUT, self.lines.next()).await;
             let line = match line.map_err(|_| TailError::TimedOut)? {
                 None => return Err(TailError::Disconnected),
                 Some(line) => line?,
@@ -374,7 +378,7 @@ impl PeerLines {
     /// The next line, or `None` if there will be no more.
     pub(crate) async fn next(&mut self) -> Option<LogLine> {
         loop {
-            let line = tokio::time::timeout(SILENCE_MAX, self.lines.next())
+            let line = tokio::time::timeout(IDLE_TIMEOUT, self.lines.next())
                 .await
                 .ok()??
                 .ok()?;
@@ -404,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_nodes_are_put_together_by_time_and_the_last_of_all_stay() {
+    fn merge_orders_lines_by_time_and_keeps_the_tail() {
         let merged = merge(
             vec![
                 lines("a", &[1, 5, 5]),
@@ -418,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_does_not_turn_the_lines_of_its_node_around() {
+    fn backward_clock_jump_preserves_per_node_order() {
         let merged = merge(vec![lines("a", &[7, 3, 8]), lines("b", &[5])], 9);
         assert_eq!(texts(&merged), ["b 5", "a 7", "a 3", "a 8"]);
     }

@@ -12,12 +12,12 @@ use crate::base::time::Wall;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::daemon::monitor::{Monitor, Sample};
 use crate::observe::events::Block;
-use crate::observe::metrics::Span;
-use crate::observe::metrics::blocks::{Range, Step};
+use crate::observe::metrics::MetricsWindow;
+use crate::observe::metrics::blocks::{MetricsRange, StepMetrics};
 
 /// Returns the node's recent metrics.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GetSample(pub(crate) Span);
+pub(crate) struct GetSample(pub(crate) MetricsWindow);
 
 impl Rpc for GetSample {
     const METHOD: &'static str = "get_sample";
@@ -31,13 +31,13 @@ impl Rpc for GetSample {
 
 /// Returns the node's stored metrics.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GetHistory(pub(crate) Range);
+pub(crate) struct GetHistory(pub(crate) MetricsRange);
 
 impl Rpc for GetHistory {
     const METHOD: &'static str = "get_history";
     /// Includes disk access.
     const TIMEOUT: Duration = Duration::from_secs(3);
-    type Response = Vec<(Wall, Step)>;
+    type Response = Vec<(Wall, StepMetrics)>;
     type State = Monitor;
 
     async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {

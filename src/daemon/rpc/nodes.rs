@@ -77,7 +77,7 @@ impl Rpc for DescribeNode {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             age_ms,
             runtime: services.runtime.name().to_owned(),
-            processor: services.runtime.processor().to_owned(),
+            processor: services.runtime.architecture().to_owned(),
             instances: u32::try_from(totals.instances).unwrap_or(u32::MAX),
             components: u32::try_from(components).unwrap_or(u32::MAX),
             load: load(),

@@ -17,7 +17,7 @@ use crate::base::wire;
 use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::session::Exec;
-use crate::proxy::{PeerStream, QUESTION_MAX, put_question};
+use crate::proxy::{PeerStream, RPC_REQUEST_MAX, put_rpc_request};
 use crate::transport::Transport;
 
 /// Timeout for opening a stream, including connection setup: a few round trips.
@@ -57,7 +57,7 @@ pub(crate) struct VolumeOffer {
 impl StreamRequest {
     /// Returns `None` if the request is malformed or from a newer version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        wire::decode::<Self, QUESTION_MAX>(bytes).ok()
+        wire::decode::<Self, RPC_REQUEST_MAX>(bytes).ok()
     }
 
     /// Opens a stream to a node and sends this request.
@@ -66,7 +66,7 @@ impl StreamRequest {
         let (receive, mut send) = opened.map_err(io::Error::other)?.into_halves();
         let request = wire::encode(self).map_err(io::Error::other)?;
         let mut frame = BytesMut::new();
-        put_question(&mut frame, &request);
+        put_rpc_request(&mut frame, &request);
         send.write_all(&frame).await?;
         Ok(PeerStream { send, receive })
     }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcResult};
-use crate::admin::api::{ApiError, Code, MoveState, MoveView};
+use crate::admin::api::{ApiError, ErrorCode, MoveState, MoveView};
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::moves::source;
 use crate::daemon::rpc::volumes::volume_users;
 use crate::model::Component;
-use crate::model::component::Home;
+use crate::model::component::NodeBinding;
 use crate::model::volume_move::Stage;
 use crate::placement::scheduler;
-use crate::registry::rows::homes::Group;
+use crate::registry::rows::node_bindings::VolumeGroup;
 
 /// Starts moving a volume to another node. A rejection is passed on to the API client.
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,17 +58,17 @@ async fn begin_move(
 ) -> Result<MoveView, ApiError> {
     let refused = |why: String| {
         ApiError::new(
-            Code::Conflict,
+            ErrorCode::Conflict,
             format!("volume {name} was not moved: {why}"),
         )
     };
     let (group, from) = movable(services, name)?;
     let last = services.catalog.read().volume_moves.get(name).cloned();
-    let target = services.homes.name(to);
-    match last.filter(|last| last.is_under_way()) {
+    let target = services.node_bindings.name(to);
+    match last.filter(|last| last.is_in_progress()) {
         Some(last) if last.to == to => {}
         Some(last) => {
-            let other = services.homes.name(last.to);
+            let other = services.node_bindings.name(last.to);
             return Err(refused(format!("it is on its way to node {other}")));
         }
         None if from == to => {
@@ -117,7 +117,7 @@ pub(crate) fn move_view(services: &Services, name: &str) -> Option<MoveView> {
 
 fn view_of(
     services: &Services,
-    group: &Group,
+    group: &VolumeGroup,
     number: u64,
     (from, to): (NodeId, NodeId),
     state: MoveState,
@@ -125,8 +125,8 @@ fn view_of(
     MoveView {
         number,
         state,
-        from: services.homes.name(from),
-        to: services.homes.name(to),
+        from: services.node_bindings.name(from),
+        to: services.node_bindings.name(to),
         volumes: group.volumes.iter().cloned().collect(),
         components: group.components.keys().map(ToString::to_string).collect(),
         bytes: None,
@@ -135,7 +135,7 @@ fn view_of(
 }
 
 /// What moves with a volume, and the node that has it.
-pub(crate) fn movable(services: &Services, name: &str) -> Result<(Group, NodeId), ApiError> {
+pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, NodeId), ApiError> {
     let group = services.catalog.read().group([name.to_owned()]);
     let nodes = Vec::from_iter(group.nodes());
     let (message, hint) = match nodes[..] {
@@ -152,13 +152,13 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(Group, NodeId)
         [one, other, ..] => (
             format!(
                 "components on the nodes {} and {} have different volumes with the same name",
-                services.homes.name(one),
-                services.homes.name(other)
+                services.node_bindings.name(one),
+                services.node_bindings.name(other)
             ),
             "`maelctl volume ls` lists them; only a volume with a name of its own can move",
         ),
     };
-    Err(ApiError::new(Code::Conflict, message).hint(hint))
+    Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
 }
 
 /// Checks that a component could run on `node` if it were bound there.
@@ -173,7 +173,7 @@ fn check_fit(
         return Err(format!("{name} also keeps data in a folder of its node"));
     }
     let mut moved = component.clone();
-    moved.home = Some(Arc::new(Home {
+    moved.home = Some(Arc::new(NodeBinding {
         node,
         name: name.to_owned(),
         named: None,
@@ -182,7 +182,7 @@ fn check_fit(
     let why = services
         .view
         .placement()
-        .refusal(node, &scheduler::needs(&moved));
+        .ineligibility_reason(node, &scheduler::needs(&moved));
     why.map_or(Ok(()), |why| {
         Err(format!(
             "{} cannot run there: node {name} {why}",

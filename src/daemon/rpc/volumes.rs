@@ -12,9 +12,9 @@ use crate::base::id::ComponentName;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
 use crate::model::component::VolumeKind;
-use crate::model::volume_move::Access;
+use crate::model::volume_move::VolumeAccess;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::homes;
+use crate::registry::rows::node_bindings;
 
 /// Lists the node's volumes that belong to components. Others are not ours to show or to remove.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,8 +49,8 @@ impl Rpc for ListVolumes {
         let moves = &definitions.volume_moves;
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
             stale: (moves.get(&name))
-                .is_some_and(|last| last.access(services.me.node) == Access::Stale),
-            moving: moves.get(&name).is_some_and(|last| last.is_under_way()),
+                .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
+            moving: moves.get(&name).is_some_and(|last| last.is_in_progress()),
             missing: absent.contains(&name) || recreated.contains(&name),
             recreated: recreated.contains(&name),
             components: users
@@ -120,9 +120,9 @@ pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
     for (name, volume) in definitions.image_volumes.iter() {
         add(&volume.source, name.as_str());
     }
-    for (name, home) in definitions.homes.iter() {
+    for (name, home) in definitions.node_bindings.iter() {
         for volume in &home.volumes {
-            add(volume, homes::component_of(name));
+            add(volume, node_bindings::component_of(name));
         }
     }
     // A failed release may have seeded a volume for a component that never ran.

@@ -36,7 +36,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
                 .await
                 .map(|_| secret)
         } else {
-            Err(EditError::Refused(OUTDATED.to_owned()))
+            Err(EditError::Rejected(OUTDATED.to_owned()))
         };
         let answer = match answer {
             Ok(secret) => {
@@ -52,7 +52,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
                 );
                 Ok(secret)
             }
-            Err(EditError::Refused(why)) => Err(why),
+            Err(EditError::Rejected(why)) => Err(why),
             // The joining node retries, possibly with another peer.
             Err(_) => continue,
         };

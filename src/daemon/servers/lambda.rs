@@ -18,17 +18,17 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::admin::api::{ApiError, Code, INVOKE_BODY_MAX};
-use crate::admin::server::{Content, Json};
+use crate::admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
+use crate::admin::server::{Json, LimitedBody};
 use crate::base::clock::Clock;
-use crate::crdt::Expect;
+use crate::crdt::WritePrecondition;
 use crate::daemon::agent::Services;
 use crate::model::Component;
 use crate::model::Source;
 use crate::model::component::{Kind, Workload, function_arn};
 use crate::model::failure::{Failure, Phase};
 use crate::proxy::admission::Admission;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::{self, EVENT, RUN_ID};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::sources;
@@ -78,20 +78,20 @@ pub(super) fn router(services: &Services) -> Router {
         .route("/2016-08-19/account-settings", get(get_account_settings))
         .fallback(async || {
             let message = "only functions can be called, shown and listed here";
-            Refusal::new(StatusCode::NOT_FOUND, "UnknownOperationException", message)
+            LambdaError::new(StatusCode::NOT_FOUND, "UnknownOperationException", message)
         })
         .with_state(context)
 }
 
 /// An error response in AWS format.
 #[derive(Debug)]
-struct Refusal {
+struct LambdaError {
     status: StatusCode,
     kind: &'static str,
     message: String,
 }
 
-impl Refusal {
+impl LambdaError {
     fn new(status: StatusCode, kind: &'static str, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -134,7 +134,7 @@ impl Refusal {
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for LambdaError {
     fn into_response(self) -> Response {
         let at = if self.status.is_server_error() {
             "Service"
@@ -146,9 +146,9 @@ impl IntoResponse for Refusal {
     }
 }
 
-impl From<ApiError> for Refusal {
+impl From<ApiError> for LambdaError {
     fn from(error: ApiError) -> Self {
-        if error.code == Code::TooLarge {
+        if error.code == ErrorCode::TooLarge {
             Self::too_large(error.message)
         } else {
             Self::invalid(error.message)
@@ -160,20 +160,20 @@ async fn invoke(
     State(context): Context,
     Path(name): Path<String>,
     headers: HeaderMap,
-    content: Result<Content<INVOKE_BODY_MAX>, ApiError>,
-) -> Result<Response, Refusal> {
+    content: Result<LimitedBody<INVOKE_BODY_MAX>, ApiError>,
+) -> Result<Response, LambdaError> {
     let function = context.function(&name)?;
-    let Content(body) = content?;
+    let LimitedBody(body) = content?;
     let body = if body.is_empty() {
         Bytes::from_static(b"{}")
     } else {
         body
     };
     let Ok(text) = std::str::from_utf8(&body) else {
-        return Err(Refusal::invalid("the payload is not UTF-8"));
+        return Err(LambdaError::invalid("the payload is not UTF-8"));
     };
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
-        return Err(Refusal::invalid(format!(
+        return Err(LambdaError::invalid(format!(
             "the payload is not JSON: {error}"
         )));
     }
@@ -193,7 +193,7 @@ async fn invoke(
             let message =
                 format!("invocation type {other:?}; use RequestResponse, Event or DryRun");
             let kind = "InvalidParameterValueException";
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, kind, message));
+            return Err(LambdaError::new(StatusCode::BAD_REQUEST, kind, message));
         }
     };
     Ok(([(REQUEST_ID, id)], response).into_response())
@@ -202,7 +202,7 @@ async fn invoke(
 async fn get_function(
     State(context): Context,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<Json<Value>, LambdaError> {
     let function = context.function(&name)?;
     Ok(Json(
         json!({"Configuration": configuration(&function), "Code": {}}),
@@ -212,7 +212,7 @@ async fn get_function(
 async fn get_configuration(
     State(context): Context,
     Path(name): Path<String>,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<Json<Value>, LambdaError> {
     Ok(Json(configuration(&*context.function(&name)?)))
 }
 
@@ -264,10 +264,10 @@ fn function_name(text: &str) -> String {
 }
 
 impl InvokeApi {
-    fn function(&self, name: &str) -> Result<Arc<Component>, Refusal> {
+    fn function(&self, name: &str) -> Result<Arc<Component>, LambdaError> {
         let unknown = |message| {
             let kind = "ResourceNotFoundException";
-            Refusal::new(StatusCode::NOT_FOUND, kind, message)
+            LambdaError::new(StatusCode::NOT_FOUND, kind, message)
         };
         let found = function_name(name).parse().ok();
         let found = found.and_then(|name| self.catalog.live(&name));
@@ -292,7 +292,7 @@ impl InvokeApi {
         headers: &HeaderMap,
         id: &str,
         body: Bytes,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, LambdaError> {
         let mut event_headers = HeaderMap::new();
         event_headers.insert(EVENT, HeaderValue::from_static("call"));
         event_headers.extend(HeaderValue::from_str(id).ok().map(|id| (RUN_ID, id)));
@@ -301,7 +301,7 @@ impl InvokeApi {
         let event = Event {
             source: "invoke"
                 .parse()
-                .map_err(|_| Refusal::service("no source"))?,
+                .map_err(|_| LambdaError::service("no source"))?,
             component: function.name.clone(),
             method: Method::POST,
             path: "/".to_owned(),
@@ -328,43 +328,45 @@ impl InvokeApi {
         headers: &HeaderMap,
         id: &str,
         body: &str,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), LambdaError> {
         let context = headers.get(CLIENT_CONTEXT);
         let context = context.and_then(|context| context.to_str().ok());
         let doc = json!({
             "component": function.name,
             "once": {
                 "at": Clock::wall().to_string(),
-                "retries": function.kind.usual_retries(),
+                "retries": function.kind.default_retries(),
                 "give_up_after": GIVE_UP_AFTER,
                 "dead_letter": function.dead_letter,
                 "headers": context.map(|context| json!({CLIENT_CONTEXT.as_str(): context})),
                 "body": body,
             },
         });
-        let name = id.parse().map_err(|_| Refusal::service("no name"))?;
+        let name = id.parse().map_err(|_| LambdaError::service("no name"))?;
         let source = Source::parse(&name, &doc)
-            .map_err(|invalid| Refusal::too_large(invalid.to_string()))?;
+            .map_err(|invalid| LambdaError::too_large(invalid.to_string()))?;
         let stored = self
             .registry_writer
-            .edit(sources::put(source, Expect::Absent))
+            .edit(sources::put(source, WritePrecondition::Absent))
             .await;
         stored
             .map(drop)
-            .map_err(|error| Refusal::service(error.to_string()))
+            .map_err(|error| LambdaError::service(error.to_string()))
     }
 }
 
 /// Converts a function's response to an Invoke response.
-fn result(response: http::Response<proxy::Body>) -> Result<Response, Refusal> {
+fn result(response: http::Response<proxy::Body>) -> Result<Response, LambdaError> {
     let (head, body) = response.into_parts();
     let has_failed = match head.status {
         StatusCode::OK => false,
         StatusCode::INTERNAL_SERVER_ERROR => true,
         StatusCode::PAYLOAD_TOO_LARGE => {
-            return Err(Refusal::too_large("the payload is larger than max_body"));
+            return Err(LambdaError::too_large(
+                "the payload is larger than max_body",
+            ));
         }
-        status => return Err(Refusal::busy(format!("the function answered {status}"))),
+        status => return Err(LambdaError::busy(format!("the function answered {status}"))),
     };
     let mut answer = Response::new(Body::new(body));
     let headers = answer.headers_mut();
@@ -379,7 +381,7 @@ fn result(response: http::Response<proxy::Body>) -> Result<Response, Refusal> {
 }
 
 /// Converts a dispatch failure to an Invoke response or error.
-fn not_called(failure: &Failure, wants_log: bool) -> Result<Response, Refusal> {
+fn not_called(failure: &Failure, wants_log: bool) -> Result<Response, LambdaError> {
     let mut text = failure.to_string();
     let mut log_tail = None;
     let kind = match failure {
@@ -400,19 +402,19 @@ fn not_called(failure: &Failure, wants_log: bool) -> Result<Response, Refusal> {
         } => "Sandbox.Timedout",
         Failure::NoRoute | Failure::NoComponent(_) => {
             let kind = "ResourceNotFoundException";
-            return Err(Refusal::new(StatusCode::NOT_FOUND, kind, text));
+            return Err(LambdaError::new(StatusCode::NOT_FOUND, kind, text));
         }
         Failure::QueueFull { .. }
         | Failure::NoRoom { .. }
         | Failure::Nowhere { .. }
         | Failure::Deadline { .. }
         | Failure::Stopped(_)
-        | Failure::Draining => return Err(Refusal::busy(text)),
+        | Failure::Draining => return Err(LambdaError::busy(text)),
         Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => {
-            return Err(Refusal::service(text));
+            return Err(LambdaError::service(text));
         }
-        Failure::BodyTooLarge { .. } => return Err(Refusal::too_large(text)),
-        Failure::BrokenBody(_) => return Err(Refusal::invalid(text)),
+        Failure::BodyTooLarge { .. } => return Err(LambdaError::too_large(text)),
+        Failure::BrokenBody(_) => return Err(LambdaError::invalid(text)),
     };
     // As on AWS, a function error is returned with a successful status.
     let headers = [

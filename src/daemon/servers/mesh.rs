@@ -31,10 +31,10 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
 use crate::model::failure::Failure;
-use crate::proxy::components::Components as _;
-use crate::proxy::ingress::{self, Call};
-use crate::proxy::{Ends, Scheme, tcp};
-use crate::runtime::names::{CALL_PORT, Names};
+use crate::proxy::components::ComponentLookup as _;
+use crate::proxy::ingress::{self, MeshRoute};
+use crate::proxy::{ConnectionInfo, Scheme, tcp};
+use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
 
 /// Maximum open mesh connections per node; further ones wait in the listen backlog. Each uses two
 /// file descriptors.
@@ -46,20 +46,20 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The service mesh server. Outlives the client-facing servers, because draining requests still
 /// need their callees.
 #[derive(Debug)]
-pub(crate) struct Calls {
-    shared: Arc<Shared>,
+pub(crate) struct MeshServer {
+    shared: Arc<MeshState>,
     /// HTTP connections. Raw TCP connections are tracked by the proxy.
     requests: Server,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct MeshState {
     services: Arc<Services>,
     /// Handle to the main runtime, which serves accepted connections.
     workers: Handle,
     invoke_api: Router,
     options: ingress::Options,
-    room: Arc<Semaphore>,
+    connection_limit: Arc<Semaphore>,
     requests: Arc<Connections>,
     /// Cancelled to stop accepting. New connections then queue for the next process.
     stop: CancellationToken,
@@ -72,7 +72,7 @@ enum Target {
     InvokeApi,
 }
 
-impl Calls {
+impl MeshServer {
     pub(crate) fn start(services: Arc<Services>, invoke_api: Router, drain: Duration) -> Self {
         let (options, stop) = (ingress::Options::default(), CancellationToken::new());
         let limits = Limits {
@@ -82,12 +82,12 @@ impl Calls {
             drain,
         };
         let requests = Connections::new(limits, stop.clone());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(MeshState {
             services,
             workers: Handle::current(),
             invoke_api,
             options,
-            room: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            connection_limit: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             requests: Arc::clone(&requests),
             stop,
         });
@@ -106,9 +106,12 @@ impl Calls {
     }
 
     /// Waits for the calls that were in flight at [`Self::close_connections`] to complete.
-    pub(crate) async fn early_ended(&self) {
+    pub(crate) async fn old_connections_closed(&self) {
         let connections = self.shared.services.forwarder.tcp();
-        tokio::join!(self.requests.early_ended(), connections.answered());
+        tokio::join!(
+            self.requests.old_connections_closed(),
+            connections.responses_completed()
+        );
     }
 
     /// Stops accepting. New connections queue for the next process.
@@ -130,7 +133,7 @@ impl Calls {
     }
 }
 
-impl Shared {
+impl MeshState {
     /// Spawns a thread for each instance that uses service names, including adopted instances.
     async fn find(self: &Arc<Self>) {
         let Some(files) = self.services.runtime.files() else {
@@ -141,7 +144,7 @@ impl Shared {
             known.retain(|_, thread| !thread.is_finished());
             for (id, folder) in files.callers() {
                 if !known.contains_key(&id)
-                    && let Some(names) = Names::read(&folder)
+                    && let Some(names) = MeshNames::read(&folder)
                 {
                     let serve = caller::serve(Arc::clone(self), id.clone(), folder, names);
                     match spawn_thread(serve) {
@@ -165,7 +168,7 @@ impl Shared {
         target: Target,
         is_redirected: bool,
     ) {
-        let serve = |stream: TcpStream, client, place| {
+        let serve = |stream: TcpStream, client, permit| {
             // The stream inherits the listener's options, and `SO_LINGER` could make `close` block.
             tcp::set_reset(&stream, false);
             let _workers = self.workers.enter();
@@ -178,29 +181,29 @@ impl Shared {
                 return;
             };
             let scheme = Scheme::Http;
-            let ends = Ends {
+            let ends = ConnectionInfo {
                 client,
                 local,
                 scheme,
             };
-            self.serve(stream, ends, &caller, &target, place);
+            self.serve(stream, ends, &caller, &target, permit);
         };
-        accept(&socket, &self.room, serve).await;
+        accept(&socket, &self.connection_limit, serve).await;
     }
 
     fn serve(
         self: &Arc<Self>,
         stream: TcpStream,
-        ends: Ends,
+        ends: ConnectionInfo,
         caller: &InstanceId,
         target: &Target,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) {
         let (this, requests) = (Arc::clone(self), Arc::clone(&self.requests));
         let Target::Component(callee) = target else {
             return self.requests.serve(async move {
                 admin::serve_public(stream, this.invoke_api.clone(), requests).await;
-                drop(place);
+                drop(permit);
             });
         };
         let Some(live) = self.services.catalog.live(callee) else {
@@ -210,7 +213,7 @@ impl Shared {
         let asked = Some(ends.local.port()).filter(|port| *port != CALL_PORT);
         let port = asked.and_then(|port| live.0.port_for_caller(port));
         if port.is_none() && live.0.speaks_http() {
-            let call = Call {
+            let call = MeshRoute {
                 caller: caller.component(),
                 callee: callee.clone(),
                 components: Arc::clone(&self.services.catalog) as Arc<_>,
@@ -218,16 +221,17 @@ impl Shared {
             return self.requests.serve(async move {
                 let forwarder = Arc::clone(&this.services.forwarder);
                 (call.serve(stream, ends, forwarder, this.options.clone(), requests)).await;
-                drop(place);
+                drop(permit);
             });
         }
         let (caller, mut stream) = (caller.clone(), stream);
         telemetry::spawn("call", async move {
-            let passed = super::pass_on(&this.services.forwarder, &mut stream, live, port).await;
+            let passed =
+                super::proxy_connection(&this.services.forwarder, &mut stream, live, port).await;
             if let Err(failure) = passed {
                 this.failed(&stream, ends.local, &caller, &Failure::to_string(&failure));
             }
-            drop(place);
+            drop(permit);
         });
     }
 

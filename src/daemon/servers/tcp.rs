@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{accept, pass_on};
+use super::{accept, proxy_connection};
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
 use crate::daemon::lifecycle::listeners::SourcePorts;
@@ -19,9 +19,9 @@ use crate::model::event_kind::EventKind;
 use crate::model::failure::Failure;
 use crate::model::source::Trigger;
 use crate::observe::events::Subject;
-use crate::proxy::components::Components as _;
+use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp;
-use crate::runtime::names;
+use crate::runtime::mesh_names;
 
 /// Maximum open connections per source and node, as for HTTP; further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 10_000;
@@ -86,24 +86,24 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         return;
     };
     let port = settings.port.map(u16::from);
-    let has_told = Arc::new(AtomicBool::new(false));
-    let serve = |mut stream: TcpStream, _, place| {
+    let has_logged = Arc::new(AtomicBool::new(false));
+    let serve = |mut stream: TcpStream, _, permit| {
         // A call to a mesh address landed on this source's wildcard listener.
         if stream
             .local_addr()
-            .is_ok_and(|local| names::is_name(&local))
+            .is_ok_and(|local| mesh_names::is_mesh_address(&local))
         {
             return tcp::set_reset(&stream, true);
         }
         let (services, component) = (Arc::clone(&services), source.component.clone());
-        let (name, has_told) = (source.name.clone(), Arc::clone(&has_told));
+        let (name, has_logged) = (source.name.clone(), Arc::clone(&has_logged));
         telemetry::spawn("tcp connection", async move {
             let passed = match services.catalog.live(&component) {
-                Some(live) => pass_on(&services.forwarder, &mut stream, live, port).await,
+                Some(live) => proxy_connection(&services.forwarder, &mut stream, live, port).await,
                 None => Err(Failure::NoComponent(component)),
             };
             // Log only the first of consecutive failures, since anyone can connect.
-            let is_news = !has_told.swap(passed.is_err(), Ordering::Relaxed);
+            let is_news = !has_logged.swap(passed.is_err(), Ordering::Relaxed);
             if let Err(failure) = passed {
                 tcp::set_reset(&stream, true);
                 if is_news {
@@ -112,7 +112,7 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
                     (services.event_log).note(EventKind::Failed, subject, None, &text);
                 }
             }
-            drop(place);
+            drop(permit);
         });
     };
     accept(&socket, &Arc::new(Semaphore::new(CONNECTIONS_MAX)), serve).await;

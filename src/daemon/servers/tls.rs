@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::base::telemetry;
 use crate::pki::certificates::Certificate;
-use crate::proxy::ingress::{Keys, Tls};
+use crate::proxy::ingress::{Tls, TlsKeys};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::certificates::{CertificateError, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
@@ -18,12 +18,12 @@ use crate::registry::secrets::SecretError;
 
 /// Cache of parsed certificates, keyed by encrypted private key, which changes on every write.
 /// `None` records a parse failure.
-type Parsed = BTreeMap<String, Option<Arc<CertifiedKey>>>;
+type CertificateCache = BTreeMap<String, Option<Arc<CertifiedKey>>>;
 
 /// Installs the keys before the first handshake, then again on every change until `stop` is
 /// cancelled.
 pub(super) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationToken) {
-    let (mut changes, mut parsed) = (catalog.changes(), Parsed::new());
+    let (mut changes, mut parsed) = (catalog.changes(), CertificateCache::new());
     tls.set_keys(keys(&catalog, &mut parsed));
     let follow = async move {
         while changes.changed().await.is_ok() {
@@ -33,11 +33,11 @@ pub(super) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationTok
     telemetry::spawn_critical("tls keys", stop.run_until_cancelled_owned(follow));
 }
 
-fn keys(catalog: &Catalog, parsed: &mut Parsed) -> Keys {
-    let mut keys = Keys {
+fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
+    let mut keys = TlsKeys {
         thumbprint: AccountKey::load(catalog).map(|account| account.thumbprint),
         tickets: TicketKeys::load(catalog).map_or_else(Vec::new, |tickets| tickets.keys.into()),
-        ..Keys::default()
+        ..TlsKeys::default()
     };
     let (definitions, mut before) = (catalog.read(), std::mem::take(parsed));
     keys.ordered = definitions.wanted_certificates();

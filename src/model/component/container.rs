@@ -7,12 +7,12 @@ use std::num::NonZeroU32;
 
 use crate::model::component::{values, volumes};
 use crate::model::fields::fields;
-use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Field};
+use crate::model::validation::ValueError;
 
 /// Container options. Unset ones use the image's or Docker's defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Container {
+pub struct ContainerOptions {
     /// `USER` or `USER:GROUP`, by name or number.
     pub user: Option<String>,
     /// The working directory.
@@ -42,7 +42,7 @@ pub struct Container {
     pub devices: Vec<String>,
 }
 
-impl Container {
+impl ContainerOptions {
     /// Container-only fields: all except `cwd` and `user`.
     pub(super) const FIELDS: [&str; 13] = [
         "host_access",
@@ -61,7 +61,7 @@ impl Container {
     ];
 }
 
-fields! { Container {
+fields! { ContainerOptions {
     /// Its user, by name or number. For a program also `own`, a user for it alone [default: that of the image; for
     /// a program the owner of --cwd, or else `own`]
     #[flag(Containers, 6, "USER[:GROUP]")]
@@ -117,7 +117,7 @@ fields! { Container {
 fn list(
     field: &Field<'_>,
     e: &mut Errors,
-    parse: impl Fn(&str) -> Result<String, Refusal>,
+    parse: impl Fn(&str) -> Result<String, ValueError>,
 ) -> Vec<String> {
     let items = field.items(e, "a list of texts");
     let mut all = Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)));
@@ -126,47 +126,47 @@ fn list(
     all
 }
 
-fn hostname(text: &str) -> Result<String, Refusal> {
+fn hostname(text: &str) -> Result<String, ValueError> {
     let name = volumes::check_name(text).ok().filter(|_| text.len() <= 63);
     name.ok_or_else(|| {
-        Refusal::new(
+        ValueError::new(
             "is not a host name",
             "up to 63 of A-Z, a-z, 0-9, _, . and -",
         )
     })
 }
 
-fn capability(text: &str) -> Result<String, Refusal> {
+fn capability(text: &str) -> Result<String, ValueError> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
     let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
-    let refusal = || Refusal::new("is not a capability", "a name such as NET_ADMIN, or ALL");
+    let refusal = || ValueError::new("is not a capability", "a name such as NET_ADMIN, or ALL");
     is_name.then(|| name.to_owned()).ok_or_else(refusal)
 }
 
-fn resource(text: &str) -> Result<String, Refusal> {
+fn resource(text: &str) -> Result<String, ValueError> {
     const ALL: &str = "core, cpu, data, fsize, locks, memlock, msgqueue, nice, nofile, nproc, rss, \
                        rtprio, rttime, sigpending, stack";
     let known = ALL.split(", ").find(|name| *name == text);
-    (known.map(str::to_owned)).ok_or_else(|| Refusal::new("is not a resource", ALL))
+    (known.map(str::to_owned)).ok_or_else(|| ValueError::new("is not a resource", ALL))
 }
 
 /// Parses `LIMIT` or `SOFT:HARD` into soft and hard limits. -1 means unlimited.
 ///
 /// # Errors
 /// The input is malformed, or the soft limit exceeds the hard limit.
-pub fn ulimit(text: &str) -> Result<(i64, i64), Refusal> {
+pub fn ulimit(text: &str) -> Result<(i64, i64), ValueError> {
     let (soft, hard) = text.split_once(':').unwrap_or((text, text));
     match (soft.parse(), hard.parse()) {
         (Ok(soft @ -1..), Ok(hard)) if hard == -1 || (0..=hard).contains(&soft) => Ok((soft, hard)),
-        _ => Err(Refusal::new(
+        _ => Err(ValueError::new(
             "is not a limit",
             "LIMIT, or SOFT:HARD with SOFT not above HARD; -1 for no limit",
         )),
     }
 }
 
-fn host_line(text: &str) -> Result<String, Refusal> {
+fn host_line(text: &str) -> Result<String, ValueError> {
     let line = text.split_once(['=', ':']).and_then(|(name, address)| {
         let address = address.trim_matches(['[', ']']);
         let is_address = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
@@ -174,10 +174,10 @@ fn host_line(text: &str) -> Result<String, Refusal> {
         Some(format!("{name}:{address}"))
     });
     let allowed = "NAME:ADDRESS, or NAME:host-gateway for the node";
-    line.ok_or_else(|| Refusal::new("is not a name with an address", allowed))
+    line.ok_or_else(|| ValueError::new("is not a name with an address", allowed))
 }
 
-fn device(text: &str) -> Result<String, Refusal> {
+fn device(text: &str) -> Result<String, ValueError> {
     let is_mode = |mode: &str| !mode.is_empty() && mode.bytes().all(|b| b"rwm".contains(&b));
     let (path, inside, mode) = match text.split(':').collect::<Vec<_>>()[..] {
         [path] => (path, path, "rwm"),
@@ -188,7 +188,7 @@ fn device(text: &str) -> Result<String, Refusal> {
     };
     match [path, inside].map(volumes::absolute_path) {
         [Ok(path), Ok(inside)] => Ok(format!("{path}:{inside}:{mode}")),
-        _ => Err(Refusal::new(
+        _ => Err(ValueError::new(
             "is not a device",
             "PATH[:PATH_INSIDE][:rwm], such as /dev/net/tun",
         )),

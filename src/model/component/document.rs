@@ -12,10 +12,10 @@ use crate::model::check_size;
 use crate::model::component::{
     Command, Component, Credentials, Image, Kind, Singleton, Volume, Workload,
 };
-use crate::model::fields::{Part, Written as _};
-use crate::model::invalid::Invalid;
+use crate::model::fields::{FieldSet, ToDocValue as _};
 use crate::model::reader::{self, Errors, MASK, Object};
 use crate::model::schema::{self, FieldSpec};
+use crate::model::validation::ValidationErrors;
 
 impl Component {
     /// Metadata for every field. Fields that commands and images share appear twice, the second time with
@@ -38,7 +38,7 @@ impl Component {
     ///
     /// # Errors
     /// All validation errors: per-field errors in field order, then cross-field conflicts.
-    pub fn parse(name: &ComponentName, doc: &Value) -> Result<Self, Invalid> {
+    pub fn parse(name: &ComponentName, doc: &Value) -> Result<Self, ValidationErrors> {
         Self::parse_with(name, doc, &[])
     }
 
@@ -50,10 +50,10 @@ impl Component {
         name: &ComponentName,
         doc: &Value,
         image_volumes: &[Volume],
-    ) -> Result<Self, Invalid> {
+    ) -> Result<Self, ValidationErrors> {
         reader::read(doc, |top, e| {
             let mut component = Self::checked(name, image_volumes, top, e);
-            let usual = component.kind.usual_grace();
+            let usual = component.kind.default_grace();
             component.stop.grace.take_if(|grace| *grace == usual);
             check_size(&component.to_doc(), e);
             Some(component)
@@ -69,7 +69,7 @@ impl Component {
         name: &ComponentName,
         doc: &Value,
         image_volumes: &[Volume],
-    ) -> Result<Self, Invalid> {
+    ) -> Result<Self, ValidationErrors> {
         reader::read(doc, |top, e| {
             Some(Self::checked(name, image_volumes, top, e))
         })
@@ -101,12 +101,12 @@ impl Component {
     /// Includes `credentials.password`, which the daemon encrypts beforehand. Use
     /// [`Self::redacted`] for display.
     pub fn to_doc(&self) -> Value {
-        let mut doc = self.part(Part::Set);
+        let mut doc = self.part(FieldSet::Set);
         if self.is_max_set {
-            Part::Set.put(&mut doc, "instances.max", self.max_instances.written());
+            FieldSet::Set.put(&mut doc, "instances.max", self.max_instances.written());
         }
         if self.is_restart_set {
-            Part::Set.put(&mut doc, "restart", self.restart_order.written());
+            FieldSet::Set.put(&mut doc, "restart", self.restart_order.written());
         }
         Value::Object(doc)
     }
@@ -114,7 +114,7 @@ impl Component {
     /// Returns the document with all defaults, for display. The password is masked as `***`, which
     /// parsing rejects.
     pub fn redacted(&self) -> Value {
-        let mut doc = self.part(Part::All);
+        let mut doc = self.part(FieldSet::All);
         if matches!(self.workload, Workload::Command(_)) {
             for field in ["volumes", "network", "log", "port_variable"] {
                 doc.remove(field);
@@ -145,7 +145,7 @@ impl Component {
         const READABLE: &str = "-";
         let mut doc = shown.clone();
         let is_masked = replace_password(&mut doc, MASK, READABLE);
-        let mut brief = Value::Object(Self::parse(name, &doc).ok()?.part(Part::Set));
+        let mut brief = Value::Object(Self::parse(name, &doc).ok()?.part(FieldSet::Set));
         if is_masked {
             replace_password(&mut brief, READABLE, MASK);
         }
@@ -172,7 +172,7 @@ impl Component {
         }
     }
 
-    fn part(&self, part: Part) -> Map<String, Value> {
+    fn part(&self, part: FieldSet) -> Map<String, Value> {
         let mut doc = Map::new();
         self.workload.write(part, &mut doc);
         self.write(part, &mut doc);
@@ -183,7 +183,7 @@ impl Component {
     /// hash. Adding a field in a new version therefore replaces no instances. The hash is stable
     /// across builds, so that adopted instances are recognized.
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
-        let mut doc = self.part(Part::Instance);
+        let mut doc = self.part(FieldSet::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
         if self.kind == Kind::Worker {
             // Hash workers like services, because a running service may be reclassified as a
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_canonical_document_has_what_its_author_wrote() {
+    fn canonical_document_keeps_explicit_values() {
         for doc in [
             json!({"command": ["serve"]}),
             json!({"image": "nginx:1", "port": 80, "env": {"A": "1"}, "instances": {"max": 3}}),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_can_be_put_again_and_keeps_the_password() {
+    fn redacted_document_round_trips_and_keeps_the_password() {
         let login = |username: &str, password: &str| {
             let login = json!({"username": username, "password": password});
             json!({"image": "nginx:1", "credentials": login})

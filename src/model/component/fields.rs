@@ -12,11 +12,11 @@ use serde_json::json;
 
 use crate::base::id::ComponentName;
 use crate::model::component::{
-    AccessLog, Affinity, Command, Component, Container, Credentials, EventFormat, Health, Image,
-    Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton, Stop, User,
-    Volume, VolumeKind, Workload, calls, settings, values, volumes,
+    AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
+    Health, Image, Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton,
+    StopConfig, User, Volume, VolumeKind, Workload, mesh, settings, values, volumes,
 };
-use crate::model::fields::{Choice, Written as _, fields};
+use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::model::{address, source};
 
 /// Default container port if neither component nor image specifies one. Matches the original
@@ -66,7 +66,7 @@ pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
     *TIMEOUTS.start()..=Duration::from_secs(365 * 24 * 3600);
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)
-    [orders, home, moves, is_max_set, is_restart_set] {
+    [overrides, home, moves, is_max_set, is_restart_set] {
     /// What it does with events: `service` (a server that answers requests), `job` (a command that
     /// is started for each event and ends), `function` (made for AWS Lambda) or `worker` (gets none,
     /// and always runs) [default: service]
@@ -95,7 +95,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     port_variable: "port_variable" flag() = true,
     /// Further port that callers may reach; added to those that it has
     #[flag(Workload, 11, "PORT", delimiter = ',')]
-    expose: live "expose" with(calls::read_ports) = Vec::new(),
+    expose: live "expose" with(mesh::read_ports) = Vec::new(),
     /// What callers send to its port: `tcp` (bytes) or `http` (requests, each to any instance)
     /// [default: http for a job, a function and with --health-path, else tcp]
     #[flag(Workload, 12, "NAME")]
@@ -103,7 +103,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Component that it calls by its name, as in db:5432; added to those that it has. A program also
     /// needs the PORT, unless that is the port of the component or stands in its own variables
     #[flag(Workload, 10, "[NAME=]COMPONENT[:PORT]", delimiter = ',')]
-    uses: "uses" with(calls::read_uses) = Vec::new(),
+    uses: "uses" with(mesh::read_uses) = Vec::new(),
     /// Environment variable; added to those that it has
     #[flag(Workload, 13, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
@@ -140,7 +140,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     // default of 1 started a container for every second request. Exceeding the ephemeral ports of
     // one address pair (about 28,000) gains nothing; the rest is headroom for instances that hold
     // streams.
-    concurrency: live "concurrency.limit" whole(1..=100_000) = usual_concurrency(kind),
+    concurrency: live "concurrency.limit" whole(1..=100_000) = default_concurrency(kind),
     /// Requests per instance at which another instance starts
     #[flag(Scaling, 9, "N")]
     // 70 %, as in Knative. The headroom absorbs events that arrive while scaling up.
@@ -173,7 +173,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
         = at_least_one(if is_global {
             INSTANCES
         } else {
-            usual_maximum(kind, singleton, writes_to(&volumes, &image_volumes))
+            default_max_instances(kind, singleton, writes_to(&volumes, &image_volumes))
                 .max(min_instances)
         }),
     /// Maximum number of instances on one node
@@ -238,7 +238,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// ends before the new one starts)
     #[flag(Lifecycle, 14, "ORDER")]
     restart_order: live "restart" choice()
-        = usual_order(
+        = default_restart_order(
             singleton,
             fixed_port(&workload, named_port(kind, port, &env), &network),
             writes_to(&volumes, &image_volumes),
@@ -248,7 +248,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Containers, 24, "CONDITION", long = "constraint")]
     constraints: live "constraints" with(values::constraints) = Vec::new(),
     ..log: LogOptions,
-    ..stop: Stop,
+    ..stop: StopConfig,
     ..health: Health,
     ..rollout: Rollout,
 }}
@@ -272,7 +272,7 @@ fields! { Image(credentials: Option<Credentials>) {
     /// When to pull the image: `always`, `missing` or `never`
     #[flag(Containers, 3, "WHEN")]
     pull: "pull" choice() = PullPolicy::Missing,
-    ..container: Container,
+    ..container: ContainerOptions,
 }}
 
 fields! { Command {
@@ -291,7 +291,7 @@ fields! { LogOptions {
         = BTreeMap::new(),
 }}
 
-fields! { Stop {
+fields! { StopConfig {
     /// Signal that asks an instance to stop, such as SIGTERM
     #[flag(Lifecycle, 19, "SIGNAL")]
     // The signal that Docker, systemd and Kubernetes send.
@@ -354,19 +354,19 @@ fields! { Rollout {
     trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}
 
-impl Choice for Kind {}
-impl Choice for EventFormat {}
-impl Choice for PullPolicy {}
-impl Choice for RestartOrder {}
-impl Choice for RolloutOrder {}
+impl NamedEnum for Kind {}
+impl NamedEnum for EventFormat {}
+impl NamedEnum for PullPolicy {}
+impl NamedEnum for RestartOrder {}
+impl NamedEnum for RolloutOrder {}
 
-impl Choice for Affinity {
+impl NamedEnum for Affinity {
     const IMPLICIT: Option<Self> = Some(Self::Auto);
 }
 
-impl Choice for AccessLog {}
+impl NamedEnum for AccessLogFormat {}
 
-impl Choice for Singleton {
+impl NamedEnum for Singleton {
     const IMPLICIT: Option<Self> = Some(Self::No);
 }
 
@@ -384,13 +384,13 @@ fn at_least_one(number: u32) -> NonZeroU32 {
 }
 
 /// Default concurrency limit per instance.
-pub(super) fn usual_concurrency(kind: Kind) -> NonZeroU32 {
+pub(super) fn default_concurrency(kind: Kind) -> NonZeroU32 {
     at_least_one(if kind == Kind::Service { 80 } else { 1 })
 }
 
 /// Default maximum instance count. Ten instances handle 800 concurrent events by default, yet a
 /// runaway client cannot fill a typical cluster of 1-50 machines. Workers do not autoscale.
-fn usual_maximum(kind: Kind, singleton: Singleton, writes: bool) -> u32 {
+fn default_max_instances(kind: Kind, singleton: Singleton, writes: bool) -> u32 {
     if singleton != Singleton::No || writes || kind == Kind::Worker {
         1
     } else {
@@ -400,7 +400,11 @@ fn usual_maximum(kind: Kind, singleton: Singleton, writes: bool) -> u32 {
 
 /// Default restart order: start-first, unless overlapping instances could corrupt files or conflict
 /// on a port.
-fn usual_order(singleton: Singleton, port: Option<NonZeroU16>, writes: bool) -> RestartOrder {
+fn default_restart_order(
+    singleton: Singleton,
+    port: Option<NonZeroU16>,
+    writes: bool,
+) -> RestartOrder {
     if singleton == Singleton::Strict || port.is_some() || writes {
         RestartOrder::StopFirst
     } else {

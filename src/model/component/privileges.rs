@@ -5,8 +5,8 @@ use std::str::FromStr;
 use serde_json::Value;
 
 use crate::model::component::{Component, Image, LogOptions, VolumeKind, Workload};
-use crate::model::fields::Written;
-use crate::model::invalid::Refusal;
+use crate::model::fields::ToDocValue;
+use crate::model::validation::ValueError;
 
 /// The user that a process runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub enum User {
 }
 
 impl FromStr for User {
-    type Err = Refusal;
+    type Err = ValueError;
 
-    fn from_str(text: &str) -> Result<Self, Refusal> {
+    fn from_str(text: &str) -> Result<Self, ValueError> {
         let is_name = |name: &str| {
             let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@".contains(&b);
             (1..=64).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_plain)
@@ -35,7 +35,7 @@ impl FromStr for User {
             (_, Some((user, group))) if is_name(user) && is_name(group) => {
                 Ok(Self::Named(user.to_owned(), Some(group.to_owned())))
             }
-            _ => Err(Refusal::new(
+            _ => Err(ValueError::new(
                 "is not a user",
                 "auto, own, USER or USER:GROUP",
             )),
@@ -43,7 +43,7 @@ impl FromStr for User {
     }
 }
 
-impl Written for User {
+impl ToDocValue for User {
     fn written(&self) -> Value {
         match self {
             Self::Auto => "auto".into(),

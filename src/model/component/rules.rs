@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use crate::model::cfg::Delivery;
+use crate::model::cfg::InjectionMode;
 use crate::model::component::fields::{EVENT_TIMEOUT, INSTANCES, PORT_VARIABLE, fixed_port};
 use crate::model::component::{
     Affinity, Component, EventFormat, Kind, LogOptions, Protocol, RestartOrder, Singleton, Workload,
 };
-use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Object};
 use crate::model::units::{format_bytes, format_duration};
+use crate::model::validation::ValueError;
 
 /// Maximum size of an environment entry in bytes, name included (Linux's `MAX_ARG_STRLEN`).
 const ENV_ENTRY_MAX: usize = 131_071;
@@ -28,7 +28,7 @@ impl Component {
         self.check_global(top, e);
         if self.before.as_ref() == Some(&self.name) {
             let problem = "names this component itself";
-            top.get("before").refuse(e, problem, "the name of a job");
+            top.get("before").reject(e, problem, "the name of a job");
         }
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
         let order = top.get("restart");
@@ -38,18 +38,18 @@ impl Component {
                     "would start the new instance while the old one still uses port {port} of the \
                      node"
                 );
-                order.refuse(e, problem, "stop-first");
+                order.reject(e, problem, "stop-first");
             }
             if self.singleton == Singleton::Strict {
                 let problem = "would run two instances of a strict singleton while one replaces \
                                the other";
-                order.refuse(e, problem, "stop-first");
+                order.reject(e, problem, "stop-first");
             }
         }
         let per_node = top.get("instances.per_node");
         if let (Some(port), 2..) = (port, self.max_per_node.get()) {
             let problem = format!("would start several instances on port {port} of one node");
-            per_node.refuse(e, problem, "1; more only without a fixed port");
+            per_node.reject(e, problem, "1; more only without a fixed port");
         }
         let health = &self.health;
         for (field, is_given) in [
@@ -58,7 +58,7 @@ impl Component {
         ] {
             if is_given && health.path.is_none() {
                 let problem = "requires health.path, which is not set";
-                (top.get(field)).refuse(e, problem, "leave it out, or set health.path");
+                (top.get(field)).reject(e, problem, "leave it out, or set health.path");
             }
         }
         let is_program = matches!(self.workload, Workload::Command(_));
@@ -71,7 +71,7 @@ impl Component {
             if is_given && is_program {
                 let problem = "only works with an image; a program uses the files and the network \
                                of the node";
-                (top.at(field)).refuse(e, problem, "leave it out, or add an image");
+                (top.at(field)).reject(e, problem, "leave it out, or add an image");
             }
         }
     }
@@ -81,7 +81,7 @@ impl Component {
         let value = self.env.get(PORT_VARIABLE);
         let is_wrong = |value: &String| value.parse::<NonZeroU16>().is_err();
         if self.kind == Kind::Service && value.is_some_and(is_wrong) {
-            let refusal = Refusal::new(
+            let refusal = ValueError::new(
                 "is not a port, and each instance is to listen there",
                 "1 to 65535; or leave it out, and a program gets a free port",
             );
@@ -111,7 +111,7 @@ impl Component {
         ];
         let mut refuse = |fields: &[(&'static str, bool)], problem: &str, kind: &str| {
             for (field, _) in fields.iter().filter(|(_, is_given)| *is_given) {
-                (top.get(field)).refuse(e, problem, format!("leave it out, or kind: {kind}"));
+                (top.get(field)).reject(e, problem, format!("leave it out, or kind: {kind}"));
             }
         };
         if matches!(self.kind, Kind::Job | Kind::Function) {
@@ -150,7 +150,7 @@ impl Component {
         }
         if is_function && self.freeze_after.is_some_and(|after| !after.is_zero()) {
             let problem = "is not possible: a function is frozen as soon as it asks for an event";
-            top.get("idle.freeze").refuse(e, problem, "0s or never");
+            top.get("idle.freeze").reject(e, problem, "0s or never");
         }
     }
 
@@ -171,7 +171,7 @@ impl Component {
         {
             let problem = "contradicts instances.global, which is one instance on each node";
             top.get(field)
-                .refuse(e, problem, "leave out one of the two");
+                .reject(e, problem, "leave out one of the two");
         }
     }
 
@@ -180,40 +180,40 @@ impl Component {
         if (1..MEMORY_RESERVE_MIN).contains(&reserve) {
             let least = format_bytes(MEMORY_RESERVE_MIN);
             let problem = "is too small (a bare number means bytes)";
-            (top.get("memory.reserve")).refuse(e, problem, format!("0, or {least} or more"));
+            (top.get("memory.reserve")).reject(e, problem, format!("0, or {least} or more"));
         }
         if self.memory_limit.is_some_and(|limit| limit < reserve) {
             let reserve = format_bytes(reserve);
             let problem = format!("is below memory.reserve {reserve}");
-            (top.get("memory.limit")).refuse(e, problem, format!("{reserve} or more"));
+            (top.get("memory.limit")).reject(e, problem, format!("{reserve} or more"));
         }
         let limit = self.concurrency;
         if self.concurrency_target > limit {
             let problem = format!("is above concurrency.limit {limit}");
-            (top.get("concurrency.target")).refuse(e, problem, format!("1 to {limit}"));
+            (top.get("concurrency.target")).reject(e, problem, format!("1 to {limit}"));
         }
         let (min, max) = (self.min_instances, self.max_instances.get());
         if max < min {
             let problem = format!("is below the minimum of {min}");
-            (top.get("instances.max")).refuse(e, problem, format!("{min} or more"));
+            (top.get("instances.max")).reject(e, problem, format!("{min} or more"));
         }
         for (field, number) in [("instances.min", min), ("instances.max", max)] {
             let field = top.get(field);
             if self.singleton != Singleton::No && number > 1 && field.is_given() {
                 let problem = format!("is {number}, but a singleton has at most one instance");
-                field.refuse(e, problem, "at most 1, or no singleton");
+                field.reject(e, problem, "at most 1, or no singleton");
             }
         }
         let stop = self.idle_timeout;
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
             let problem = format!("is not below idle.stop {stop}");
-            (top.get("idle.freeze")).refuse(e, problem, format!("less than {stop}, or never"));
+            (top.get("idle.freeze")).reject(e, problem, format!("less than {stop}, or never"));
         }
         if self.queue_limit == 0 && min == 0 {
             let problem = "leaves no room for the request that starts the first instance";
             let allowed = "1 or more, or instances.min of 1 or more";
-            top.get("queue").refuse(e, problem, allowed);
+            top.get("queue").reject(e, problem, allowed);
         }
     }
 
@@ -223,7 +223,7 @@ impl Component {
         for (name, value) in &self.env {
             let size = name.len() + value.len() + 1;
             if size > ENV_ENTRY_MAX {
-                let refusal = Refusal::new(
+                let refusal = ValueError::new(
                     format!("is {size} bytes long with its name"),
                     format!("at most {ENV_ENTRY_MAX} bytes, the limit of the kernel"),
                 );
@@ -238,14 +238,14 @@ impl Component {
                 && !variables.insert(variable)
             {
                 let problem = format!("sets the variable {variable} a second time");
-                field.refuse(e, problem, "each variable once, env included");
+                field.reject(e, problem, "each variable once, env included");
             }
-            let Delivery::File { path, .. } = &one.to else {
+            let InjectionMode::File { path, .. } = &one.to else {
                 continue;
             };
             if !paths.insert(path) {
                 let problem = format!("uses the path {path} a second time");
-                field.refuse(e, problem, "one setting or volume for each path");
+                field.reject(e, problem, "one setting or volume for each path");
             }
             if is_program && path.starts_with('/') {
                 let name = path.rsplit('/').next().unwrap_or_default();
@@ -255,7 +255,7 @@ impl Component {
                     "file: {name}, which is created in the directory $MAELSTROM_CFG; env can name \
                      a variable for its path"
                 );
-                field.refuse(e, problem, allowed);
+                field.reject(e, problem, allowed);
             }
         }
     }

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::model::cfg::{CfgName, CfgUse, Delivery, check_path, check_target};
-use crate::model::fields::Written;
+use crate::model::cfg::{CfgName, InjectionMode, SettingRef, check_path, check_target};
+use crate::model::fields::ToDocValue;
 use crate::model::reader::{Errors, Field, Object};
 use crate::model::schema::{FieldSpec, FieldType};
 
@@ -11,7 +11,7 @@ const FORM: &str =
     "a list of NAME, NAME=VARIABLE, NAME=/path or NAME=./file, or of objects with name, env, file";
 
 /// Parses the `cfg` list.
-pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<CfgUse> {
+pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<SettingRef> {
     let items = field.items(e, FORM);
     items
         .iter()
@@ -25,23 +25,23 @@ pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<CfgUse> {
         .collect()
 }
 
-fn long(object: &Object<'_>, e: &mut Errors) -> Option<CfgUse> {
+fn long(object: &Object<'_>, e: &mut Errors) -> Option<SettingRef> {
     let (name, env, file) = (object.get("name"), object.get("env"), object.get("file"));
     let name = name.required(e, "the name of a setting", str::parse::<CfgName>);
     let (variable, path) = (env.parsed(e, check_target), file.parsed(e, check_path));
     let name = name?;
     let to = match path {
-        Some(path) => Delivery::File { path, variable },
-        None => Delivery::Variable(variable.unwrap_or_else(|| name.to_string())),
+        Some(path) => InjectionMode::File { path, variable },
+        None => InjectionMode::Variable(variable.unwrap_or_else(|| name.to_string())),
     };
-    Some(CfgUse { name, to })
+    Some(SettingRef { name, to })
 }
 
-impl Written for CfgUse {
+impl ToDocValue for SettingRef {
     fn written(&self) -> Value {
         let file = match &self.to {
-            Delivery::Variable(_) => None,
-            Delivery::File { path, .. } => Some(path),
+            InjectionMode::Variable(_) => None,
+            InjectionMode::File { path, .. } => Some(path),
         };
         json!({"name": self.name.as_str(), "env": self.to.variable(), "file": file})
     }

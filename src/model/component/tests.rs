@@ -8,19 +8,19 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::cfg::Delivery;
-use crate::model::fields::Part;
+use crate::model::aliases::{ALIASES, SHORT};
+use crate::model::cfg::InjectionMode;
+use crate::model::fields::FieldSet;
 use crate::model::fields::tests::{given, paths};
 use crate::model::schema::tests::conforms;
-use crate::model::spelling::{ALIASES, SHORT};
-use crate::model::{DOCUMENT_MAX, FieldError, Invalid};
+use crate::model::{DOCUMENT_MAX, FieldError, ValidationErrors};
 
 fn name() -> ComponentName {
     "api".parse().expect("a name")
 }
 
 /// Also checks the documents of every accepted definition against the JSON Schema.
-fn parse(doc: &Value) -> Result<Component, Invalid> {
+fn parse(doc: &Value) -> Result<Component, ValidationErrors> {
     static SCHEMA: LazyLock<Value> = LazyLock::new(Component::json_schema);
     let component = Component::parse(&name(), doc)?;
     for written in [component.to_doc(), component.redacted()] {
@@ -34,8 +34,8 @@ fn good(doc: Value) -> Component {
 }
 
 /// Returns a document's single validation error.
-fn refused(doc: Value) -> FieldError {
-    let Invalid(mut errors) = parse(&doc).expect_err(&doc.to_string());
+fn validation_error(doc: Value) -> FieldError {
+    let ValidationErrors(mut errors) = parse(&doc).expect_err(&doc.to_string());
     assert_eq!(errors.len(), 1, "{doc}: {errors:?}");
     errors.remove(0)
 }
@@ -68,17 +68,20 @@ fn a_function_has_defaults_of_its_own_and_no_port() {
             "freeze" => wrong["idle"] = json!({"freeze": value}),
             _ => wrong[field] = value,
         }
-        assert!(refused(wrong).field.contains(field));
+        assert!(validation_error(wrong).field.contains(field));
     }
     assert_eq!(
-        refused(image_with("handler", json!("app.handler"))).field,
+        validation_error(image_with("handler", json!("app.handler"))).field,
         "handler"
     );
-    assert_eq!(refused(image_with("before", json!("api"))).field, "before");
+    assert_eq!(
+        validation_error(image_with("before", json!("api"))).field,
+        "before"
+    );
 }
 
 #[test]
-fn a_function_is_started_anew_if_it_may_take_more_events_at_once() {
+fn changing_function_concurrency_replaces_instances() {
     let of = |kind: &str| {
         let print = |limit: u32| {
             let doc = json!({"kind": kind, "image": "orders:3", "concurrency": limit});
@@ -119,7 +122,7 @@ fn an_image_alone_gets_every_default() {
 }
 
 #[test]
-fn a_worker_always_runs_and_is_to_its_program_what_a_service_is() {
+fn worker_always_runs_and_has_the_fingerprint_of_a_service() {
     let worker = json!({"kind": "worker", "command": "celery worker"});
     let component = good(worker.clone());
     let Component {
@@ -137,7 +140,10 @@ fn a_worker_always_runs_and_is_to_its_program_what_a_service_is() {
     ] {
         let mut doc = worker.clone();
         doc[field] = value;
-        assert!(refused(doc).problem.contains("a worker gets"), "{field}");
+        assert!(
+            validation_error(doc).problem.contains("a worker gets"),
+            "{field}"
+        );
     }
     for grace in ["10s", "1m"] {
         let doc = json!({"command": "celery worker", "min": 2, "stop": {"grace": grace}});
@@ -151,7 +157,7 @@ fn a_worker_always_runs_and_is_to_its_program_what_a_service_is() {
 }
 
 #[test]
-fn a_job_gets_one_event_without_a_time_limit_and_refuses_what_is_for_servers() {
+fn job_handles_one_event_without_timeout_and_rejects_server_fields() {
     let job = json!({"kind": "job", "command": "backup"});
     let component = good(job.clone());
     assert_eq!(component.concurrency.get(), 1);
@@ -172,7 +178,10 @@ fn a_job_gets_one_event_without_a_time_limit_and_refuses_what_is_for_servers() {
     ] {
         let mut doc = job.clone();
         doc[field] = value;
-        assert!(refused(doc).problem.contains("a job is started"), "{field}");
+        assert!(
+            validation_error(doc).problem.contains("a job is started"),
+            "{field}"
+        );
     }
 }
 
@@ -206,7 +215,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
             program(json!({"PORT": wrong})),
             json!({"image": "shop", "env": {"PORT": wrong}}),
         ] {
-            let error = refused(doc.clone());
+            let error = validation_error(doc.clone());
             assert_eq!(error.field, "env.PORT", "{error}");
             assert!(error.allowed.contains("1 to 65535"), "{error}");
             assert!(Component::parse_stored(&name(), &doc, &[]).is_err());
@@ -225,12 +234,12 @@ fn a_program_with_a_fixed_port_never_runs_twice_on_a_node() {
     );
     let side_by_side = json!({"command": ["server"], "port": 9000, "instances": {"per_node": 2}});
     assert!(
-        refused(side_by_side)
+        validation_error(side_by_side)
             .problem
             .contains("several instances on port 9000")
     );
     let overlap = json!({"command": ["server"], "port": 9000, "restart": "start-first"});
-    assert_eq!(refused(overlap).field, "restart");
+    assert_eq!(validation_error(overlap).field, "restart");
 }
 
 #[test]
@@ -251,20 +260,21 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         (Singleton::Strict, 1, 1)
     );
     assert_eq!(strict.restart_order, RestartOrder::StopFirst);
-    let many = refused(json!({"command": ["server"], "singleton": "strict", "max": 2}));
+    let many = validation_error(json!({"command": ["server"], "singleton": "strict", "max": 2}));
     assert!(
         many.field == "max" && many.problem.contains("at most one instance"),
         "{many:?}"
     );
-    let kept = refused(
+    let kept = validation_error(
         json!({"command": ["server"], "singleton": "best-effort", "instances": {"min": 2}}),
     );
     assert!(
         kept.field == "instances.min" && kept.allowed.contains("no singleton"),
         "{kept:?}"
     );
-    let overlap =
-        refused(json!({"command": ["server"], "singleton": "strict", "restart": "start-first"}));
+    let overlap = validation_error(
+        json!({"command": ["server"], "singleton": "strict", "restart": "start-first"}),
+    );
     assert!(
         overlap.field == "restart" && overlap.allowed == "stop-first",
         "{overlap:?}"
@@ -358,7 +368,7 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
 }
 
 #[test]
-fn a_container_with_a_user_that_only_programs_have_gets_a_note() {
+fn container_with_a_process_only_user_gets_a_warning() {
     for (user, count) in [("own", 1), ("auto", 1), ("app", 0), ("1234:1234", 0)] {
         let doc = json!({"image": "a", "user": user, "min": 1});
         assert_eq!(good(doc.clone()).notes(&doc).len(), count, "{user}");
@@ -366,7 +376,7 @@ fn a_container_with_a_user_that_only_programs_have_gets_a_note() {
 }
 
 #[test]
-fn what_its_author_has_set_stays_when_the_volumes_of_the_image_become_known() {
+fn explicit_values_survive_image_volume_discovery() {
     let volumes = good(json!({"image": "a", "volumes": ["data:/data"]})).volumes;
     let later = |doc: &Value| {
         let known = Component::parse_stored(&name(), doc, &volumes).expect("a component");
@@ -383,7 +393,7 @@ fn what_its_author_has_set_stays_when_the_volumes_of_the_image_become_known() {
 }
 
 #[test]
-fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
+fn validation_errors_name_field_value_and_allowed_values() {
     for (field, value, at, shown, problem) in [
         ("image", json!("Nginx:"), "image", "\"Nginx:\"", "tag"),
         (
@@ -694,7 +704,7 @@ fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
             "did you mean env?",
         ),
     ] {
-        let error = refused(if field == "image" {
+        let error = validation_error(if field == "image" {
             json!({"image": value})
         } else {
             image_with(field, value)
@@ -711,7 +721,7 @@ fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
 }
 
 #[test]
-fn fields_of_an_image_are_refused_for_a_program() {
+fn container_fields_are_rejected_for_a_process() {
     for (field, value) in [
         ("pull", json!("never")),
         ("credentials", json!({"username": "u", "password": "p"})),
@@ -720,7 +730,7 @@ fn fields_of_an_image_are_refused_for_a_program() {
         ("network", json!("n")),
         ("log", json!({"driver": "journald"})),
     ] {
-        let error = refused(json!({"command": "server", field: value}));
+        let error = validation_error(json!({"command": "server", field: value}));
         assert_eq!(error.field, field);
         assert!(
             error.problem.contains("only works with an image"),
@@ -729,22 +739,22 @@ fn fields_of_an_image_are_refused_for_a_program() {
     }
     good(json!({"command": "server", "volumes": [], "log": {"options": {}}, "cwd": "/srv/"}));
     assert!(
-        refused(json!({"command": []}))
+        validation_error(json!({"command": []}))
             .problem
             .contains("no program")
     );
-    let file = refused(json!({"command": "server", "cfg": ["KEY=/etc/tls.key"]}));
+    let file = validation_error(json!({"command": "server", "cfg": ["KEY=/etc/tls.key"]}));
     assert!(
         file.problem.contains("uses the files of the node")
             && file.allowed.contains("file: tls.key"),
         "{file}"
     );
     assert!(
-        refused(json!({}))
+        validation_error(json!({}))
             .problem
             .contains("missing, and so is command")
     );
-    assert_eq!(refused(json!("nginx")).field, "document");
+    assert_eq!(validation_error(json!("nginx")).field, "document");
 }
 
 #[test]
@@ -755,7 +765,7 @@ fn a_setting_has_a_short_and_a_long_form_and_no_two_conflict() {
     ]});
     assert_eq!(good(short).cfg, good(long).cfg);
     let both = good(json!({"command": "x", "cfg": [{"name": "K", "file": "k", "env": "K_FILE"}]}));
-    let wanted = Delivery::File {
+    let wanted = InjectionMode::File {
         path: "k".into(),
         variable: Some("K_FILE".into()),
     };
@@ -765,12 +775,12 @@ fn a_setting_has_a_short_and_a_long_form_and_no_two_conflict() {
     );
     for (field, value) in [("env", json!({"A": 1})), ("volumes", json!(["/x:/etc/k"]))] {
         let doc = json!({"image": "x", "cfg": ["A", "K=/etc/k"], field: value});
-        assert_eq!(refused(doc).field, "cfg");
+        assert_eq!(validation_error(doc).field, "cfg");
     }
 }
 
 #[test]
-fn all_errors_of_a_document_come_at_once() {
+fn all_errors_are_reported_together() {
     let doc = json!({"image": "A", "port": 0, "prt": 1, "health": {"interval": "x", "timeout": "y"}, "min": 2, "max": 1});
     let fields: Vec<String> = parse(&doc)
         .expect_err("errors")
@@ -793,10 +803,10 @@ fn all_errors_of_a_document_come_at_once() {
 }
 
 #[test]
-fn a_name_that_cannot_be_printed_is_shown_in_a_form_that_can() {
-    assert_eq!(refused(image_with("", json!(1))).field, "\"\"");
+fn unprintable_field_name_is_escaped() {
+    assert_eq!(validation_error(image_with("", json!(1))).field, "\"\"");
     assert_eq!(
-        refused(image_with("\u{1b}[2J", json!(1))).field,
+        validation_error(image_with("\u{1b}[2J", json!(1))).field,
         "\\u{1b}[2J"
     );
 }
@@ -811,10 +821,10 @@ fn a_hostile_document_costs_a_bounded_list_of_errors() {
     let large: serde_json::Map<String, Value> = (0..4)
         .map(|n| (format!("X{n}"), json!("y".repeat(100_000))))
         .collect();
-    let error = refused(image_with("env", Value::Object(large)));
+    let error = validation_error(image_with("env", Value::Object(large)));
     assert!(error.allowed.contains(&DOCUMENT_MAX.to_string()), "{error}");
     assert_eq!(
-        refused(image_with("env", json!({"X": "y".repeat(131_072)}))).field,
+        validation_error(image_with("env", json!({"X": "y".repeat(131_072)}))).field,
         "env.X"
     );
 }
@@ -841,7 +851,7 @@ fn a_password_is_in_no_error_and_in_no_redacted_document() {
     assert!(!component.redacted().to_string().contains("hunter2"));
     assert_eq!(component.redacted()["credentials"]["username"], "u");
     assert!(
-        refused(component.redacted())
+        validation_error(component.redacted())
             .problem
             .contains("placeholder")
     );
@@ -1052,7 +1062,8 @@ fn any_doc() -> impl Strategy<Value = Value> {
     ];
     (what, fields).prop_map(|(mut doc, fields)| {
         let top = doc.as_object_mut().expect("an object");
-        (fields.into_iter().flatten()).for_each(|(name, value)| Part::All.put(top, name, value));
+        (fields.into_iter().flatten())
+            .for_each(|(name, value)| FieldSet::All.put(top, name, value));
         doc
     })
 }
@@ -1088,11 +1099,11 @@ fn a_pinned_digest_only_applies_to_its_own_image() {
     let doc = json!({"image": "app:1", "pinned": format!("app:1@{digest}")});
     assert_eq!(good(good(doc.clone()).to_doc()), good(doc));
     assert_eq!(
-        refused(json!({"image": "app:1", "pinned": "app:1"})).field,
+        validation_error(json!({"image": "app:1", "pinned": "app:1"})).field,
         "pinned"
     );
     assert_eq!(
-        refused(json!({"command": "app", "pinned": "app:1"})).field,
+        validation_error(json!({"command": "app", "pinned": "app:1"})).field,
         "pinned"
     );
 }
@@ -1146,7 +1157,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
             "order, rollback, deadline, trial",
         ),
     ] {
-        let refusal = refused(image_with("rollout", value));
+        let refusal = validation_error(image_with("rollout", value));
         assert_eq!(
             (refusal.field.as_str(), refusal.allowed.as_str()),
             (field, allowed)
@@ -1161,7 +1172,7 @@ proptest! {
     fn no_json_makes_parse_panic_and_an_accepted_one_is_canonical(doc in any_json()) {
         match parse(&doc) {
             Ok(component) => prop_assert_eq!(parse(&component.to_doc()), Ok(component)),
-            Err(Invalid(errors)) => {
+            Err(ValidationErrors(errors)) => {
                 prop_assert!(!errors.is_empty());
                 prop_assert!(errors.iter().all(|e| !e.field.is_empty() && !e.problem.is_empty() && !e.allowed.is_empty()));
             }
@@ -1182,7 +1193,7 @@ proptest! {
 }
 
 #[test]
-fn an_earlier_definition_gets_the_login_that_its_registry_accepts_now() {
+fn earlier_definition_gets_current_registry_credentials() {
     let login = |image: &str, password: &str| {
         let credentials = json!({"username": "u", "password": password});
         good(json!({"image": image, "credentials": credentials}))
@@ -1190,10 +1201,10 @@ fn an_earlier_definition_gets_the_login_that_its_registry_accepts_now() {
     let newer = login("host:5000/app:2", "new");
     for (image, password) in [("host:5000/app:1", "new"), ("other:5000/app:1", "old")] {
         let mut earlier = login(image, "old");
-        earlier.take_login(&newer);
+        earlier.inherit_credentials(&newer);
         assert_eq!(earlier, login(image, password));
         let kept = earlier.clone();
-        earlier.take_login(&good(json!({"image": image})));
+        earlier.inherit_credentials(&good(json!({"image": image})));
         assert_eq!(earlier, kept, "the newer one has no login");
     }
 }

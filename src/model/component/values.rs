@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use crate::base::id::{ComponentName, NameError};
 use crate::model::constraint::Constraint;
-use crate::model::fields::Written;
+use crate::model::fields::ToDocValue;
 use crate::model::image::ImageRef;
-use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, Field};
 use crate::model::source::header_name;
 use crate::model::units::parse_thousandths;
+use crate::model::validation::ValueError;
 use crate::model::{address, cfg};
 
 /// Maximum CPU limit in cores, above any available machine.
@@ -24,48 +24,48 @@ pub(super) const STOP_SIGNALS: [&str; 9] = [
 ];
 
 /// The prefix of the labels by which Maelstrom recognises its containers.
-const OUR_LABELS: &str = "maelstrom";
+const RESERVED_LABEL_PREFIX: &str = "maelstrom";
 
 /// Parses a component name.
-pub(in crate::model) fn component_name(text: &str) -> Result<ComponentName, Refusal> {
+pub(in crate::model) fn component_name(text: &str) -> Result<ComponentName, ValueError> {
     text.parse().map_err(|error: NameError| {
         let text = error.to_string();
         let problem = text.split(';').next().unwrap_or_default();
-        Refusal::new(problem, "[a-z0-9][a-z0-9_-]*, at most 60 bytes")
+        ValueError::new(problem, "[a-z0-9][a-z0-9_-]*, at most 60 bytes")
     })
 }
 
 /// Canonicalizes an image reference.
-pub(super) fn image(text: &str) -> Result<String, Refusal> {
+pub(super) fn image(text: &str) -> Result<String, ValueError> {
     ImageRef::parse(text).map(|image| image.to_string())
 }
 
 /// The digest in `IMAGE@DIGEST`. Ignored if it belongs to another image, as after an edit of the
 /// tag.
-pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, Refusal> {
+pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, ValueError> {
     let mut pinned = ImageRef::parse(text)?;
     let form = "the image, @ and a digest such as sha256:<64 hexadecimal digits>";
     let digest = pinned.digest.take();
-    let digest = digest.ok_or_else(|| Refusal::new("has no digest", form))?;
+    let digest = digest.ok_or_else(|| ValueError::new("has no digest", form))?;
     // A missing tag defaults to `latest`, as in the `image` field.
     Ok((image(&pinned.to_string())? == reference).then_some(digest))
 }
 
 /// Parses a function's handler name, which its runtime interprets.
-pub(super) fn handler(text: &str) -> Result<String, Refusal> {
+pub(super) fn handler(text: &str) -> Result<String, ValueError> {
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
     let form = "1 to 255 visible ASCII characters, such as app.handler";
     fits.then(|| text.to_owned())
-        .ok_or_else(|| Refusal::new("is not the name of a handler", form))
+        .ok_or_else(|| ValueError::new("is not the name of a handler", form))
 }
 
 /// The name of an environment variable.
-pub(super) fn variable(name: &str) -> Result<String, Refusal> {
+pub(super) fn variable(name: &str) -> Result<String, ValueError> {
     cfg::check_variable(name).map(|()| name.to_owned())
 }
 
 /// Parses `0.5` or `500m` into millicores.
-pub(super) fn cpu(text: &str) -> Result<NonZeroU32, Refusal> {
+pub(super) fn cpu(text: &str) -> Result<NonZeroU32, ValueError> {
     let thousandths = match text.strip_suffix('m') {
         Some(number) => parse_thousandths(number)
             .filter(|n| n % 1000 == 0)
@@ -78,19 +78,19 @@ pub(super) fn cpu(text: &str) -> Result<NonZeroU32, Refusal> {
     };
     thousandths.and_then(fits).ok_or_else(|| {
         let allowed = format!("0.001 to {CORES_MAX} cores, such as 0.5 or 500m");
-        Refusal::new("is not a number of CPU cores", allowed)
+        ValueError::new("is not a number of CPU cores", allowed)
     })
 }
 
 /// Parses a stop signal name, case-insensitively and with an optional `SIG` prefix.
-pub(super) fn signal(text: &str) -> Result<String, Refusal> {
+pub(super) fn signal(text: &str) -> Result<String, ValueError> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let found = STOP_SIGNALS
         .iter()
         .find(|known| known.strip_prefix("SIG") == Some(name));
     found.map(|known| (*known).to_owned()).ok_or_else(|| {
-        Refusal::new(
+        ValueError::new(
             "is not a signal that stops a program",
             STOP_SIGNALS.join(", "),
         )
@@ -98,10 +98,10 @@ pub(super) fn signal(text: &str) -> Result<String, Refusal> {
 }
 
 /// The `Host` header of a health check.
-pub(super) fn health_host(text: &str) -> Result<String, Refusal> {
+pub(super) fn health_host(text: &str) -> Result<String, ValueError> {
     let host = address::parse_host(text)?;
     if host.starts_with('*') {
-        return Err(Refusal::new(
+        return Err(ValueError::new(
             "has a *, but the health check needs a single host",
             "a host such as shop.example",
         ));
@@ -110,10 +110,10 @@ pub(super) fn health_host(text: &str) -> Result<String, Refusal> {
 }
 
 /// Parses a health check header name other than `Host`.
-pub(super) fn health_header(text: &str) -> Result<String, Refusal> {
+pub(super) fn health_header(text: &str) -> Result<String, ValueError> {
     let name = header_name(text)?;
     if name == "host" {
-        return Err(Refusal::new("has its own field", "health.host"));
+        return Err(ValueError::new("has its own field", "health.host"));
     }
     Ok(name)
 }
@@ -128,25 +128,25 @@ pub(super) fn constraints(field: &Field<'_>, e: &mut Errors) -> Vec<Constraint> 
     all
 }
 
-impl Written for Constraint {
+impl ToDocValue for Constraint {
     fn written(&self) -> Value {
         self.to_string().into()
     }
 }
 
-pub(super) fn log_driver(text: &str) -> Result<String, Refusal> {
+pub(super) fn log_driver(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"._/:-".contains(&b);
     let form = "a driver of the container runtime, such as json-file or journald";
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(inner);
     fits.then(|| text.to_owned())
-        .ok_or_else(|| Refusal::new("is not the name of a log driver", form))
+        .ok_or_else(|| ValueError::new("is not the name of a log driver", form))
 }
 
 /// The key of a label.
-pub(super) fn label(text: &str) -> Result<String, Refusal> {
+pub(super) fn label(text: &str) -> Result<String, ValueError> {
     let key = key(text, "a label key that does not start with maelstrom")?;
-    if key.to_ascii_lowercase().starts_with(OUR_LABELS) {
-        return Err(Refusal::new(
+    if key.to_ascii_lowercase().starts_with(RESERVED_LABEL_PREFIX) {
+        return Err(ValueError::new(
             "is a label that Maelstrom sets itself",
             "a key that does not start with maelstrom",
         ));
@@ -155,10 +155,10 @@ pub(super) fn label(text: &str) -> Result<String, Refusal> {
 }
 
 /// A key for the container runtime: no white space, no `=`.
-pub(super) fn key(key: &str, what: &str) -> Result<String, Refusal> {
+pub(super) fn key(key: &str, what: &str) -> Result<String, ValueError> {
     let fits =
         (1..=255).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=');
     let form = || format!("{what} of 1 to 255 visible ASCII characters without =");
     fits.then(|| key.to_owned())
-        .ok_or_else(|| Refusal::new("is not a key", form()))
+        .ok_or_else(|| ValueError::new("is not a key", form()))
 }

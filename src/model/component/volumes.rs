@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use crate::model::blob::Digest;
 use crate::model::component::{CREATE, Volume, VolumeKind};
-use crate::model::fields::{Choice, Written};
-use crate::model::invalid::Refusal;
+use crate::model::fields::{NamedEnum, ToDocValue};
 use crate::model::reader::{Errors, Field, Object};
 use crate::model::schema::{FieldSpec, FieldType};
+use crate::model::validation::ValueError;
 
 const FORM: &str =
     "SOURCE:TARGET or SOURCE:TARGET:ro, where SOURCE is an absolute path or the name of a volume";
@@ -31,7 +31,7 @@ pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
         };
         let Some(volume) = volume else { continue };
         if !targets.insert(volume.target.clone()) {
-            item.refuse(
+            item.reject(
                 e,
                 format!("mounts on {} a second time", volume.target),
                 "one mount for each target",
@@ -42,20 +42,20 @@ pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
     volumes
 }
 
-fn short(text: &str) -> Result<Volume, Refusal> {
+fn short(text: &str) -> Result<Volume, ValueError> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, read_only) = match parts[..] {
         [source, target] | [source, target, "rw"] => (source, target, false),
         [source, target, "ro"] => (source, target, true),
-        _ => return Err(Refusal::new("is not a volume", FORM)),
+        _ => return Err(ValueError::new("is not a volume", FORM)),
     };
     let kind = if source.starts_with(['/', '.', '~']) {
         VolumeKind::Bind
     } else {
         VolumeKind::Volume
     };
-    let within = |what: &str, refusal: Refusal| {
-        Refusal::new(format!("has a {what} that {}", refusal.problem), FORM)
+    let within = |what: &str, refusal: ValueError| {
+        ValueError::new(format!("has a {what} that {}", refusal.problem), FORM)
     };
     let source = check_source(kind, source).map_err(|refusal| within("source", refusal))?;
     let target = check_target(target).map_err(|refusal| within("target", refusal))?;
@@ -80,7 +80,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     let kind = object.get("type").choice(e).unwrap_or(guess);
     let from = if kind == VolumeKind::Tmpfs {
         if source.is_given() {
-            source.refuse(e, "is given, but a tmpfs has no source", "nothing");
+            source.reject(e, "is given, but a tmpfs has no source", "nothing");
         }
         None
     } else {
@@ -100,9 +100,9 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     })
 }
 
-impl Choice for VolumeKind {}
+impl NamedEnum for VolumeKind {}
 
-impl Written for Volume {
+impl ToDocValue for Volume {
     fn written(&self) -> Value {
         let source = (self.kind != VolumeKind::Tmpfs).then_some(&self.source);
         let mut doc = json!({"type": self.kind.written(), "source": source, "target": self.target, "read_only": self.read_only});
@@ -120,7 +120,7 @@ impl Written for Volume {
     }
 }
 
-fn check_source(kind: VolumeKind, text: &str) -> Result<String, Refusal> {
+fn check_source(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
     match kind {
         VolumeKind::Bind => absolute_path(text),
         VolumeKind::Volume => check_name(text),
@@ -129,7 +129,7 @@ fn check_source(kind: VolumeKind, text: &str) -> Result<String, Refusal> {
     }
 }
 
-fn check_options(kind: VolumeKind, text: &str) -> Result<String, Refusal> {
+fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"=,%_".contains(&b);
     let fits = match kind {
         VolumeKind::Tmpfs => text.bytes().all(is_plain),
@@ -137,13 +137,13 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, Refusal> {
         VolumeKind::Volume | VolumeKind::Files => false,
     };
     let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create";
-    let refusal = || Refusal::new("is not an option of this type of mount", allowed);
+    let refusal = || ValueError::new("is not an option of this type of mount", allowed);
     fits.then(|| text.to_owned()).ok_or_else(refusal)
 }
 
-fn check_target(text: &str) -> Result<String, Refusal> {
+fn check_target(text: &str) -> Result<String, ValueError> {
     match absolute_path(text)?.as_str() {
-        "/" => Err(Refusal::new(
+        "/" => Err(ValueError::new(
             "is the root directory, which comes from the image",
             PATH_FORM,
         )),
@@ -152,8 +152,8 @@ fn check_target(text: &str) -> Result<String, Refusal> {
 }
 
 /// Validates an absolute path, removing empty segments and any trailing `/`.
-pub(in crate::model) fn absolute_path(text: &str) -> Result<String, Refusal> {
-    let refuse = |problem: &str| Err(Refusal::new(problem, PATH_FORM));
+pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> {
+    let refuse = |problem: &str| Err(ValueError::new(problem, PATH_FORM));
     if !text.starts_with('/') {
         return refuse("is not an absolute path");
     }
@@ -174,11 +174,11 @@ pub(in crate::model) fn absolute_path(text: &str) -> Result<String, Refusal> {
 }
 
 /// Validates a volume or network name.
-pub(super) fn check_name(text: &str) -> Result<String, Refusal> {
+pub(super) fn check_name(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     let fits = text.len() <= 255
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.bytes().all(inner);
     fits.then(|| text.to_owned())
-        .ok_or_else(|| Refusal::new("is not a name of the container runtime", NAME_FORM))
+        .ok_or_else(|| ValueError::new("is not a name of the container runtime", NAME_FORM))
 }

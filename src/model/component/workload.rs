@@ -3,13 +3,13 @@
 use serde_json::{Map, Value, json};
 
 use crate::model::component::{
-    Command, Component, Container, Credentials, Image, PullPolicy, Workload,
+    Command, Component, ContainerOptions, Credentials, Image, PullPolicy, Workload,
 };
-use crate::model::fields::Part;
+use crate::model::fields::FieldSet;
 use crate::model::image::ImageRef;
-use crate::model::invalid::Refusal;
 use crate::model::reader::{Errors, MASK, Object};
 use crate::model::schema::{FieldSpec, Flag, Heading};
+use crate::model::validation::ValueError;
 
 impl Workload {
     pub(super) fn read(top: &Object<'_>, e: &mut Errors) -> Self {
@@ -18,35 +18,35 @@ impl Workload {
             let reference = top.get("image.reference");
             if !image.is_given() {
                 let allowed = "an image such as nginx:1, or a command such as \"server\"";
-                image.refuse(e, "is missing, and so is command", allowed);
+                image.reject(e, "is missing, and so is command", allowed);
             } else if !reference.is_given() {
-                reference.refuse(e, "is missing", "an image such as nginx:1");
+                reference.reject(e, "is missing", "an image such as nginx:1");
             }
             let image = Image::read(Credentials::read(top, e), top, e);
             if image.pull == PullPolicy::Cluster && image.pinned.is_none() {
                 let problem = "is only for an image that `maelctl apply` has sent, and this is \
                                another one";
                 top.get("pull")
-                    .refuse(e, problem, "missing, always or never");
+                    .reject(e, problem, "missing, always or never");
             }
             return Self::Image(image);
         }
         let of_images = ["pinned", "pull", "credentials", "entrypoint", "init"];
-        for field in of_images.into_iter().chain(Container::FIELDS) {
+        for field in of_images.into_iter().chain(ContainerOptions::FIELDS) {
             let field = top.get(field).secret();
             if field.is_given() {
                 let allowed = "leave it out, or add an image";
-                field.refuse(e, "only works with an image", allowed);
+                field.reject(e, "only works with an image", allowed);
             }
         }
         let program = Command::read(top, e);
         if program.argv.first().is_some_and(String::is_empty) || command.is_empty_list() {
-            command.refuse(e, "names no program", "a program and its arguments");
+            command.reject(e, "names no program", "a program and its arguments");
         }
         Self::Command(program)
     }
 
-    pub(super) fn write(&self, part: Part, doc: &mut Map<String, Value>) {
+    pub(super) fn write(&self, part: FieldSet, doc: &mut Map<String, Value>) {
         match self {
             Self::Image(image) => {
                 image.write(part, doc);
@@ -82,7 +82,7 @@ impl Image {
 impl Component {
     /// Copies a newer definition's credentials for the same registry, since the older ones may have
     /// expired.
-    pub fn take_login(&mut self, newer: &Self) {
+    pub fn inherit_credentials(&mut self, newer: &Self) {
         let registry =
             |image: &Image| Some(ImageRef::parse(&image.reference).ok()?.listed().registry);
         if let (Workload::Image(image), Workload::Image(newer)) =
@@ -117,7 +117,7 @@ impl Credentials {
         let username = top.get("credentials.username").secret();
         let password = top.get("credentials.password").secret();
         if all.is_given() && !all.is_object() {
-            all.refuse(
+            all.reject(
                 e,
                 "is not an object",
                 "an object with username and password",
@@ -127,8 +127,8 @@ impl Credentials {
             return None;
         }
         let text = |text: &str| match text {
-            "" => Err(Refusal::new("is empty", "a text")),
-            MASK => Err(Refusal::new(
+            "" => Err(ValueError::new("is empty", "a text")),
+            MASK => Err(ValueError::new(
                 "is the placeholder that Maelstrom shows instead of a password, and this component has \
                  no earlier one for this user name",
                 "the password itself",

@@ -9,7 +9,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
 use super::FORM;
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 const AWS_FORM: &str = "cron(minute hour day month weekday year), such as cron(0 8 ? * MON-FRI *)";
 
@@ -44,33 +44,33 @@ const AWS: [Field; 7] = [
 
 /// A parsed cron expression: the union of one or two schedules.
 #[derive(Debug, Clone)]
-pub struct Fields(Vec<Schedule>);
+pub struct CronExpression(Vec<Schedule>);
 
-impl Fields {
+impl CronExpression {
     /// Parses five crontab fields, or six with seconds first.
-    pub(super) fn vixie(text: &str) -> Result<Self, Refusal> {
+    pub(super) fn vixie(text: &str) -> Result<Self, ValueError> {
         let mut fields: Vec<&str> = text.split_ascii_whitespace().collect();
         match fields.len() {
             5 => fields.insert(0, "0"),
             6 => {}
-            count => return Err(Refusal::new(format!("has {count} fields"), FORM)),
+            count => return Err(ValueError::new(format!("has {count} fields"), FORM)),
         }
         fields.push("*");
         Self::parse(&VIXIE, &fields)
     }
 
     /// Parses the six fields inside EventBridge's `cron(...)`.
-    pub(super) fn aws(text: &str) -> Result<Self, Refusal> {
+    pub(super) fn aws(text: &str) -> Result<Self, ValueError> {
         let mut fields: Vec<&str> = text.split_ascii_whitespace().collect();
         if fields.len() != 6 {
-            return Err(Refusal::new(
+            return Err(ValueError::new(
                 format!("has {} fields", fields.len()),
                 AWS_FORM,
             ));
         }
         fields.insert(0, "0");
         if (fields[DAY] == "?") == (fields[WEEKDAY] == "?") {
-            return Err(Refusal::new(
+            return Err(ValueError::new(
                 "needs ? in exactly one of day and weekday",
                 AWS_FORM,
             ));
@@ -93,7 +93,7 @@ impl Fields {
         Some(Offset::UTC.to_datetime(Timestamp::from_second(first).ok()?))
     }
 
-    fn parse(dialect: &[Field; 7], fields: &[&str]) -> Result<Self, Refusal> {
+    fn parse(dialect: &[Field; 7], fields: &[&str]) -> Result<Self, ValueError> {
         let mut translated = Vec::new();
         for (position, (field, text)) in dialect.iter().zip(fields).enumerate() {
             translated.push(field.translate(position, text)?);
@@ -111,7 +111,7 @@ impl Fields {
         let mut schedules = Vec::new();
         for variant in variants {
             let schedule = Schedule::try_from(variant.join(" "))
-                .map_err(|_| Refusal::new("is not a schedule", FORM))?;
+                .map_err(|_| ValueError::new("is not a schedule", FORM))?;
             // Drop schedules that never fire, or every call would search until 2100.
             if schedule
                 .after(&chrono::DateTime::UNIX_EPOCH)
@@ -122,7 +122,7 @@ impl Fields {
             }
         }
         if schedules.is_empty() {
-            return Err(Refusal::new(
+            return Err(ValueError::new(
                 "has a day that does not exist in its months",
                 "a date that exists, such as 0 0 28 2 *",
             ));
@@ -164,14 +164,14 @@ impl Field {
     }
 
     /// Rewrites the field in the crate's syntax, item by item so that an error can name the item.
-    fn translate(&self, position: usize, text: &str) -> Result<String, Refusal> {
+    fn translate(&self, position: usize, text: &str) -> Result<String, ValueError> {
         let items = text.split(',').map(|item| {
             let needs_renumbering = !self.names.is_empty() && !item.starts_with(['*', '?']);
             if !needs_renumbering && is_valid(position, item) {
                 return Ok(item.to_owned());
             }
             let expanded = self.expand(item).filter(|_| self.wraps);
-            expanded.ok_or_else(|| self.refuse(position, item))
+            expanded.ok_or_else(|| self.reject(position, item))
         });
         Ok(items.collect::<Result<Vec<_>, _>>()?.join(","))
     }
@@ -205,7 +205,7 @@ impl Field {
         }
     }
 
-    fn refuse(&self, position: usize, item: &str) -> Refusal {
+    fn reject(&self, position: usize, item: &str) -> ValueError {
         let item: String = item.chars().take(20).collect();
         let upper = item.to_ascii_uppercase();
         let is_quartz = upper.contains(['L', '#']) || upper.ends_with('W');
@@ -218,7 +218,7 @@ impl Field {
             [first, .., last] => format!(" or {first} to {last}"),
             _ => String::new(),
         };
-        Refusal::new(
+        ValueError::new(
             format!("has {item:?} as its {}{hint}", self.name),
             format!(
                 "{} to {}{names}, *, ranges a-b, steps */n, lists a,b",

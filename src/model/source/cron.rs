@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::Value;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::model::fields::{Choice, Written, fields};
-use crate::model::invalid::Refusal;
+use crate::model::fields::{NamedEnum, ToDocValue, fields};
 use crate::model::reader::{Errors, Object};
 use crate::model::schedule;
-use crate::model::source::{Request, Section};
+use crate::model::source::{Request, TriggerSection};
+use crate::model::validation::ValueError;
 
 /// A schedule, the request that it makes, and how its runs are handled.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,23 +21,23 @@ pub struct Cron {
     /// The IANA name of the time zone; UTC by default.
     pub timezone: String,
     pub request: Request,
-    pub gap: Gap,
-    pub repeat: Repeat,
-    pub overlap: Overlap,
-    pub missed: Missed,
+    pub gap: DstGapPolicy,
+    pub repeat: DstOverlapPolicy,
+    pub overlap: OverlapPolicy,
+    pub missed: CatchUpPolicy,
     /// Maximum lateness at which a scheduled run may still start.
     pub start_deadline: Duration,
     /// Maximum start delay. The actual delay is derived from the source name.
     pub jitter: Duration,
     /// Retries per failed run; `None` uses the default for the component's kind.
     pub retries: Option<u32>,
-    pub delivery: Delivery,
+    pub delivery: DeliveryGuarantee,
 }
 
 /// Policy for local times skipped by a forward DST transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Gap {
+pub enum DstGapPolicy {
     /// Skip the run on that day.
     Skip,
     /// Fire at the moment of the transition.
@@ -47,7 +47,7 @@ pub enum Gap {
 /// Policy for local times repeated by a backward DST transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Repeat {
+pub enum DstOverlapPolicy {
     /// Fire only at the first occurrence.
     First,
     /// Fire only at the second occurrence.
@@ -59,7 +59,7 @@ pub enum Repeat {
 /// Concurrency policy for a run that is due while another is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Overlap {
+pub enum OverlapPolicy {
     /// Run concurrently.
     Allow,
     /// Skip the new run.
@@ -72,7 +72,7 @@ pub enum Overlap {
 
 /// Catch-up policy for scheduled times that no node could fire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missed {
+pub enum CatchUpPolicy {
     /// Skip all missed runs.
     None,
     /// Fire only the latest missed run.
@@ -84,28 +84,28 @@ pub enum Missed {
 /// Delivery guarantee for each scheduled time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Delivery {
+pub enum DeliveryGuarantee {
     /// Never skipped, but may fire twice during a network partition.
     AtLeastOnce,
     /// Never fires twice, but is skipped without a quorum.
     AtMostOnce,
 }
 
-impl Choice for Gap {}
-impl Choice for Repeat {}
-impl Choice for Overlap {}
-impl Choice for Delivery {}
+impl NamedEnum for DstGapPolicy {}
+impl NamedEnum for DstOverlapPolicy {}
+impl NamedEnum for OverlapPolicy {}
+impl NamedEnum for DeliveryGuarantee {}
 
 /// Maximum catch-up runs. Kubernetes gives up above 100; we fire the last 100.
 const MISSED_MAX: u32 = 100;
 
 /// `none`, `latest`, `all` or `all:N`.
-fn parse_missed(text: &str) -> Result<Missed, Refusal> {
+fn parse_missed(text: &str) -> Result<CatchUpPolicy, ValueError> {
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
-        "none" => return Ok(Missed::None),
-        "latest" => return Ok(Missed::Latest),
-        "all" => return Ok(Missed::All(MISSED_MAX)),
+        "none" => return Ok(CatchUpPolicy::None),
+        "latest" => return Ok(CatchUpPolicy::Latest),
+        "all" => return Ok(CatchUpPolicy::All(MISSED_MAX)),
         _ => {}
     }
     let count = lower
@@ -113,14 +113,14 @@ fn parse_missed(text: &str) -> Result<Missed, Refusal> {
         .and_then(|count| count.parse().ok());
     count
         .filter(|count| (1..=MISSED_MAX).contains(count))
-        .map(Missed::All)
+        .map(CatchUpPolicy::All)
         .ok_or_else(|| {
             let allowed = format!("none, latest, all, all:N with N from 1 to {MISSED_MAX}");
-            Refusal::new("is not a choice", allowed)
+            ValueError::new("is not a choice", allowed)
         })
 }
 
-impl Written for Missed {
+impl ToDocValue for CatchUpPolicy {
     fn written(&self) -> Value {
         match self {
             Self::None => "none".into(),
@@ -138,13 +138,13 @@ fields! { Cron {
     // UTC has no DST transitions and is the same on every node.
     timezone: "timezone" parsed(schedule::parse_zone) = "UTC".to_owned(),
     // A nightly job still runs when DST starts, as in Vixie cron.
-    gap: "dst_gap" choice() = Gap::RunAtTransition,
+    gap: "dst_gap" choice() = DstGapPolicy::RunAtTransition,
     // A nightly job runs only once when DST ends.
-    repeat: "dst_overlap" choice() = Repeat::First,
+    repeat: "dst_overlap" choice() = DstOverlapPolicy::First,
     // Matches cron and most users' expectations: a long run delays no other.
-    overlap: "overlap" choice() = Overlap::Allow,
+    overlap: "overlap" choice() = OverlapPolicy::Allow,
     // One catch-up run suffices, since most jobs process all outstanding work.
-    missed: "missed" parsed(parse_missed) = Missed::Latest,
+    missed: "missed" parsed(parse_missed) = CatchUpPolicy::Latest,
     // Long enough for a node restart, short enough that a nightly job does not run at noon. Below
     // 10 s, a dead node's runs would expire before failover. The one-week maximum bounds the search
     // for due runs.
@@ -153,17 +153,18 @@ fields! { Cron {
     // With exponential backoff capped at a minute, 16 retries take ten minutes.
     retries: "retries" whole(0..=16),
     // A lost run is worse than a duplicate, which can be recognised by its idempotency key.
-    delivery: "delivery" choice() = Delivery::AtLeastOnce,
+    delivery: "delivery" choice() = DeliveryGuarantee::AtLeastOnce,
     ..request: Request,
 }}
 
-impl Section for Cron {
+impl TriggerSection for Cron {
     const NAME: &'static str = "cron";
 
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
-        if self.delivery == Delivery::AtMostOnce && self.retries.is_some_and(|retries| retries > 0)
+        if self.delivery == DeliveryGuarantee::AtMostOnce
+            && self.retries.is_some_and(|retries| retries > 0)
         {
-            object.get("retries").refuse(
+            object.get("retries").reject(
                 e,
                 "is not possible with cron.delivery at-most-once, which never repeats a run",
                 "0, or cron.delivery at-least-once",

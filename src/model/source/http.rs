@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use crate::model::address;
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Object};
-use crate::model::source::{Guards, Section};
+use crate::model::source::{AccessPolicy, TriggerSection};
 
 /// Requests to a host and path prefix. At least one of the two is given.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Http {
     pub strip_prefix: bool,
     /// The port of the component that gets the requests; `None` for its main port.
     pub port: Option<NonZeroU16>,
-    pub guards: Guards,
+    pub guards: AccessPolicy,
 }
 
 fields! { Http {
@@ -29,17 +29,17 @@ fields! { Http {
         = (if host.is_some() { "/" } else { "" }).to_owned(),
     strip_prefix: "strip_prefix" flag() = false,
     port: "port" whole(1..=65_535),
-    ..guards: Guards,
+    ..guards: AccessPolicy,
 }}
 
-impl Section for Http {
+impl TriggerSection for Http {
     const NAME: &'static str = "http";
 
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let host = object.get("host");
         if !host.is_given() && !object.get("path").is_given() {
             let allowed = "a host, a path or both; path / matches every request";
-            host.refuse(e, "is missing, and so is path", allowed);
+            host.reject(e, "is missing, and so is path", allowed);
         }
     }
 }

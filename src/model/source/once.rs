@@ -6,8 +6,8 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::model::component::component_name;
 use crate::model::fields::fields;
-use crate::model::invalid::Refusal;
-use crate::model::source::{Request, Section};
+use crate::model::source::{Request, TriggerSection};
+use crate::model::validation::ValueError;
 
 /// One request at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,13 +35,13 @@ fields! { Once {
     ..request: Request,
 }}
 
-impl Section for Once {
+impl TriggerSection for Once {
     const NAME: &'static str = "once";
 }
 
-fn moment(text: &str) -> Result<Wall, Refusal> {
+fn moment(text: &str) -> Result<Wall, ValueError> {
     Wall::parse(text).ok_or_else(|| {
-        Refusal::new(
+        ValueError::new(
             "is not a time",
             "a time with its offset, such as 2030-01-31T08:00:00+01:00",
         )

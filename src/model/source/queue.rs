@@ -1,7 +1,7 @@
 //! Parses SQS queue names, URLs and ARNs, and extracts their region.
 
 use crate::model::address;
-use crate::model::invalid::Refusal;
+use crate::model::validation::ValueError;
 
 /// DNS labels that identify an SQS host. The region follows the label, or precedes it for `queue`.
 const SERVICE: [&str; 3] = ["sqs", "sqs-fips", "queue"];
@@ -50,12 +50,12 @@ fn url_of(arn: &str) -> Option<String> {
 
 /// Parses the name, URL or ARN of a queue, or the start of queue names if `prefix`. An ARN is
 /// converted to its URL.
-pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, Refusal> {
+pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, ValueError> {
     let form = "[A-Za-z0-9_-], at most 80 bytes, with .fifo at the end of a FIFO queue; or a URL \
                 or an ARN";
     if text.starts_with("arn:") && !prefix {
         let url = url_of(text).ok_or_else(|| {
-            Refusal::new(
+            ValueError::new(
                 "is not the ARN of a queue",
                 "arn:aws:sqs:REGION:ACCOUNT:NAME",
             )
@@ -75,12 +75,12 @@ pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, Refusal> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
     if name.is_empty() || text.len() > QUEUE_NAME_MAX || !name.bytes().all(inner) {
         return Err(if prefix {
-            Refusal::new(
+            ValueError::new(
                 "is not the start of a queue name",
                 "[A-Za-z0-9_-], at most 80 bytes, and no URL",
             )
         } else {
-            Refusal::new("is not a queue name", form)
+            ValueError::new("is not a queue name", form)
         });
     }
     Ok(text.to_owned())
@@ -88,9 +88,9 @@ pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, Refusal> {
 
 /// Accepts `http` or `https`, a host with an optional port, and a path; no login, query or
 /// fragment.
-pub(super) fn parse_url(text: &str) -> Result<String, Refusal> {
+pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     let refuse = |problem: &str| {
-        Err(Refusal::new(
+        Err(ValueError::new(
             problem,
             "http(s)://HOST[:PORT][/PATH], at most 1024 bytes",
         ))

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::model::address;
 use crate::model::component::REQUEST_TIMEOUTS;
 use crate::model::fields::fields;
-use crate::model::invalid::Refusal;
 use crate::model::reader::choose;
+use crate::model::validation::ValueError;
 
 /// Allowed HTTP methods.
 pub(super) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -15,7 +15,7 @@ pub(super) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "D
 /// headers in total.
 const HEADER_MAX: usize = 4_096;
 /// The prefix of the headers that Maelstrom sets on requests.
-const OUR_HEADERS: &str = "maelstrom-";
+const RESERVED_HEADER_PREFIX: &str = "maelstrom-";
 /// Framing and hop-by-hop headers, which the HTTP client sets itself.
 const FRAMING: [&str; 8] = [
     "connection",
@@ -55,31 +55,34 @@ fields! { Request {
     timeout: "timeout" duration(REQUEST_TIMEOUTS),
 }}
 
-fn parse_method(text: &str) -> Result<String, Refusal> {
+fn parse_method(text: &str) -> Result<String, ValueError> {
     choose(text, &METHODS.map(|method| (method, method))).map(str::to_owned)
 }
 
 /// Checks the name of a header and returns it in lower case.
-pub(in crate::model) fn header_name(text: &str) -> Result<String, Refusal> {
+pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
     let form = "a header name such as content-type, but not maelstrom-* or a framing header such \
                 as content-length";
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if text.is_empty() || text.len() > HEADER_MAX || !text.bytes().all(token) {
-        return Err(Refusal::new("is not a header name", form));
+        return Err(ValueError::new("is not a header name", form));
     }
     let name = text.to_ascii_lowercase();
-    if name.starts_with(OUR_HEADERS) || FRAMING.contains(&name.as_str()) {
-        return Err(Refusal::new("is a header that Maelstrom sets itself", form));
+    if name.starts_with(RESERVED_HEADER_PREFIX) || FRAMING.contains(&name.as_str()) {
+        return Err(ValueError::new(
+            "is a header that Maelstrom sets itself",
+            form,
+        ));
     }
     Ok(name)
 }
 
-pub(in crate::model) fn header_value(text: &str) -> Result<(), Refusal> {
+pub(in crate::model) fn header_value(text: &str) -> Result<(), ValueError> {
     let fits = text.len() <= HEADER_MAX
         && text
             .bytes()
             .all(|b| b == b'\t' || (0x20..0x7f).contains(&b));
     let form = || format!("visible ASCII and spaces, at most {} bytes", HEADER_MAX);
     fits.then_some(())
-        .ok_or_else(|| Refusal::new("is not a header value", form()))
+        .ok_or_else(|| ValueError::new("is not a header value", form()))
 }

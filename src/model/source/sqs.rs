@@ -7,11 +7,11 @@ use strum::{IntoStaticStr, VariantArray};
 
 use crate::model::address;
 use crate::model::component::REQUEST_TIMEOUTS;
-use crate::model::fields::{Choice, fields};
-use crate::model::invalid::Refusal;
+use crate::model::fields::{NamedEnum, fields};
 use crate::model::reader::{Errors, Object};
-use crate::model::source::Section;
+use crate::model::source::TriggerSection;
 use crate::model::source::queue::{parse_queue, parse_url, region_of};
+use crate::model::validation::ValueError;
 
 /// A queue, and how its messages are delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Sqs {
     pub visibility: Duration,
     /// Initial retry backoff of a message; doubles with each failure.
     pub backoff: Duration,
-    pub refused: Refused,
+    pub refused: RejectionPolicy,
     /// The region from the queue URL, or else the configured one. `None` uses the environment's
     /// default.
     pub region: Option<String>,
@@ -49,14 +49,14 @@ pub struct Sqs {
 /// Policy for messages that the component rejects with a 4xx other than 408, 425 and 429.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Refused {
+pub enum RejectionPolicy {
     /// Retry like any other failure, until the queue's redrive policy dead-letters the message.
     Retry,
     /// Move the message to the dead-letter queue immediately.
     DeadLetter,
 }
 
-impl Choice for Refused {}
+impl NamedEnum for RejectionPolicy {}
 
 /// Default long polling wait time. It is the SQS maximum, so an idle queue costs three calls a
 /// minute.
@@ -86,14 +86,14 @@ fields! { Sqs {
     // a dependency restarts. The maximum also caps later backoffs.
     backoff: "backoff" duration(Duration::ZERO..=Duration::from_secs(900))
         = Duration::from_secs(10),
-    refused: "refused" choice() = Refused::Retry,
+    refused: "refused" choice() = RejectionPolicy::Retry,
     endpoint: "endpoint" parsed(parse_url),
     region: "region" parsed(|text| parse_region(text).map(Some))
         = region_of(&queue).or_else(|| region_of(endpoint.as_deref()?)).map(str::to_owned),
     timeout: "timeout" duration(REQUEST_TIMEOUTS),
 }}
 
-impl Section for Sqs {
+impl TriggerSection for Sqs {
     const NAME: &'static str = "sqs";
 
     /// The region must match the queue URL, or a same-named queue in another region would be
@@ -102,28 +102,28 @@ impl Section for Sqs {
         let most = self.concurrency;
         if u32::from(self.batch) > most.get() {
             let problem = format!("is above sqs.concurrency {most}");
-            (object.get("batch")).refuse(e, problem, format!("1 to {most}"));
+            (object.get("batch")).reject(e, problem, format!("1 to {most}"));
         }
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
             let window = object.get("window");
-            window.refuse(e, "does not apply to a FIFO queue", "leave it out");
+            window.reject(e, "does not apply to a FIFO queue", "leave it out");
         }
         let differs = |region: &&str| self.region.as_deref() != Some(*region);
         if let Some(region) = region_of(&self.queue).filter(differs) {
             let problem = format!("contradicts the queue's URL, which is in {region}");
-            (object.get("region")).refuse(e, problem, format!("{region}, or leave it out"));
+            (object.get("region")).reject(e, problem, format!("{region}, or leave it out"));
         } else if let Some(region) = &self.region
             && (self.endpoint.as_deref().and_then(region_of)).is_some_and(|at| differs(&at))
         {
             let problem = format!("is in another region than the queue, which is in {region}");
-            (object.get("endpoint")).refuse(e, problem, "one of that region");
+            (object.get("endpoint")).reject(e, problem, "one of that region");
         }
     }
 }
 
-fn parse_region(text: &str) -> Result<String, Refusal> {
+fn parse_region(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let fits = (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with('-');
     fits.then(|| text.to_owned())
-        .ok_or_else(|| Refusal::new("is not a region", "a region such as eu-central-1"))
+        .ok_or_else(|| ValueError::new("is not a region", "a region such as eu-central-1"))
 }

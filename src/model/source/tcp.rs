@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Object};
-use crate::model::source::Section;
+use crate::model::source::TriggerSection;
 
 /// A node port whose connections are proxied as raw TCP.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,13 +20,13 @@ fields! { Tcp {
     port: "port" whole(1..=65_535),
 }}
 
-impl Section for Tcp {
+impl TriggerSection for Tcp {
     const NAME: &'static str = "tcp";
 
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let listen = object.get("listen");
         if !listen.is_given() {
-            listen.refuse(e, "is missing", "the port of the nodes, 1 to 65535");
+            listen.reject(e, "is missing", "the port of the nodes, 1 to 65535");
         }
     }
 }

@@ -15,7 +15,7 @@ fn name() -> SourceName {
 }
 
 /// Also checks the documents of every accepted definition against the JSON Schema.
-fn parse(doc: &Value) -> Result<Source, Invalid> {
+fn parse(doc: &Value) -> Result<Source, ValidationErrors> {
     static SCHEMA: LazyLock<Value> = LazyLock::new(Source::json_schema);
     let source = Source::parse(&name(), doc)?;
     for written in [source.to_doc(), source.with_defaults()] {
@@ -29,8 +29,8 @@ fn good(doc: Value) -> Source {
 }
 
 /// Returns a document's single validation error.
-fn refused(doc: Value) -> FieldError {
-    let Invalid(mut errors) = parse(&doc).expect_err(&doc.to_string());
+fn validation_error(doc: Value) -> FieldError {
+    let ValidationErrors(mut errors) = parse(&doc).expect_err(&doc.to_string());
     assert_eq!(errors.len(), 1, "{doc}: {errors:?}");
     errors.remove(0)
 }
@@ -69,13 +69,15 @@ fn a_one_off_event_has_its_time_in_utc() {
         json!({"component": "api", "enabled": true, "once": {"at": "2030-01-31T07:00:00Z", "give_up_after": "1h", "retries": null, "dead_letter": null,
             "method": "POST", "path": "/run", "headers": {}, "body": "x", "timeout": null}})
     );
-    let error = refused(json!({"component": "api", "once": {"at": "tomorrow", "path": "/"}}));
+    let error =
+        validation_error(json!({"component": "api", "once": {"at": "tomorrow", "path": "/"}}));
     assert_eq!(
         (error.field.as_str(), error.problem.as_str()),
         ("once.at", "is not a time")
     );
-    let error =
-        refused(json!({"component": "api", "once": {"at": "1969-01-01T00:00:00Z", "path": "/"}}));
+    let error = validation_error(
+        json!({"component": "api", "once": {"at": "1969-01-01T00:00:00Z", "path": "/"}}),
+    );
     assert_eq!(error.field, "once.at");
 }
 
@@ -142,7 +144,7 @@ fn the_region_of_a_queue_is_that_of_its_url_or_endpoint() {
 }
 
 #[test]
-fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
+fn validation_errors_name_field_value_and_allowed_values() {
     for (kind, inner, at, shown, problem) in [
         (
             "http",
@@ -406,7 +408,7 @@ fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
             "not an http",
         ),
     ] {
-        let error = refused(json!({"component": "api", kind: inner}));
+        let error = validation_error(json!({"component": "api", kind: inner}));
         assert_eq!(
             (error.field.as_str(), error.value.as_str()),
             (at, shown),
@@ -420,16 +422,23 @@ fn each_refusal_names_its_field_its_value_and_what_is_allowed() {
 #[test]
 fn exactly_one_trigger_and_a_component_are_needed() {
     assert!(
-        refused(json!({"component": "api"}))
+        validation_error(json!({"component": "api"}))
             .problem
             .contains("no http, tcp, cron, sqs or once")
     );
     let both =
         json!({"component": "api", "http": {"path": "/"}, "sqs": {"queue": "q", "path": "/"}});
-    assert!(refused(both).problem.contains("http and sqs together"));
-    assert_eq!(refused(json!({"http": {"path": "/"}})).field, "component");
     assert!(
-        refused(json!({"component": "A", "http": {"path": "/"}}))
+        validation_error(both)
+            .problem
+            .contains("http and sqs together")
+    );
+    assert_eq!(
+        validation_error(json!({"http": {"path": "/"}})).field,
+        "component"
+    );
+    assert!(
+        validation_error(json!({"component": "A", "http": {"path": "/"}}))
             .problem
             .contains("'A' at position 0")
     );
@@ -601,7 +610,7 @@ proptest! {
     fn no_json_makes_parse_panic_and_an_accepted_one_is_canonical(doc in any_json()) {
         match parse(&doc) {
             Ok(source) => prop_assert_eq!(parse(&source.to_doc()), Ok(source)),
-            Err(Invalid(errors)) => prop_assert!(!errors.is_empty()),
+            Err(ValidationErrors(errors)) => prop_assert!(!errors.is_empty()),
         }
     }
 

@@ -3,37 +3,37 @@
 use std::mem::take;
 
 use super::Instances;
-use crate::activation::{Activation, Fact};
+use crate::activation::{Activation, ActivationInput};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now};
 
 /// A work item. Its follow-up steps run depth-first, before previously queued ones.
-pub(super) enum Step {
-    Apply(ComponentName, Fact),
+pub(super) enum WorkItem {
+    Apply(ComponentName, ActivationInput),
     /// A start slot was freed: retry the components waiting for one.
     OfferStart,
     /// Memory was freed: retry the components waiting for it, plus the given one.
     OfferMemory(Option<ComponentName>),
     /// Records whether a component waits for memory.
-    SetShort(ComponentName, bool),
+    SetAwaitingMemory(ComponentName, bool),
     /// Evict other components' instances to free this many bytes.
-    MakeRoom(ComponentName, u64),
+    Evict(ComponentName, u64),
 }
 
 impl Instances {
     /// Applies an input event and all its knock-on effects on other components.
-    pub(super) fn run(&mut self, name: ComponentName, fact: Fact, now: Now) {
-        let mut steps = vec![Step::Apply(name, fact)];
+    pub(super) fn run(&mut self, name: ComponentName, fact: ActivationInput, now: Now) {
+        let mut steps = vec![WorkItem::Apply(name, fact)];
         while let Some(step) = steps.pop() {
             let next = match step {
-                Step::Apply(name, fact) => self.apply(name, fact, now),
-                Step::OfferStart => self.offer_start(),
-                Step::OfferMemory(also) => self.offer_memory(also),
-                Step::SetShort(name, is_short) => {
+                WorkItem::Apply(name, fact) => self.apply(name, fact, now),
+                WorkItem::OfferStart => self.offer_start(),
+                WorkItem::OfferMemory(also) => self.offer_memory(also),
+                WorkItem::SetAwaitingMemory(name, is_short) => {
                     super::set_member(&mut self.short_of_memory, &name, is_short);
                     continue;
                 }
-                Step::MakeRoom(name, reserve) => self.make_room(name, reserve, now),
+                WorkItem::Evict(name, reserve) => self.evict_for(name, reserve, now),
             };
             steps.extend(next.into_iter().rev());
         }
@@ -41,7 +41,7 @@ impl Instances {
 
     /// Retries components waiting for a start slot, oldest queued event first. Those without events
     /// come last.
-    fn offer_start(&mut self) -> Vec<Step> {
+    fn offer_start(&mut self) -> Vec<WorkItem> {
         let mut names = Vec::from_iter(take(&mut self.waiting_to_start));
         names.sort_by_key(|name| self.waits_since(name).unwrap_or(Mono(u64::MAX)));
         names.into_iter().map(tick).collect()
@@ -49,7 +49,7 @@ impl Instances {
 
     /// Retries components waiting for memory. Those with queued events come first, so that an
     /// evicted component does not reclaim the memory.
-    fn offer_memory(&mut self, also: Option<ComponentName>) -> Vec<Step> {
+    fn offer_memory(&mut self, also: Option<ComponentName>) -> Vec<WorkItem> {
         self.short_of_memory.extend(also);
         let mut names = Vec::from_iter(take(&mut self.short_of_memory));
         names.sort_by_key(|name| self.waits_since(name).is_none());
@@ -57,8 +57,8 @@ impl Instances {
     }
 
     /// Evicts just enough idle instances of other components, in LRU order, to free `reserve`
-    /// bytes. If that is impossible, evicts none and sends the component [`Fact::NoRoom`].
-    fn make_room(&self, name: ComponentName, reserve: u64, now: Now) -> Vec<Step> {
+    /// bytes. If that is impossible, evicts none and sends the component [`ActivationInput::InsufficientMemory`].
+    fn evict_for(&self, name: ComponentName, reserve: u64, now: Now) -> Vec<WorkItem> {
         let capacity = self.capacity;
         let left = capacity.saturating_sub(self.totals.reserved);
         let leaving = self.iter().map(|one| one.leaving(now.mono));
@@ -73,10 +73,16 @@ impl Instances {
                 break;
             }
             missing = missing.saturating_sub(freed);
-            evictions.push(Step::Apply(id.component(), Fact::Evict(id, name.clone())));
+            evictions.push(WorkItem::Apply(
+                id.component(),
+                ActivationInput::Evict(id, name.clone()),
+            ));
         }
         if missing > 0 {
-            return vec![Step::Apply(name, Fact::NoRoom { left, capacity })];
+            return vec![WorkItem::Apply(
+                name,
+                ActivationInput::InsufficientMemory { left, capacity },
+            )];
         }
         evictions
     }
@@ -86,6 +92,6 @@ impl Instances {
     }
 }
 
-fn tick(name: ComponentName) -> Step {
-    Step::Apply(name, Fact::Tick)
+fn tick(name: ComponentName) -> WorkItem {
+    WorkItem::Apply(name, ActivationInput::Tick)
 }

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Mark, Problem};
+use super::{NotificationEntry, Problem};
 use crate::base::hash::hash64;
 use crate::base::time::Wall;
 use crate::model::alert::ProblemKind;
@@ -15,7 +15,7 @@ const TEXT_MAX: usize = 3500;
 /// A batch of problems that fired or resolved at about the same time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    pub marks: Vec<Mark>,
+    pub marks: Vec<NotificationEntry>,
     /// Number of further problems waiting for space in the notification log.
     pub more: usize,
 }
@@ -34,7 +34,7 @@ impl Message {
             ),
             since: now,
         };
-        let mark = Mark {
+        let mark = NotificationEntry {
             problem,
             until: None,
             is_told: false,
@@ -121,11 +121,11 @@ impl Message {
     }
 
     fn has_open(&self) -> bool {
-        self.marks.iter().any(Mark::is_open)
+        self.marks.iter().any(NotificationEntry::is_open)
     }
 
     /// Iterates over the entries, open problems first.
-    fn sorted(&self) -> impl Iterator<Item = &Mark> {
+    fn sorted(&self) -> impl Iterator<Item = &NotificationEntry> {
         let over = self.marks.iter().filter(|mark| !mark.is_open());
         self.marks.iter().filter(|mark| mark.is_open()).chain(over)
     }
@@ -158,7 +158,7 @@ impl Message {
     }
 }
 
-fn title(mark: &Mark) -> String {
+fn title(mark: &NotificationEntry) -> String {
     match (mark.is_open(), mark.is_flapping()) {
         (false, _) => format!("Over: {}", mark.problem.title),
         (true, true) => format!("Again and again: {}", mark.problem.title),
@@ -166,7 +166,7 @@ fn title(mark: &Mark) -> String {
     }
 }
 
-fn details(mark: &Mark) -> String {
+fn details(mark: &NotificationEntry) -> String {
     let Problem { text, since, .. } = &mark.problem;
     match (mark.until, mark.is_flapping()) {
         (Some(until), _) => format!("It lasted from {} to {}.", moment(*since), moment(until)),
@@ -187,7 +187,7 @@ fn moment(at: Wall) -> String {
 }
 
 /// Converts a problem to a Prometheus alert, identified by its labels.
-fn alert(mark: &Mark) -> Value {
+fn alert(mark: &NotificationEntry) -> Value {
     let Problem {
         key,
         subject,

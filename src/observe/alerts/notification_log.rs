@@ -11,7 +11,7 @@ use crate::model::alert::ProblemKind;
 use crate::model::terminal::sanitized;
 
 /// Maximum entries per log. Each takes at most about 1 KB, so two merged logs fit in a row.
-pub(super) const MARKS_MAX: usize = 100;
+pub(super) const ENTRIES_MAX: usize = 100;
 
 /// Maximum title and text lengths of an entry, in bytes.
 const TITLE_MAX: usize = 150;
@@ -35,7 +35,7 @@ pub struct Problem {
 
 /// Notification state of one problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub struct NotificationEntry {
     pub problem: Problem,
     /// Time last observed, if resolved.
     pub until: Option<Wall>,
@@ -46,7 +46,7 @@ pub struct Mark {
     pub first: Wall,
 }
 
-impl Mark {
+impl NotificationEntry {
     pub fn is_open(&self) -> bool {
         self.until.is_none()
     }
@@ -76,9 +76,9 @@ impl Mark {
 
 /// The notification log of one alert.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Ledger {
+pub struct NotificationLog {
     /// Entries by problem key.
-    pub marks: BTreeMap<String, Mark>,
+    pub marks: BTreeMap<String, NotificationEntry>,
     /// Time of the last successful delivery.
     pub delivered: Option<Wall>,
     /// Time and error of the last attempt, if it failed.
@@ -87,7 +87,7 @@ pub struct Ledger {
     pub(super) writer: u64,
 }
 
-impl Ledger {
+impl NotificationLog {
     /// Merges two concurrently written logs.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
@@ -108,15 +108,15 @@ impl Ledger {
     /// Records a problem as open. Returns false if the log is full.
     pub(super) fn open(&mut self, problem: &Problem, now: Wall) -> bool {
         let earlier = self.marks.remove(&problem.key);
-        if earlier.is_none() && self.marks.len() >= MARKS_MAX {
+        if earlier.is_none() && self.marks.len() >= ENTRIES_MAX {
             self.marks.retain(|_, mark| mark.is_open() || !mark.is_told);
-            if self.marks.len() >= MARKS_MAX {
+            if self.marks.len() >= ENTRIES_MAX {
                 return false;
             }
         }
         let earlier = earlier.filter(|mark| now.since(mark.first) <= HOUR);
         let lines: Vec<_> = problem.text.lines().map(sanitized).collect();
-        let mark = Mark {
+        let mark = NotificationEntry {
             problem: Problem {
                 title: cut(&sanitized(&problem.title), TITLE_MAX),
                 text: cut(&lines.join("\n"), TEXT_MAX),
@@ -134,7 +134,7 @@ impl Ledger {
     }
 
     /// Marks these entries as delivered. Entries that changed meanwhile stay pending.
-    pub(super) fn told(&mut self, sent: &[Mark]) {
+    pub(super) fn mark_notified(&mut self, sent: &[NotificationEntry]) {
         for sent in sent {
             let mark = self.marks.entry(sent.problem.key.clone());
             let mark = mark.or_insert_with(|| sent.clone());

@@ -7,7 +7,7 @@ use super::*;
 use crate::base::time::Wall;
 use crate::model::alert::ProblemKind;
 
-struct Rig {
+struct Scenario {
     format: AlertFormat,
     /// Each problem's subject and active time range, in seconds.
     problems: Vec<(String, Range<u64>)>,
@@ -16,11 +16,11 @@ struct Rig {
     busy_until: u64,
 }
 
-fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Rig {
+fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Scenario {
     let problems = problems
         .iter()
         .map(|(name, open)| ((*name).to_owned(), open.clone()));
-    Rig {
+    Scenario {
         format,
         problems: problems.collect(),
         is_disk_full: false,
@@ -28,11 +28,11 @@ fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Rig {
     }
 }
 
-impl Rig {
+impl Scenario {
     /// Runs the scenario and returns the sent messages with their times in seconds.
-    fn play(&self, seconds: u64) -> Vec<(u64, Message)> {
-        let mut notifier = Notifier::new(Alert::usual(self.format), Rng::from_seed(1));
-        let (mut stored, mut sent) = (Ledger::default(), Vec::new());
+    fn run(&self, seconds: u64) -> Vec<(u64, Message)> {
+        let mut notifier = Notifier::new(Alert::with_defaults(self.format), Rng::from_seed(1));
+        let (mut stored, mut sent) = (NotificationLog::default(), Vec::new());
         for second in 0..seconds {
             let now = Now {
                 mono: Mono(second * 1_000_000_000),
@@ -51,7 +51,7 @@ impl Rig {
                 text: "It says <é>. ".repeat(100),
                 since: Wall(open.start * 1000),
             });
-            notifier.handle_turn(open.collect(), stored.clone(), true, now);
+            notifier.handle_tick(open.collect(), stored.clone(), true, now);
             if let Some(save) = notifier.poll_save(now.mono) {
                 stored = if self.is_disk_full {
                     save.before
@@ -62,7 +62,7 @@ impl Rig {
             }
             if let Some(message) = notifier.poll_send(now.mono) {
                 sent.push((second, message));
-                let busy = Undelivered {
+                let busy = NotificationError {
                     reason: "429".to_owned(),
                     retry_after: Some(Duration::from_secs(100)),
                 };
@@ -86,14 +86,14 @@ impl Rig {
                 message.ntfy("")["title"].as_str().expect("a title")
             )
         };
-        self.play(seconds).into_iter().map(title).collect()
+        self.run(seconds).into_iter().map(title).collect()
     }
 }
 
 #[test]
-fn problems_that_begin_together_are_one_message_also_on_a_full_disk() {
+fn simultaneous_problems_are_batched_even_on_a_full_disk() {
     for is_disk_full in [false, true] {
-        let rig = Rig {
+        let rig = Scenario {
             is_disk_full,
             ..rig(AlertFormat::Ntfy, &[("a", 100..201), ("b", 105..106)])
         };
@@ -107,7 +107,7 @@ fn problems_that_begin_together_are_one_message_also_on_a_full_disk() {
 }
 
 #[test]
-fn a_problem_that_keeps_coming_back_is_told_three_times_and_ends_after_a_quiet_hour() {
+fn flapping_problem_notifies_three_times_and_resolves_after_a_quiet_hour() {
     let problems = [100, 200, 700, 1300, 1900, 2500].map(|start| ("a", start..start + 1));
     let expected = [
         "110 a crashes",
@@ -121,8 +121,8 @@ fn a_problem_that_keeps_coming_back_is_told_three_times_and_ends_after_a_quiet_h
 }
 
 #[test]
-fn a_busy_receiver_gets_its_pause_and_then_hears_what_it_has_missed() {
-    let rig = Rig {
+fn retry_after_is_honored_and_missed_notifications_are_sent() {
+    let rig = Scenario {
         busy_until: 450,
         ..rig(AlertFormat::Ntfy, &[("a", 100..101)])
     };
@@ -136,7 +136,7 @@ fn a_busy_receiver_gets_its_pause_and_then_hears_what_it_has_missed() {
 #[test]
 fn a_heartbeat_stops_during_a_problem_and_alertmanager_is_reminded_of_it() {
     let seconds = |format| {
-        let sent = rig(format, &[("a", 100..200)]).play(300);
+        let sent = rig(format, &[("a", 100..200)]).run(300);
         Vec::from_iter(sent.into_iter().map(|(second, _)| second))
     };
     assert_eq!(seconds(AlertFormat::Heartbeat), [15, 75, 200, 260]);
@@ -144,19 +144,19 @@ fn a_heartbeat_stops_during_a_problem_and_alertmanager_is_reminded_of_it() {
 }
 
 #[test]
-fn a_flood_of_problems_fits_into_messages_and_each_is_told_in_the_end() {
+fn flood_of_problems_respects_size_limits_and_is_fully_delivered() {
     let problems = (0..150)
         .map(|number| (format!("c{number}"), 20..21))
         .collect();
-    let sent = Rig {
+    let sent = Scenario {
         problems,
         ..rig(AlertFormat::Slack, &[])
     }
-    .play(400);
+    .run(400);
     let first = &sent[0].1;
     assert_eq!(
         (first.marks.len(), first.more),
-        (notification_log::MARKS_MAX, 50)
+        (notification_log::ENTRIES_MAX, 50)
     );
     assert!(first.ntfy("")["message"].as_str().expect("a text").len() < 4096);
     assert!(
@@ -170,15 +170,15 @@ fn a_flood_of_problems_fits_into_messages_and_each_is_told_in_the_end() {
 }
 
 #[test]
-fn a_problem_of_which_two_nodes_have_told_the_opposite_is_told_again() {
+fn conflicting_notifications_are_resent() {
     let told = |until| {
-        let mut ledger = Ledger::default();
+        let mut ledger = NotificationLog::default();
         let mut marks = Message::test("a", "n", Wall(1)).marks;
         marks[0].until = until;
-        ledger.told(&marks);
+        ledger.mark_notified(&marks);
         ledger
     };
-    let is_told = |one: Ledger, other| one.merge(other).marks["test/a"].is_told;
+    let is_told = |one: NotificationLog, other| one.merge(other).marks["test/a"].is_told;
     assert!(is_told(told(None), told(None)));
     assert!(!is_told(told(None), told(Some(Wall(2)))));
     assert!(!is_told(told(Some(Wall(2))), told(None)));

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::observe::events::{Block, Entry, KEPT, Subject};
+use crate::observe::events::{Block, ENTRIES_PER_NODE, Entry, Subject};
 
 /// Number of departed nodes whose entries are retained, at about 100 KiB each. Troubleshooting
 /// needs only the last few.
-const GONE_MAX: usize = 16;
+const DEPARTED_MAX: usize = 16;
 
 /// An entry and the node that wrote it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,10 +59,10 @@ impl Filter {
 /// An entry's incarnation and sequence number.
 type Position = (u64, u64);
 
-/// The merged entries of all nodes. Invariant: at most [`KEPT`] per node, and at most 16 departed
+/// The merged entries of all nodes. Invariant: at most [`ENTRIES_PER_NODE`] per node, and at most 16 departed
 /// nodes.
 #[derive(Debug, Default)]
-pub struct Timeline {
+pub struct MergedEventLog {
     nodes: BTreeMap<NodeId, BTreeMap<Position, Arc<EventRecord>>>,
     /// The last entry that each node itself has reported.
     reported: BTreeMap<NodeId, Position>,
@@ -72,7 +72,7 @@ pub struct Timeline {
     once_keys: BTreeSet<String>,
 }
 
-impl Timeline {
+impl MergedEventLog {
     /// Merges a block published by its origin node, marking that node as alive. Returns the new
     /// entries in order.
     pub fn take(&mut self, node: NodeId, block: Block) -> Vec<Arc<EventRecord>> {
@@ -109,7 +109,7 @@ impl Timeline {
     }
 
     fn drop_oldest(&mut self) {
-        while self.gone.len() > GONE_MAX {
+        while self.gone.len() > DEPARTED_MAX {
             let Some(node) = self.gone.pop_front() else {
                 return;
             };
@@ -134,7 +134,7 @@ impl Timeline {
         let known = self.nodes.entry(node).or_default();
         let mut added = Vec::new();
         for (number, entry) in (first..).zip(entries) {
-            let is_old = known.len() >= KEPT
+            let is_old = known.len() >= ENTRIES_PER_NODE
                 && known
                     .first_key_value()
                     .is_some_and(|(least, _)| (incarnation, number) < *least);
@@ -159,7 +159,7 @@ impl Timeline {
             known.insert((incarnation, number), Arc::clone(&record));
             added.push(record);
         }
-        while known.len() > KEPT {
+        while known.len() > ENTRIES_PER_NODE {
             let Some((_, record)) = known.pop_first() else {
                 break;
             };
@@ -254,7 +254,7 @@ mod tests {
         }
     }
 
-    fn times(timeline: &Timeline) -> Vec<u64> {
+    fn times(timeline: &MergedEventLog) -> Vec<u64> {
         timeline
             .read(&Filter::default())
             .iter()
@@ -274,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_say_is_put_together_by_time_and_nothing_is_news_twice() {
-        let mut timeline = Timeline::default();
+    fn entries_are_merged_by_time_and_reported_as_new_once() {
+        let mut timeline = MergedEventLog::default();
         assert_eq!(
             timeline
                 .take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]))
@@ -302,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_takes_a_component_what_a_node_says_or_is_said_of_it_and_what_is_late_enough() {
-        let mut timeline = Timeline::default();
+    fn filter_matches_component_node_and_time() {
+        let mut timeline = MergedEventLog::default();
         timeline.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]));
         timeline.take(NodeId(2), block(2, 0, vec![down(20)]));
         let check = |filter: Filter, expected: &[u64]| {
@@ -352,8 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn what_several_nodes_saw_is_shown_once() {
-        let mut timeline = Timeline::default();
+    fn event_observed_by_several_nodes_is_deduplicated() {
+        let mut timeline = MergedEventLog::default();
         assert_eq!(
             timeline.take(NodeId(1), block(1, 0, vec![down(20)])).len(),
             1
@@ -367,41 +367,41 @@ mod tests {
     }
 
     #[test]
-    fn of_each_node_the_last_stay_and_of_nodes_that_are_gone_the_last_that_went() {
-        let mut timeline = Timeline::default();
-        for first in 0..(2 * KEPT as u64) {
+    fn entries_per_node_and_departed_nodes_are_bounded() {
+        let mut timeline = MergedEventLog::default();
+        for first in 0..(2 * ENTRIES_PER_NODE as u64) {
             timeline.take(NodeId(1), block(1, first, vec![entry(first, "a")]));
         }
         assert_eq!(
             (times(&timeline).len(), times(&timeline)[0]),
-            (KEPT, KEPT as u64)
+            (ENTRIES_PER_NODE, ENTRIES_PER_NODE as u64)
         );
-        for node in 2..(2 + 2 * GONE_MAX as u64) {
+        for node in 2..(2 + 2 * DEPARTED_MAX as u64) {
             timeline.take(NodeId(node), block(node, 0, vec![entry(node, "a")]));
             timeline.mark_gone(NodeId(node));
             timeline.mark_gone(NodeId(node));
         }
         assert_eq!(
             (timeline.nodes.len(), timeline.gone.len()),
-            (1 + GONE_MAX, GONE_MAX)
+            (1 + DEPARTED_MAX, DEPARTED_MAX)
         );
         // A rejoined node is not evicted with the departed ones.
-        let back = NodeId(1 + 2 * GONE_MAX as u64);
+        let back = NodeId(1 + 2 * DEPARTED_MAX as u64);
         timeline.take(back, block(back.0, 1, vec![entry(9, "a")]));
         assert!(!timeline.gone.contains(&back));
         assert_eq!(timeline.nodes[&back].len(), 2);
     }
 
     #[test]
-    fn who_was_away_gets_what_the_others_remember_of_him_and_of_the_dead() {
-        let mut other = Timeline::default();
+    fn restarted_node_recovers_its_own_and_departed_nodes_history() {
+        let mut other = MergedEventLog::default();
         other.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(11, "b")]));
         other.take(NodeId(3), block(1, 0, vec![entry(12, "dead")]));
         other.mark_gone(NodeId(3));
         other.take(NodeId(2), block(1, 5, vec![entry(13, "earlier")]));
         other.take(NodeId(2), block(2, 0, vec![entry(14, "now")]));
         // Node 1 has restarted and knows only the entries of its second incarnation.
-        let mut timeline = Timeline::default();
+        let mut timeline = MergedEventLog::default();
         timeline.take(NodeId(1), block(2, 0, vec![entry(20, "again")]));
         for (node, block) in other.past(NodeId(1)) {
             timeline.add_remembered(node, block);

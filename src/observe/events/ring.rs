@@ -21,7 +21,7 @@ const BLOCK_BYTES: usize = 4096;
 pub const BLOCKS: usize = 32;
 
 /// Maximum entries retained per node.
-pub const KEPT: usize = BLOCKS * BLOCK_ENTRIES;
+pub const ENTRIES_PER_NODE: usize = BLOCKS * BLOCK_ENTRIES;
 
 /// Largest backward clock step that is clamped. After a larger one, entries use the corrected time
 /// so that time-range queries find them.
@@ -69,7 +69,7 @@ fn size(entry: &Entry) -> usize {
 
 /// The latest entries of one node, in its current incarnation.
 #[derive(Debug)]
-pub struct Ring {
+pub struct EventRing {
     incarnation: u64,
     name: String,
     /// The number of blocks so far.
@@ -79,7 +79,7 @@ pub struct Ring {
     bytes: usize,
 }
 
-impl Ring {
+impl EventRing {
     /// An empty ring. `incarnation` must be greater than at any earlier start of this node.
     #[must_use]
     pub fn new(incarnation: u64, name: &str) -> Self {
@@ -144,10 +144,10 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_numbered_on_and_the_places_of_blocks_are_used_again() {
-        let mut ring = Ring::new(7, "n0");
+    fn sequence_numbers_continue_and_block_slots_are_reused() {
+        let mut ring = EventRing::new(7, "n0");
         let mut indexes = Vec::new();
-        for at in 0..(KEPT as u64 + 20) {
+        for at in 0..(ENTRIES_PER_NODE as u64 + 20) {
             let (index, block) = ring.push(entry(at, "x"));
             assert_eq!(block.first + block.entries.len() as u64 - 1, at);
             assert_eq!(Block::parse(&block.encode()).as_ref(), Some(block));
@@ -160,8 +160,8 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_fill_a_block_early_and_no_block_comes_near_the_longest_row() {
-        let mut ring = Ring::new(7, "n0");
+    fn long_texts_seal_a_block_well_below_the_row_limit() {
+        let mut ring = EventRing::new(7, "n0");
         let lengths: Vec<usize> = (0..100)
             .map(|at| {
                 let block = ring.push(entry(at, &"x".repeat(9999))).1;
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_set_back_keeps_the_order_unless_it_was_far_ahead() {
-        let mut ring = Ring::new(7, "n0");
+        let mut ring = EventRing::new(7, "n0");
         ring.push(entry(50, "a"));
         let block = ring.push(entry(20, "b")).1;
         assert_eq!(

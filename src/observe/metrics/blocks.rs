@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::Sums;
+use super::MetricCounters;
 use crate::base::hash::hash64;
 use crate::base::time::Wall;
 use crate::base::wire;
@@ -34,7 +34,7 @@ pub struct Record {
     pub component: String,
     /// Revision number; 0 for requests that no instance handled.
     pub revision: u32,
-    pub sums: Sums,
+    pub sums: MetricCounters,
 }
 
 impl Block {
@@ -65,7 +65,7 @@ impl Block {
 
     /// Rolls up minute blocks into the hour starting at `at`.
     pub fn hour(at: Wall, minutes: impl Iterator<Item = Self>) -> Self {
-        let mut all: BTreeMap<(String, u32), Sums> = BTreeMap::new();
+        let mut all: BTreeMap<(String, u32), MetricCounters> = BTreeMap::new();
         for record in minutes.flat_map(|minute| minute.records) {
             let sums = all.entry((record.component, record.revision)).or_default();
             sums.append(&record.sums);
@@ -82,7 +82,7 @@ impl Block {
 
 /// A metrics range query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Range {
+pub struct MetricsRange {
     /// The component to query; `None` aggregates all.
     pub component: Option<String>,
     /// Start of the range. Both bounds are multiples of the step.
@@ -94,14 +94,14 @@ pub struct Range {
 
 /// Aggregated metrics of one query step.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Step {
+pub struct StepMetrics {
     pub revisions: BTreeSet<u32>,
-    pub sums: Sums,
+    pub sums: MetricCounters,
 }
 
-impl Range {
+impl MetricsRange {
     /// Adds a block to its time bucket, if that is within the range.
-    pub fn add(&self, steps: &mut BTreeMap<Wall, Step>, block: &Block) {
+    pub fn add(&self, steps: &mut BTreeMap<Wall, StepMetrics>, block: &Block) {
         if !(self.since..self.until).contains(&block.at) {
             return;
         }
@@ -110,7 +110,7 @@ impl Range {
                 .as_ref()
                 .is_none_or(|name| *name == record.component)
         };
-        let mut found = Step::default();
+        let mut found = StepMetrics::default();
         for record in block.records.iter().filter(is_asked) {
             found.sums.add(&record.sums);
             if self.component.is_some() && record.revision > 0 && record.sums.requests() > 0 {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_cut_or_altered_anywhere_gives_the_whole_blocks_before_that() {
+    fn truncated_or_corrupt_file_yields_the_preceding_blocks() {
         let (first, file) = (
             minute(1).encode().len(),
             [minute(1).encode(), minute(2).encode()].concat(),
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn an_hour_has_the_sums_of_its_minutes() {
-        let range = Range {
+        let range = MetricsRange {
             component: Some("shop".to_owned()),
             since: Wall(0),
             until: Wall(HOUR_MS),

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_at_a_limit_belongs_to_the_bucket_that_ends_there() {
+    fn bucket_upper_bounds_are_inclusive() {
         let found = [0, 100, 101, 2_500, 2_501, u64::MAX].map(|micros| LIMITS[bucket(micros)]);
         assert_eq!(found, [100, 100, 125, 2_500, 3_150, 1_000_000_000]);
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::histogram::{BUCKETS, bucket};
-use super::{Histogram, Sums};
-use crate::model::trial::{CLIENTS, LAST_ANSWERS, Tally, Usual};
+use super::{Histogram, MetricCounters};
+use crate::model::bake::{CLIENTS, ErrorBaseline, RECENT_RESPONSES, ResponseCounts};
 
 /// The status class of a completed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Class {
+pub enum StatusClass {
     /// 2xx, or a protocol upgrade.
     Success,
     Redirect,
@@ -23,7 +23,7 @@ pub enum Class {
     Unanswered,
 }
 
-impl Class {
+impl StatusClass {
     /// The names of all classes, in their order.
     pub const NAMES: [&str; 5] = ["2xx", "3xx", "4xx", "5xx", "none"];
 
@@ -39,7 +39,7 @@ impl Class {
 
 /// The hashed origin of a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sender {
+pub enum RequestOrigin {
     /// The address of a client, or the name of a caller.
     Client(u64),
     /// A run or message, counted once regardless of retries.
@@ -54,39 +54,39 @@ pub struct Meter {
     classes: [AtomicU32; 5],
     buckets: [AtomicU32; BUCKETS],
     micros: AtomicU64,
-    /// Success count of the [`Tally`].
+    /// Success count of the [`ResponseCounts`].
     good: AtomicU64,
     has_visitors: AtomicBool,
-    rare: Mutex<Rare>,
+    slow_path: Mutex<SlowPathCounters>,
 }
 
 /// Slow-path counters, which are not updated on every request.
 #[derive(Debug, Default)]
-struct Rare {
-    sums: Sums,
+struct SlowPathCounters {
+    sums: MetricCounters,
     /// Response counts, excluding successes.
-    tally: Tally,
+    tally: ResponseCounts,
     /// Recent failures, each with its origin and the response count at the time.
-    last: VecDeque<(Sender, u64)>,
+    last: VecDeque<(RequestOrigin, u64)>,
 }
 
 /// Guard for a request retried on the standby. Dropping it before completion discards the attempt.
 #[derive(Debug)]
-pub struct Question<'a> {
+pub struct StandbyAttempt<'a> {
     meter: &'a Meter,
     is_answered: Option<bool>,
 }
 
-impl Question<'_> {
+impl StandbyAttempt<'_> {
     /// Records the result. `is_answered` means a status below 500.
     pub fn end(mut self, is_answered: bool) {
         self.is_answered = Some(is_answered);
     }
 }
 
-impl Drop for Question<'_> {
+impl Drop for StandbyAttempt<'_> {
     fn drop(&mut self) {
-        let tally = &mut self.meter.rare.lock().tally;
+        let tally = &mut self.meter.slow_path.lock().tally;
         // Saturate, because the counts may have been reset meanwhile.
         tally.asked = tally
             .asked
@@ -112,12 +112,12 @@ impl Meter {
             micros: AtomicU64::new(0),
             good: AtomicU64::new(0),
             has_visitors: AtomicBool::new(false),
-            rare: Mutex::default(),
+            slow_path: Mutex::default(),
         }
     }
 
     /// Records a completed request and its latency.
-    pub fn count(&self, class: Class, time: Duration) {
+    pub fn count(&self, class: StatusClass, time: Duration) {
         let micros = micros(time);
         self.classes[class as usize].fetch_add(1, Relaxed);
         self.buckets[bucket(micros)].fetch_add(1, Relaxed);
@@ -126,109 +126,109 @@ impl Meter {
 
     /// Records a cold start with its pull, start and readiness durations.
     pub fn count_cold_start(&self, phases: [Duration; 3]) {
-        self.rare.lock().sums.add(&Sums {
+        self.slow_path.lock().sums.add(&MetricCounters {
             cold_starts: 1,
             cold_micros: phases.map(micros),
-            ..Sums::default()
+            ..MetricCounters::default()
         });
     }
 
-    pub fn count_processor(&self, time: Duration) {
-        let sum = &mut self.rare.lock().sums.processor_micros;
+    pub fn record_cpu_time(&self, time: Duration) {
+        let sum = &mut self.slow_path.lock().sums.processor_micros;
         *sum = sum.saturating_add(micros(time));
     }
 
-    /// Drains the counters. The [`Tally`] is not reset.
-    pub fn take(&self) -> Sums {
+    /// Drains the counters. The [`ResponseCounts`] is not reset.
+    pub fn take(&self) -> MetricCounters {
         // Most counters are zero, and a load is cheaper than a swap.
         let take = |counter: &AtomicU32| match counter.load(Relaxed) {
             0 => 0,
             _ => u64::from(counter.swap(0, Relaxed)),
         };
         let buckets = (0..).zip(self.buckets.iter().map(take));
-        Sums {
+        MetricCounters {
             classes: self.classes.each_ref().map(take),
             times: Histogram(buckets.filter(|(_, count)| *count > 0).collect()),
             micros: self.micros.swap(0, Relaxed),
-            ..std::mem::take(&mut self.rare.lock().sums)
+            ..std::mem::take(&mut self.slow_path.lock().sums)
         }
     }
 
     /// Records that the revision receives client requests, not only runs and messages.
-    pub fn note_visitor(&self) {
-        if !self.has_visitors() {
+    pub fn record_client_traffic(&self) {
+        if !self.has_client_traffic() {
             self.has_visitors.store(true, Relaxed);
         }
     }
 
-    pub fn has_visitors(&self) -> bool {
+    pub fn has_client_traffic(&self) -> bool {
         self.has_visitors.load(Relaxed)
     }
 
-    /// Adds a success to the [`Tally`].
-    pub fn tally_good(&self) {
+    /// Adds a success to the [`ResponseCounts`].
+    pub fn tally_success(&self) {
         self.good.fetch_add(1, Relaxed);
     }
 
-    /// Adds a failure to the [`Tally`]: a 5xx, a broken connection or a timeout.
-    pub fn tally_failure(&self, sender: Sender) {
-        let Rare { tally, last, .. } = &mut *self.rare.lock();
+    /// Adds a failure to the [`ResponseCounts`]: a 5xx, a broken connection or a timeout.
+    pub fn tally_failure(&self, sender: RequestOrigin) {
+        let SlowPathCounters { tally, last, .. } = &mut *self.slow_path.lock();
         let hash = match sender {
-            Sender::Event(_) if last.iter().any(|(known, _)| *known == sender) => return,
-            Sender::Event(hash) | Sender::Client(hash) => hash,
+            RequestOrigin::Event(_) if last.iter().any(|(known, _)| *known == sender) => return,
+            RequestOrigin::Event(hash) | RequestOrigin::Client(hash) => hash,
         };
         tally.failed += 1;
         if tally.clients.len() < CLIENTS {
             // 16 bits distinguish a few clients without revealing their addresses.
             tally.clients.insert(hash as u16);
         }
-        if last.len() as u64 == LAST_ANSWERS {
+        if last.len() as u64 == RECENT_RESPONSES {
             last.pop_front();
         }
         last.push_back((sender, self.good.load(Relaxed) + tally.failed));
     }
 
-    /// Records in the [`Tally`] that a failed request is retried on the standby. The retry counts
+    /// Records in the [`ResponseCounts`] that a failed request is retried on the standby. The retry counts
     /// as failed until it completes, because in an outage both revisions may hang.
-    pub fn ask_standby(&self) -> Question<'_> {
-        let tally = &mut self.rare.lock().tally;
+    pub fn retry_on_standby(&self) -> StandbyAttempt<'_> {
+        let tally = &mut self.slow_path.lock().tally;
         tally.asked += 1;
         tally.failed_too += 1;
-        Question {
+        StandbyAttempt {
             meter: self,
             is_answered: None,
         }
     }
 
-    pub fn tally(&self) -> Tally {
-        Tally {
+    pub fn tally(&self) -> ResponseCounts {
+        ResponseCounts {
             good: self.good.load(Relaxed),
-            ..self.rare.lock().tally.clone()
+            ..self.slow_path.lock().tally.clone()
         }
     }
 
-    /// Resets the [`Tally`].
+    /// Resets the [`ResponseCounts`].
     pub fn reset_tally(&self) {
         self.forget_failures();
         self.good.store(0, Relaxed);
     }
 
-    /// Clears the failures in the [`Tally`], keeping the successes.
+    /// Clears the failures in the [`ResponseCounts`], keeping the successes.
     pub fn forget_failures(&self) {
-        let mut rare = self.rare.lock();
-        rare.tally = Tally::default();
-        rare.last.clear();
+        let mut slow_path = self.slow_path.lock();
+        slow_path.tally = ResponseCounts::default();
+        slow_path.last.clear();
     }
 
-    /// Returns the [`Tally`] as a baseline for the next revision.
-    pub fn usual(&self) -> Usual {
-        let rare = self.rare.lock();
-        let answers = self.good.load(Relaxed) + rare.tally.failed;
-        let is_recent = |(_, number): &&(Sender, u64)| number + LAST_ANSWERS > answers;
-        Usual {
+    /// Returns the [`ResponseCounts`] as a baseline for the next revision.
+    pub fn baseline(&self) -> ErrorBaseline {
+        let slow_path = self.slow_path.lock();
+        let answers = self.good.load(Relaxed) + slow_path.tally.failed;
+        let is_recent = |(_, number): &&(RequestOrigin, u64)| number + RECENT_RESPONSES > answers;
+        ErrorBaseline {
             answers,
-            failed: rare.tally.failed,
-            last_failed: rare.last.iter().filter(is_recent).count() as u64,
+            failed: slow_path.tally.failed,
+            last_failed: slow_path.last.iter().filter(is_recent).count() as u64,
         }
     }
 }
@@ -243,11 +243,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_threads_count_while_the_meter_is_emptied_is_taken_once() {
-        let (meter, mut all) = (Meter::default(), Sums::default());
+    fn counts_recorded_during_a_drain_are_taken_exactly_once() {
+        let (meter, mut all) = (Meter::default(), MetricCounters::default());
         std::thread::scope(|scope| {
-            let count =
-                || (0..20_000).for_each(|_| meter.count(Class::of(503), Duration::from_micros(7)));
+            let count = || {
+                (0..20_000)
+                    .for_each(|_| meter.count(StatusClass::of(503), Duration::from_micros(7)))
+            };
             let threads = [scope.spawn(count), scope.spawn(count)];
             while !threads.iter().all(|thread| thread.is_finished()) {
                 all.append(&meter.take());
@@ -264,11 +266,14 @@ mod tests {
     fn the_attempts_of_one_run_are_one_failure_and_those_of_a_client_are_many() {
         let meter = Meter::default();
         for _ in 0..4 {
-            meter.tally_failure(Sender::Event(1));
-            meter.tally_failure(Sender::Client(2));
+            meter.tally_failure(RequestOrigin::Event(1));
+            meter.tally_failure(RequestOrigin::Client(2));
         }
         assert_eq!((meter.tally().failed, meter.tally().clients.len()), (5, 2));
-        (0..18).for_each(|_| meter.tally_good());
-        assert_eq!((meter.usual().answers, meter.usual().last_failed), (23, 2));
+        (0..18).for_each(|_| meter.tally_success());
+        assert_eq!(
+            (meter.baseline().answers, meter.baseline().last_failed),
+            (23, 2)
+        );
     }
 }

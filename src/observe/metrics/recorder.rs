@@ -7,19 +7,19 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::blocks::{Block, MINUTE_MS, Record};
-use super::spikes::{Wave, Waves};
-use super::{Levels, Sums};
+use super::spikes::{Spike, SpikeDetector};
+use super::{Gauges, MetricCounters};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now, Wall};
 
 /// A sliding window of recent metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Span {
+pub enum MetricsWindow {
     TenSeconds,
     FiveMinutes,
 }
 
-impl Span {
+impl MetricsWindow {
     pub fn length(self) -> Duration {
         match self {
             Self::TenSeconds => Duration::from_secs(10),
@@ -33,16 +33,16 @@ impl Span {
     }
 }
 
-const SPANS: [Span; 2] = [Span::TenSeconds, Span::FiveMinutes];
+const SPANS: [MetricsWindow; 2] = [MetricsWindow::TenSeconds, MetricsWindow::FiveMinutes];
 
 /// The metrics of one component.
 #[derive(Debug, Default)]
 struct Series {
     /// The slots of each window, with their start times.
-    slots: [VecDeque<(Mono, Sums)>; 2],
-    total: Sums,
-    levels: Levels,
-    waves: Waves,
+    slots: [VecDeque<(Mono, MetricCounters)>; 2],
+    total: MetricCounters,
+    levels: Gauges,
+    waves: SpikeDetector,
 }
 
 /// The metrics of all components on one node.
@@ -51,7 +51,7 @@ pub struct Recorder {
     components: BTreeMap<ComponentName, Series>,
     /// Start of the minute currently being accumulated.
     minute: Wall,
-    open: BTreeMap<(ComponentName, u32), Sums>,
+    open: BTreeMap<(ComponentName, u32), MetricCounters>,
 }
 
 impl Recorder {
@@ -59,13 +59,13 @@ impl Recorder {
     /// block when the minute rolls over.
     pub fn record(
         &mut self,
-        samples: BTreeMap<(ComponentName, u32), Sums>,
+        samples: BTreeMap<(ComponentName, u32), MetricCounters>,
         now: Now,
     ) -> Option<Block> {
         let minute = Wall(now.wall.0 - now.wall.0 % MINUTE_MS);
         let ended = (minute != self.minute).then(|| self.take_minute());
         self.minute = minute;
-        let mut by_component: BTreeMap<ComponentName, Sums> = BTreeMap::new();
+        let mut by_component: BTreeMap<ComponentName, MetricCounters> = BTreeMap::new();
         for (key, sums) in samples {
             by_component.entry(key.0.clone()).or_default().add(&sums);
             self.components.entry(key.0.clone()).or_default();
@@ -79,11 +79,12 @@ impl Recorder {
 
     /// Returns the current, incomplete minute.
     pub fn minute(&self) -> Block {
-        let record = |((component, revision), sums): (&(ComponentName, u32), &Sums)| Record {
-            component: component.to_string(),
-            revision: *revision,
-            sums: sums.clone(),
-        };
+        let record =
+            |((component, revision), sums): (&(ComponentName, u32), &MetricCounters)| Record {
+                component: component.to_string(),
+                revision: *revision,
+                sums: sums.clone(),
+            };
         Block {
             at: self.minute,
             records: self.open.iter().map(record).collect(),
@@ -104,9 +105,9 @@ impl Recorder {
 
     /// Returns metrics of the components with requests in `span` or in progress. Gauges are current
     /// values.
-    pub fn recent(&self, span: Span) -> Vec<(ComponentName, Sums)> {
+    pub fn recent(&self, span: MetricsWindow) -> Vec<(ComponentName, MetricCounters)> {
         let of = |(name, series): (&ComponentName, &Series)| {
-            let mut sums = Sums::default();
+            let mut sums = MetricCounters::default();
             let slots = series.slots[span as usize].iter();
             slots.for_each(|(_, slot)| sums.append(slot));
             sums.peak = series.levels;
@@ -117,20 +118,20 @@ impl Recorder {
     }
 
     /// Returns each component's counters since startup and its current gauges.
-    pub fn totals(&self) -> impl Iterator<Item = (&ComponentName, &Sums, Levels)> {
+    pub fn totals(&self) -> impl Iterator<Item = (&ComponentName, &MetricCounters, Gauges)> {
         let components = self.components.iter();
         components.map(|(name, series)| (name, &series.total, series.levels))
     }
 
     /// Returns the ongoing error and latency spikes.
-    pub fn waves(&self) -> impl Iterator<Item = (&ComponentName, &Wave)> {
+    pub fn spikes(&self) -> impl Iterator<Item = (&ComponentName, &Spike)> {
         let components = self.components.iter();
         components.flat_map(|(name, series)| series.waves.open().map(move |wave| (name, wave)))
     }
 }
 
 impl Series {
-    fn record(&mut self, sums: &Sums, now: Now) {
+    fn record(&mut self, sums: &MetricCounters, now: Now) {
         self.levels = sums.peak;
         self.total.append(sums);
         self.waves.observe(sums, now);
@@ -172,7 +173,7 @@ mod tests {
         assert_eq!(SPANS.map(requests), [10, 300]);
         assert_eq!(recorder.totals().next().expect("one").1.requests(), 600);
         record(&mut recorder, 611, 611, 0);
-        assert_eq!(recorder.recent(Span::TenSeconds), []);
+        assert_eq!(recorder.recent(MetricsWindow::TenSeconds), []);
     }
 
     #[test]

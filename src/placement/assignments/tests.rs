@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::placement::samples;
-use crate::placement::view::Presence;
+use crate::placement::view::NodeLiveness;
 
 const START: Mono = Mono(0);
 const LISTENED: Mono = Mono(2_000_000_000);
@@ -70,7 +70,7 @@ fn a_node_listens_and_announces_itself_before_it_takes_its_first_partition() {
 }
 
 #[test]
-fn a_partition_that_another_node_holds_is_taken_when_it_says_that_it_left() {
+fn partition_is_taken_after_its_holder_releases_it() {
     let (first, mut assignments) = elected();
     let other = u64::from(first == NodeId(0));
     assignments.handle_claims(&claims_by(other, claim(&[0], &[])));
@@ -83,7 +83,7 @@ fn a_partition_that_another_node_holds_is_taken_when_it_says_that_it_left() {
 }
 
 #[test]
-fn after_a_standstill_a_node_keeps_what_nobody_else_claims() {
+fn after_a_stall_a_node_keeps_uncontested_partitions() {
     let (first, mut assignments) = elected();
     let other = u64::from(first == NodeId(0));
     outputs(&mut assignments, LISTENED);
@@ -104,7 +104,7 @@ fn after_a_standstill_a_node_keeps_what_nobody_else_claims() {
 }
 
 #[test]
-fn a_node_that_is_no_longer_elected_leaves_and_says_so_when_it_is_done() {
+fn unelected_node_drains_then_withdraws_its_claim() {
     let (first, mut assignments) = elected();
     outputs(&mut assignments, LISTENED);
     let mut fewer = nodes(3);
@@ -145,7 +145,7 @@ fn a_node_that_is_no_longer_elected_leaves_and_says_so_when_it_is_done() {
 }
 
 #[test]
-fn a_partition_that_is_given_up_unasked_is_taken_again_after_a_pause() {
+fn failed_worker_is_restarted_after_a_delay() {
     let (_, mut assignments) = elected();
     outputs(&mut assignments, LISTENED);
     assignments.stopped(&name(), 0, LISTENED);
@@ -153,13 +153,13 @@ fn a_partition_that_is_given_up_unasked_is_taken_again_after_a_pause() {
         outputs(&mut assignments, LISTENED),
         [Output::Announce(name(), None)]
     );
-    let again = LISTENED.after(RESTART_PAUSE);
+    let again = LISTENED.after(RESTART_DELAY);
     assert_eq!(assignments.poll_timeout(), Some(again));
     assert!(outputs(&mut assignments, again).contains(&Output::Start(name(), 0)));
 }
 
 #[test]
-fn the_holder_of_the_first_partition_says_how_many_there_are_and_the_rest_is_spread() {
+fn holder_of_partition_zero_sets_the_count_and_partitions_are_spread() {
     let (first, mut assignments) = elected();
     outputs(&mut assignments, LISTENED);
     assignments.set_partition_count(&name(), 6);
@@ -200,7 +200,7 @@ fn the_holder_of_the_first_partition_says_how_many_there_are_and_the_rest_is_spr
 }
 
 #[test]
-fn of_two_that_hold_a_partition_the_one_that_is_not_elected_leaves() {
+fn duplicate_claim_is_released_by_the_unelected_node() {
     let (first, mut assignments) = elected();
     outputs(&mut assignments, LISTENED);
     let other = NodeId(u64::from(first == NodeId(0)));
@@ -209,7 +209,7 @@ fn of_two_that_hold_a_partition_the_one_that_is_not_elected_leaves() {
     cut_off
         .iter_mut()
         .filter(|(id, _)| **id != other)
-        .for_each(|(_, node)| node.presence = Presence::Down);
+        .for_each(|(_, node)| node.presence = NodeLiveness::Down);
     theirs.handle_nodes(cut_off);
     assert!(outputs(&mut theirs, LISTENED).contains(&Output::Start(name(), 0)));
     theirs.handle_nodes(nodes(3));

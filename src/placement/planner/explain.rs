@@ -8,16 +8,16 @@ use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::model::units::round_bytes;
 use crate::placement::scale::ScaleReason;
 use crate::placement::view::{
-    ComponentNeeds, Constraint, Engine, Node, NodeMode, Presence, Singleton,
+    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton,
 };
 
 use super::allocations::HARD;
-use super::rank::{Rank, Ranked};
+use super::rank::{NodeRanking, RankedNode};
 use super::{EdgeKey, Entry, Host, Planner};
 
 /// The reason a node gets no (further) instance of a component.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum UnschedulableReason {
     Down,
     Left,
     Draining,
@@ -57,7 +57,7 @@ pub enum Refusal {
     },
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for UnschedulableReason {
     /// Formats a phrase that follows the node's name.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -111,7 +111,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl Refusal {
+impl UnschedulableReason {
     /// Replaces the bound node's ID with its name, for display. `by` is the rejecting node's name.
     pub(in crate::placement) fn named<'a>(
         mut self,
@@ -134,41 +134,46 @@ impl Refusal {
 
 /// An instance's requirements on its node.
 #[derive(Debug, Clone)]
-pub struct Needs<'a> {
+pub struct NodeRequirements<'a> {
     pub engine: Engine,
     pub constraints: Cow<'a, [Constraint]>,
     /// Reserved memory in bytes.
     pub reserve: u64,
 }
 
-impl Needs<'_> {
+impl NodeRequirements<'_> {
     /// Returns the reason a node is ineligible even when empty, if any.
-    pub fn misfit(&self, node: &Node) -> Option<Refusal> {
+    pub fn unschedulable_reason(&self, node: &Node) -> Option<UnschedulableReason> {
         match (node.presence, node.mode) {
-            (Presence::Down, _) => return Some(Refusal::Down),
-            (Presence::Left, _) => return Some(Refusal::Left),
-            (_, NodeMode::Draining) => return Some(Refusal::Draining),
-            (_, NodeMode::Cordoned) if node.engines.is_empty() => return Some(Refusal::EngineLost),
-            (_, NodeMode::Cordoned) => return Some(Refusal::Cordoned),
-            (Presence::Alive | Presence::Suspect | Presence::Missing, NodeMode::Active) => {}
+            (NodeLiveness::Down, _) => return Some(UnschedulableReason::Down),
+            (NodeLiveness::Left, _) => return Some(UnschedulableReason::Left),
+            (_, NodeMode::Draining) => return Some(UnschedulableReason::Draining),
+            (_, NodeMode::Cordoned) if node.engines.is_empty() => {
+                return Some(UnschedulableReason::EngineLost);
+            }
+            (_, NodeMode::Cordoned) => return Some(UnschedulableReason::Cordoned),
+            (
+                NodeLiveness::Alive | NodeLiveness::Suspect | NodeLiveness::Missing,
+                NodeMode::Active,
+            ) => {}
         }
-        self.lack(node)
+        self.unmet_requirement(node)
     }
 
     /// Returns the first unmet requirement, ignoring the node's liveness and mode.
-    pub(crate) fn lack(&self, node: &Node) -> Option<Refusal> {
+    pub(crate) fn unmet_requirement(&self, node: &Node) -> Option<UnschedulableReason> {
         if !node.engines.contains(&self.engine) {
-            return Some(Refusal::Engine(self.engine));
+            return Some(UnschedulableReason::Engine(self.engine));
         }
         if let Some(constraint) = self
             .constraints
             .iter()
             .find(|constraint| !constraint.is_met(&node.labels))
         {
-            return Some(Refusal::Label(constraint.clone()));
+            return Some(UnschedulableReason::Label(constraint.clone()));
         }
         let Self { reserve, .. } = *self;
-        (reserve > node.capacity).then_some(Refusal::TooSmall {
+        (reserve > node.capacity).then_some(UnschedulableReason::TooSmall {
             reserve,
             capacity: node.capacity,
         })
@@ -177,7 +182,7 @@ impl Needs<'_> {
 
 /// The placement result for one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct NodeVerdict {
     pub node: NodeId,
     pub name: NodeName,
     /// The position of the node in the component's order of preference, from 1.
@@ -189,10 +194,10 @@ pub struct Verdict {
     /// take it.
     pub beyond_bound: bool,
     /// The reason the node got no (further) instance. `None` if none was needed from it.
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<UnschedulableReason>,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for NodeVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -226,7 +231,7 @@ pub struct Explanation {
     /// Number of desired instances that fit on no node.
     pub unplaced: u32,
     /// All nodes, the preferred ones first.
-    pub nodes: Vec<Verdict>,
+    pub nodes: Vec<NodeVerdict>,
 }
 
 impl fmt::Display for Explanation {
@@ -268,16 +273,16 @@ impl Planner {
         })
     }
 
-    fn rank_all(&self, entry: &Entry) -> Vec<Ranked> {
+    fn rank_all(&self, entry: &Entry) -> Vec<RankedNode> {
         let hosts = self.host_of.values().map(|host| {
             let known = &self.hosts[*host as usize];
             (known.id, known.inverse_weight, *host)
         });
-        let rank = Rank::build(&entry.key, hosts, None);
+        let rank = NodeRanking::build(&entry.key, hosts, None);
         (0..).map_while(|position| rank.get(position)).collect()
     }
 
-    fn verdict(&self, entry: &Entry, rank: usize, ranked: Ranked) -> Verdict {
+    fn verdict(&self, entry: &Entry, rank: usize, ranked: RankedNode) -> NodeVerdict {
         let host = &self.hosts[ranked.host as usize];
         let placements = || {
             entry
@@ -287,10 +292,10 @@ impl Planner {
         };
         let instances = u32::try_from(placements().count()).unwrap_or(u32::MAX);
         let refusal = self
-            .misfit(entry, host)
+            .unschedulable_reason(entry, host)
             .or_else(|| self.full(entry, host, instances));
         let name = |node: NodeId| self.node(node).map(|node| &node.name);
-        Verdict {
+        NodeVerdict {
             node: host.id,
             name: host.node.name.clone(),
             rank,
@@ -302,27 +307,32 @@ impl Planner {
     }
 
     /// Returns the reason a node is ineligible even when empty, if any.
-    pub(super) fn misfit(&self, entry: &Entry, host: &Host) -> Option<Refusal> {
-        let ComponentNeeds {
+    pub(super) fn unschedulable_reason(
+        &self,
+        entry: &Entry,
+        host: &Host,
+    ) -> Option<UnschedulableReason> {
+        let PlacementRequest {
             engine,
             reserve,
             singleton,
             ref constraints,
             ..
         } = entry.want;
-        let needs = Needs {
+        let needs = NodeRequirements {
             engine,
             constraints: Cow::Borrowed(constraints),
             reserve,
         };
-        let misfit = needs.misfit(&host.node);
+        let misfit = needs.unschedulable_reason(&host.node);
         misfit.or_else(|| {
-            (singleton == Singleton::Strict && !self.majority).then_some(Refusal::NoMajority)
+            (singleton == Singleton::Strict && !self.majority)
+                .then_some(UnschedulableReason::NoMajority)
         })
     }
 
     /// Returns the reason a node rejected a further instance, or `None` if none was needed from it.
-    fn full(&self, entry: &Entry, host: &Host, has: u32) -> Option<Refusal> {
+    fn full(&self, entry: &Entry, host: &Host, has: u32) -> Option<UnschedulableReason> {
         let (want, capacity, load) = (&entry.want, host.node.capacity, host.allocations.load());
         let satisfied = entry.placements.len() >= want.count() as usize;
         let at = EdgeKey {
@@ -334,17 +344,17 @@ impl Planner {
             return None;
         }
         if has >= want.max_per_node.get() {
-            return Some(Refusal::PerNode(want.max_per_node));
+            return Some(UnschedulableReason::PerNode(want.max_per_node));
         }
         let left = capacity.saturating_sub(load);
         if want.reserve > left {
-            return Some(Refusal::Memory {
+            return Some(UnschedulableReason::Memory {
                 reserve: want.reserve,
                 left,
                 capacity,
             });
         }
-        Some(Refusal::Bound {
+        Some(UnschedulableReason::Bound {
             load,
             limit: host.limit,
         })

@@ -12,7 +12,7 @@ use crate::placement::rendezvous::{InverseWeight, Key};
 const SPARE: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ranked {
+pub(super) struct RankedNode {
     pub(super) cost: u64,
     pub(super) node: NodeId,
     pub(super) host: u32,
@@ -20,12 +20,12 @@ pub(super) struct Ranked {
 
 /// The nodes with the lowest cost, in order. Invariant: no omitted node is cheaper than a kept one.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Rank {
-    entries: Vec<Ranked>,
+pub(super) struct NodeRanking {
+    entries: Vec<RankedNode>,
     complete: bool,
 }
 
-impl Rank {
+impl NodeRanking {
     /// Returns the number of nodes to cache for this desired count.
     pub(super) fn kept(count: u32) -> usize {
         SPARE + 2 * count as usize
@@ -37,7 +37,7 @@ impl Rank {
         hosts: impl Iterator<Item = (NodeId, InverseWeight, u32)>,
         keep: Option<usize>,
     ) -> Self {
-        let mut all = hosts.map(|(node, inverse_weight, host)| Ranked {
+        let mut all = hosts.map(|(node, inverse_weight, host)| RankedNode {
             cost: key.cost(node, inverse_weight),
             node,
             host,
@@ -63,15 +63,15 @@ impl Rank {
         self.complete
     }
 
-    pub(super) fn get(&self, position: usize) -> Option<Ranked> {
+    pub(super) fn get(&self, position: usize) -> Option<RankedNode> {
         self.entries.get(position).copied()
     }
 
-    pub(super) fn first(&self, count: usize) -> &[Ranked] {
+    pub(super) fn first(&self, count: usize) -> &[RankedNode] {
         &self.entries[..count]
     }
 
-    pub(super) fn last(&self) -> Option<Ranked> {
+    pub(super) fn last(&self) -> Option<RankedNode> {
         self.entries.last().copied()
     }
 
@@ -82,7 +82,7 @@ impl Rank {
     }
 
     /// Adds a new node, if it ranks high enough to be kept.
-    pub(super) fn insert(&mut self, new: Ranked) {
+    pub(super) fn insert(&mut self, new: RankedNode) {
         if self.complete || self.last().is_some_and(|last| new < last) {
             self.entries.insert(self.after(new.cost, new.node), new);
         }

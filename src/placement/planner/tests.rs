@@ -10,7 +10,7 @@ use crate::placement::samples::{self, MIB, name, node, only_on, want};
 use crate::placement::view::{Constraint, Engine};
 
 /// Reference implementation: applies the documented rule to all edges at once.
-fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
+fn reference_plan(view: &View) -> BTreeMap<ComponentName, Targets> {
     let open = |node: &Node| node.presence.keeps_instances() && node.mode == NodeMode::Active;
     let weights: u128 = view
         .nodes
@@ -23,7 +23,7 @@ fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
         .values()
         .map(|want| u128::from(want.count()) * u128::from(want.reserve))
         .sum();
-    let fits = |want: &ComponentNeeds, node: &Node| {
+    let fits = |want: &PlacementRequest, node: &Node| {
         open(node)
             && node.engines.contains(&want.engine)
             && want
@@ -46,7 +46,7 @@ fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
     }
     edges.sort();
     let mut targets = vec![Targets::new(); wants.len()];
-    let mut unplaced = Vec::from_iter(view.wants.values().map(ComponentNeeds::count));
+    let mut unplaced = Vec::from_iter(view.wants.values().map(PlacementRequest::count));
     let mut loads = vec![0_u64; nodes.len()];
     let rounds = view.wants.values().map(|want| want.max_per_node.get());
     let rounds = rounds.max().unwrap_or(0);
@@ -74,7 +74,7 @@ fn by_the_rule(view: &View) -> BTreeMap<ComponentName, Targets> {
     view.wants.keys().cloned().zip(targets).collect()
 }
 
-fn answer(planner: &Planner, view: &View) -> BTreeMap<ComponentName, Targets> {
+fn planned_targets(planner: &Planner, view: &View) -> BTreeMap<ComponentName, Targets> {
     view.wants
         .keys()
         .map(|name| (name.clone(), planner.targets(name)))
@@ -117,7 +117,7 @@ fn change(view: &mut View, planner: &mut Planner, (nodes, components): (u64, u64
         }
         1..=3 => {
             let id = NodeId(rng.below(nodes) * 0x9e37_79b9);
-            let new = (rng.below(4) > 0).then(|| samples::odd_node(id.0, rng));
+            let new = (rng.below(4) > 0).then(|| samples::random_node(id.0, rng));
             planner.handle_node(id, new.clone());
             match new {
                 Some(new) => drop(view.nodes.insert(id, new)),
@@ -126,7 +126,7 @@ fn change(view: &mut View, planner: &mut Planner, (nodes, components): (u64, u64
         }
         4..=6 => {
             let name = name(rng.below(components));
-            let new = (rng.below(5) > 0).then(|| samples::odd_want(rng));
+            let new = (rng.below(5) > 0).then(|| samples::random_component(rng));
             planner.handle_want(&name, new.clone());
             match new {
                 Some(new) => drop(view.wants.insert(name, new)),
@@ -155,8 +155,11 @@ fn history(seed: u64, sizes: (u64, u64), changes: u64) {
         }
         let changed = planner.settle();
         check(&planner, &view);
-        let right = by_the_rule(&view);
-        assert!(answer(&planner, &view) == right, "seed {seed}, step {step}");
+        let right = reference_plan(&view);
+        assert!(
+            planned_targets(&planner, &view) == right,
+            "seed {seed}, step {step}"
+        );
         for (name, targets) in &right {
             let previous = changed.get(name).unwrap_or(targets);
             let was = settled.get(name).cloned().unwrap_or_default();
@@ -168,21 +171,21 @@ fn history(seed: u64, sizes: (u64, u64), changes: u64) {
         settled = right;
     }
     assert_eq!(
-        answer(&Planner::of(&view), &view),
-        answer(&planner, &view),
+        planned_targets(&Planner::of(&view), &view),
+        planned_targets(&planner, &view),
         "seed {seed}: history left a trace"
     );
 }
 
 #[test]
-fn any_history_that_ends_in_a_view_gives_the_plan_of_the_rule() {
+fn any_change_history_matches_the_reference_plan() {
     for seed in 0..1000 {
         history(seed, (2 + seed % 9, 3 + seed % 37), 60);
     }
 }
 
 #[test]
-fn larger_clusters_with_long_histories_do_so_too() {
+fn large_clusters_with_long_histories_match_the_reference_plan() {
     for seed in 0..12 {
         history(seed, (40, 150), 500);
     }
@@ -195,14 +198,22 @@ fn a_full_cluster_of_many_nodes_follows_the_rule() {
         let mut rng = Rng::from_seed(seed);
         let mut view = samples::cluster(60, 512, 150 + 40 * seed, &mut rng);
         let mut planner = Planner::of(&view);
-        assert_eq!(answer(&planner, &view), by_the_rule(&view), "seed {seed}");
+        assert_eq!(
+            planned_targets(&planner, &view),
+            reference_plan(&view),
+            "seed {seed}"
+        );
         let ids: Vec<_> = view.nodes.keys().copied().collect();
         for id in ids.iter().take(6) {
-            view.nodes.get_mut(id).expect("a node").presence = Presence::Down;
+            view.nodes.get_mut(id).expect("a node").presence = NodeLiveness::Down;
             planner.handle_node(*id, view.nodes.get(id).cloned());
             planner.settle();
             check(&planner, &view);
-            assert_eq!(answer(&planner, &view), by_the_rule(&view), "seed {seed}");
+            assert_eq!(
+                planned_targets(&planner, &view),
+                reference_plan(&view),
+                "seed {seed}"
+            );
         }
         for index in 0..40 {
             view.wants.remove(&name(index));
@@ -210,7 +221,11 @@ fn a_full_cluster_of_many_nodes_follows_the_rule() {
             planner.settle();
         }
         check(&planner, &view);
-        assert_eq!(answer(&planner, &view), by_the_rule(&view), "seed {seed}");
+        assert_eq!(
+            planned_targets(&planner, &view),
+            reference_plan(&view),
+            "seed {seed}"
+        );
     }
 }
 
@@ -226,13 +241,13 @@ fn moved(planner: &Planner, before: &BTreeMap<ComponentName, Targets>) -> u64 {
 }
 
 #[test]
-fn a_lost_node_moves_what_it_had_and_a_new_one_takes_its_fair_share() {
+fn node_loss_moves_its_instances_and_a_new_node_takes_its_fair_share() {
     let (mut lost, mut moved_lost, mut fair, mut moved_added) = (0, 0, 0.0, 0);
     for seed in 0..6 {
         let mut rng = Rng::from_seed(seed);
         let view = samples::cluster(100, 32_768, 5000, &mut rng);
         let mut planner = Planner::of(&view);
-        let all: u32 = view.wants.values().map(ComponentNeeds::count).sum();
+        let all: u32 = view.wants.values().map(PlacementRequest::count).sum();
         for (id, known) in view.nodes.iter().take(20) {
             let had: u64 = planner
                 .target(*id)
@@ -242,7 +257,7 @@ fn a_lost_node_moves_what_it_had_and_a_new_one_takes_its_fair_share() {
             planner.handle_node(
                 *id,
                 Some(Node {
-                    presence: Presence::Down,
+                    presence: NodeLiveness::Down,
                     ..known.clone()
                 }),
             );
@@ -260,7 +275,7 @@ fn a_lost_node_moves_what_it_had_and_a_new_one_takes_its_fair_share() {
             planner.settle();
         }
         assert!(
-            answer(&planner, &view) == answer(&Planner::of(&view), &view),
+            planned_targets(&planner, &view) == planned_targets(&Planner::of(&view), &view),
             "seed {seed}: history left a trace"
         );
     }
@@ -280,7 +295,7 @@ fn a_lost_node_moves_what_it_had_and_a_new_one_takes_its_fair_share() {
 }
 
 #[test]
-fn where_no_bound_is_reached_a_loss_moves_exactly_what_was_lost_and_a_return_brings_it_back() {
+fn below_load_bounds_node_loss_moves_only_its_instances_and_is_reversible() {
     // One instance per component, small relative to a node's fair share, so no node nears its load
     // bound.
     let view = View {
@@ -294,7 +309,7 @@ fn where_no_bound_is_reached_a_loss_moves_exactly_what_was_lost_and_a_return_bri
         planner.handle_node(
             *id,
             Some(Node {
-                presence: Presence::Down,
+                presence: NodeLiveness::Down,
                 ..known.clone()
             }),
         );
@@ -340,12 +355,12 @@ fn no_node_is_beyond_its_bound_by_more_than_one_instance() {
 }
 
 #[test]
-fn a_node_that_is_missing_keeps_its_share_until_it_is_given_up() {
+fn missing_node_keeps_its_instances_until_declared_down() {
     let mut rng = Rng::from_seed(7);
     let view = samples::cluster(9, 8192, 60, &mut rng);
     let mut planner = Planner::of(&view);
     let lost: Vec<_> = view.nodes.iter().take(4).collect();
-    for presence in [Presence::Suspect, Presence::Missing] {
+    for presence in [NodeLiveness::Suspect, NodeLiveness::Missing] {
         lost.iter().for_each(|(id, node)| {
             planner.handle_node(
                 **id,
@@ -361,7 +376,7 @@ fn a_node_that_is_missing_keeps_its_share_until_it_is_given_up() {
         planner.handle_node(
             **id,
             Some(Node {
-                presence: Presence::Down,
+                presence: NodeLiveness::Down,
                 ..(*node).clone()
             }),
         );
@@ -371,7 +386,7 @@ fn a_node_that_is_missing_keeps_its_share_until_it_is_given_up() {
 }
 
 #[test]
-fn instances_stand_apart_until_every_node_has_one() {
+fn instances_are_spread_until_every_node_has_one() {
     let view = View {
         nodes: (0..4).map(|n| (NodeId(n), node(n, 4096))).collect(),
         wants: (0..50)
@@ -401,7 +416,7 @@ fn instances_stand_apart_until_every_node_has_one() {
     );
     planner.handle_want(
         &name(0),
-        Some(ComponentNeeds {
+        Some(PlacementRequest {
             max_per_node: NonZero::new(1).expect("one"),
             ..want(10, 64)
         }),
@@ -416,9 +431,9 @@ fn instances_stand_apart_until_every_node_has_one() {
 }
 
 #[test]
-fn what_only_one_node_can_run_has_its_memory_there_before_what_can_go_elsewhere() {
+fn pinned_components_get_memory_before_movable_ones() {
     for others in 1..30 {
-        let database = ComponentNeeds {
+        let database = PlacementRequest {
             constraints: vec![only_on(0)],
             ..want(1, 200)
         };
@@ -436,7 +451,7 @@ fn what_only_one_node_can_run_has_its_memory_there_before_what_can_go_elsewhere(
 use std::num::NonZero;
 
 #[test]
-fn every_refusal_is_a_sentence() {
+fn every_unschedulable_reason_has_a_message() {
     let mut view = View {
         majority: true,
         ..View::default()
@@ -446,8 +461,8 @@ fn every_refusal_is_a_sentence() {
     }
     let mut set =
         |n: u64, change: fn(&mut Node)| change(view.nodes.get_mut(&NodeId(n)).expect("a node"));
-    set(0, |node| node.presence = Presence::Down);
-    set(1, |node| node.presence = Presence::Left);
+    set(0, |node| node.presence = NodeLiveness::Down);
+    set(1, |node| node.presence = NodeLiveness::Left);
     set(2, |node| node.mode = NodeMode::Draining);
     set(3, |node| node.mode = NodeMode::Cordoned);
     set(4, |node| node.engines = [Engine::Docker].into());
@@ -463,7 +478,7 @@ fn every_refusal_is_a_sentence() {
     }];
     view.wants.insert(
         name(1),
-        ComponentNeeds {
+        PlacementRequest {
             constraints,
             max_per_node: NonZero::new(2).expect("two"),
             ..want(5, 200)
@@ -488,7 +503,7 @@ fn every_refusal_is_a_sentence() {
     ] {
         assert!(text.contains(sentence), "{sentence}\nis not in\n{text}");
     }
-    let strict = ComponentNeeds {
+    let strict = PlacementRequest {
         singleton: Singleton::Strict,
         ..want(3, 1)
     };
@@ -509,7 +524,7 @@ fn every_refusal_is_a_sentence() {
 }
 
 #[test]
-fn a_bound_is_named_and_those_who_are_not_needed_are_too() {
+fn explanation_names_load_bounds_and_unneeded_nodes() {
     // Few components and little headroom, so that some node reaches its load bound by chance.
     let texts = |seed| {
         let view = samples::cluster(5, 3072, 30, &mut Rng::from_seed(seed));
@@ -529,14 +544,14 @@ fn a_bound_is_named_and_those_who_are_not_needed_are_too() {
 }
 
 #[test]
-fn the_first_instance_is_asked_of_the_node_where_the_rule_puts_it() {
+fn cold_start_node_matches_the_plan() {
     let mut rng = Rng::from_seed(5);
     let view = samples::cluster(8, 65_536, 200, &mut rng);
     let mut planner = Planner::of(&view);
     let mut same = 0;
     for index in 200..400 {
         let (name, want) = (name(index), want(1, 128));
-        let needs = &Needs {
+        let needs = &NodeRequirements {
             engine: want.engine,
             constraints: Cow::default(),
             reserve: want.reserve,
@@ -555,7 +570,7 @@ fn the_first_instance_is_asked_of_the_node_where_the_rule_puts_it() {
 fn the_first_instance_starts_where_its_image_is() {
     let view = samples::cluster(8, 65_536, 20, &mut Rng::from_seed(5));
     let nodes = PlacementSnapshot::of(&Planner::of(&view));
-    let needs = Needs {
+    let needs = NodeRequirements {
         engine: Engine::Docker,
         constraints: Cow::default(),
         reserve: 1 << 20,

@@ -9,8 +9,8 @@
 use crate::base::id::NodeId;
 
 use super::allocations::{Allocation, Bounds, HARD};
-use super::rank::{Rank, Ranked};
-use super::{EdgeKey, Entry, Host, Placement, Planner, Task};
+use super::rank::{NodeRanking, RankedNode};
+use super::{EdgeKey, Entry, Host, PendingEdge, Placement, Planner};
 
 /// Placeholder host of the [`START`] sentinel.
 pub(super) const NO_HOST: u32 = u32::MAX;
@@ -23,7 +23,7 @@ pub(super) const START: EdgeKey = EdgeKey {
 };
 
 /// The result of looking for the next edge in one level.
-enum Next {
+enum NextEdge {
     Edge(EdgeKey, u32),
     /// The level has no more edges.
     End,
@@ -39,7 +39,7 @@ impl Planner {
         // A walk visits all later edges, so only the earliest one is kept.
         if this.pending.is_none_or(|pending| at < pending) {
             this.pending = Some(at);
-            self.tasks.push(std::cmp::Reverse(Task {
+            self.tasks.push(std::cmp::Reverse(PendingEdge {
                 at,
                 name: this.name.clone(),
                 entry,
@@ -48,7 +48,7 @@ impl Planner {
         }
     }
 
-    pub(super) fn step(&mut self, task: &Task) {
+    pub(super) fn step(&mut self, task: &PendingEdge) {
         let (at, entry, host) = (task.at, task.entry, task.host);
         let this = &mut self.entries[entry as usize];
         if this.pending != Some(at) {
@@ -63,7 +63,7 @@ impl Planner {
             .placements
             .get(held)
             .is_some_and(|placement| placement.at == at);
-        let asks = host != NO_HOST && held < count && self.may_ask(entry, host, at);
+        let asks = host != NO_HOST && held < count && self.is_candidate(entry, host, at);
         let is_accepted = asks && self.admits(entry, host, at);
         if asks && !is_accepted {
             self.hosts[host as usize].may_have_refused = true;
@@ -92,7 +92,7 @@ impl Planner {
     }
 
     /// Whether this edge is a candidate for the component.
-    fn may_ask(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
+    fn is_candidate(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
         let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
         let round = at.level & !HARD;
         if round >= this.want.max_per_node.get() || !self.fits(this, node) {
@@ -109,7 +109,7 @@ impl Planner {
 
     /// Whether the node could run the component if it were empty.
     pub(super) fn fits(&self, entry: &Entry, host: &Host) -> bool {
-        self.misfit(entry, host).is_none()
+        self.unschedulable_reason(entry, host).is_none()
     }
 
     fn admits(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
@@ -126,9 +126,9 @@ impl Planner {
         let mut from = Some((after.cost, after.node));
         loop {
             level = match self.next_in_level(entry, level, from) {
-                Next::Edge(at, host) => return Some((at, host)),
-                Next::End => self.entries[entry as usize].level_after(level)?,
-                Next::Full => {
+                NextEdge::Edge(at, host) => return Some((at, host)),
+                NextEdge::End => self.entries[entry as usize].level_after(level)?,
+                NextEdge::Full => {
                     // All nodes reject, although they were not checked individually.
                     self.spilled.insert(entry);
                     if level >= HARD {
@@ -141,31 +141,31 @@ impl Planner {
         }
     }
 
-    fn next_in_level(&mut self, entry: u32, level: u32, from: Option<(u64, NodeId)>) -> Next {
+    fn next_in_level(&mut self, entry: u32, level: u32, from: Option<(u64, NodeId)>) -> NextEdge {
         if !self.entries[entry as usize].rank.is_built() {
-            let keep = Rank::kept(self.entries[entry as usize].want.count());
+            let keep = NodeRanking::kept(self.entries[entry as usize].want.count());
             self.build_rank(entry, Some(keep));
         }
         let mut position = from.map_or(0, |(cost, node)| {
             self.entries[entry as usize].rank.after(cost, node)
         });
         loop {
-            while let Some(Ranked { cost, node, host }) =
+            while let Some(RankedNode { cost, node, host }) =
                 self.entries[entry as usize].rank.get(position)
             {
                 let at = EdgeKey { level, cost, node };
-                if self.may_ask(entry, host, at) {
-                    return Next::Edge(at, host);
+                if self.is_candidate(entry, host, at) {
+                    return NextEdge::Edge(at, host);
                 }
                 position += 1;
             }
             let rank = &self.entries[entry as usize].rank;
             if rank.is_complete() {
-                return Next::End;
+                return NextEdge::End;
             }
             let last = rank.last().map(|last| (last.cost, last.node)).max(from);
-            if !self.has_room(entry, level, last.map_or(0, |(cost, _)| cost)) {
-                return Next::Full;
+            if !self.has_capacity(entry, level, last.map_or(0, |(cost, _)| cost)) {
+                return NextEdge::Full;
             }
             self.build_rank(entry, None);
             position = last.map_or(0, |(cost, node)| {
@@ -179,14 +179,14 @@ impl Planner {
             let known = &self.hosts[*host as usize];
             (known.id, known.inverse_weight, *host)
         });
-        let rank = Rank::build(&self.entries[entry as usize].key, hosts, keep);
+        let rank = NodeRanking::build(&self.entries[entry as usize].key, hosts, keep);
         self.entries[entry as usize].rank = rank;
     }
 
     /// Whether any node may accept an instance at or after this level and cost. Allows false
     /// positives, and avoids walking all nodes of a full cluster. Memory freed later is offered to
     /// all `spilled` components.
-    fn has_room(&mut self, entry: u32, level: u32, cost: u64) -> bool {
+    fn has_capacity(&mut self, entry: u32, level: u32, cost: u64) -> bool {
         let this = &self.entries[entry as usize];
         let room = |host: &Host| {
             host.allocations
@@ -287,7 +287,7 @@ impl Planner {
             if !self.fits(this, node) {
                 continue;
             }
-            for at in this.refused_at(node) {
+            for at in this.rejected_edges(node) {
                 refused_any = true;
                 let is_behind = behind.is_none_or(|(freed, by)| {
                     (at.level, at.cost, &this.name)
@@ -317,7 +317,7 @@ impl Planner {
             }
             let (cost, node) = (this.key.cost(node.id, node.inverse_weight), node.id);
             if is_new {
-                this.rank.insert(Ranked { cost, node, host });
+                this.rank.insert(RankedNode { cost, node, host });
             }
             let at = EdgeKey {
                 level: 0,
@@ -340,7 +340,7 @@ impl Planner {
             self.spilled.remove(&entry);
         }
         let this = &mut self.entries[entry as usize];
-        this.rank.trim(Rank::kept(this.want.count()));
+        this.rank.trim(NodeRanking::kept(this.want.count()));
     }
 
     /// Whether a node may have rejected an instance. Allows false positives.
@@ -393,7 +393,7 @@ impl Entry {
     }
 
     /// Returns the edges that this node has rejected so far: at most one soft and one hard.
-    fn refused_at(&self, host: &Host) -> impl Iterator<Item = EdgeKey> + use<> {
+    fn rejected_edges(&self, host: &Host) -> impl Iterator<Item = EdgeKey> + use<> {
         let edge = |level| EdgeKey {
             level,
             cost: self.key.cost(host.id, host.inverse_weight),

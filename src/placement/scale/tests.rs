@@ -5,9 +5,9 @@ use crate::base::rng::Rng;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn rule(target: u32, limit: u32) -> Rule {
+fn rule(target: u32, limit: u32) -> ScalingPolicy {
     let number = |n| NonZeroU32::new(n).expect("not zero");
-    Rule {
+    ScalingPolicy {
         target: number(target),
         limit: number(limit),
         min: 0,
@@ -17,18 +17,18 @@ fn rule(target: u32, limit: u32) -> Rule {
 }
 
 /// Drives one component's autoscaler, including its timers.
-struct Owner {
-    rule: Rule,
-    scale: Scale,
+struct AutoscalerHarness {
+    rule: ScalingPolicy,
+    scale: Autoscaler,
     now: Mono,
     changes: u32,
 }
 
-impl Owner {
-    fn new(rule: Rule) -> Self {
+impl AutoscalerHarness {
+    fn new(rule: ScalingPolicy) -> Self {
         Self {
             rule,
-            scale: Scale::resume(&rule, 0, Mono(0)),
+            scale: Autoscaler::resume(&rule, 0, Mono(0)),
             now: Mono(0),
             changes: 0,
         }
@@ -63,8 +63,8 @@ impl Owner {
 }
 
 #[test]
-fn the_first_event_asks_for_an_instance_at_once_and_a_burst_for_all_it_needs_in_a_moment() {
-    let mut owner = Owner::new(rule(7, 10));
+fn first_event_scales_up_immediately_and_a_burst_shortly_after() {
+    let mut owner = AutoscalerHarness::new(rule(7, 10));
     assert_eq!(owner.demand(1), 1);
     assert_eq!(owner.demand(140), 1);
     assert_eq!(owner.hold(140, BURST), 20);
@@ -79,7 +79,7 @@ fn the_first_event_asks_for_an_instance_at_once_and_a_burst_for_all_it_needs_in_
 
 #[test]
 fn a_burst_that_comes_within_tens_of_milliseconds_gets_all_its_instances_in_one_step() {
-    let mut owner = Owner::new(rule(5, 5));
+    let mut owner = AutoscalerHarness::new(rule(5, 5));
     assert_eq!(owner.hold(5, SECOND), 1);
     let part = Duration::from_millis(10);
     for demand in [21, 37, 69] {
@@ -91,10 +91,10 @@ fn a_burst_that_comes_within_tens_of_milliseconds_gets_all_its_instances_in_one_
 }
 
 #[test]
-fn what_the_instances_can_take_is_given_more_room_within_two_seconds_if_it_lasts() {
-    let mut owner = Owner::new(rule(7, 10));
+fn sustained_demand_above_target_scales_up_within_two_seconds() {
+    let mut owner = AutoscalerHarness::new(rule(7, 10));
     assert_eq!(owner.demand(9), 1, "one takes them all, if barely");
-    let mut owner = Owner::new(rule(7, 10));
+    let mut owner = AutoscalerHarness::new(rule(7, 10));
     owner.hold(6, SECOND);
     assert_eq!(owner.demand(9), 1, "one instance takes 10");
     owner.now = owner.now.after(Duration::from_millis(50));
@@ -104,7 +104,7 @@ fn what_the_instances_can_take_is_given_more_room_within_two_seconds_if_it_lasts
 
 #[test]
 fn the_count_falls_after_the_window_and_to_zero_after_a_window_without_an_event() {
-    let mut owner = Owner::new(rule(7, 10));
+    let mut owner = AutoscalerHarness::new(rule(7, 10));
     owner.hold(140, SECOND * 20);
     assert_eq!(owner.hold(14, WINDOW - SECOND), 20);
     assert_eq!(
@@ -127,14 +127,14 @@ fn the_count_falls_after_the_window_and_to_zero_after_a_window_without_an_event(
 
 #[test]
 fn one_event_that_runs_for_hours_keeps_its_instance() {
-    let mut owner = Owner::new(rule(1, 1));
+    let mut owner = AutoscalerHarness::new(rule(1, 1));
     assert_eq!(owner.hold(1, SECOND * 36_000), 1);
     assert_eq!(owner.changes, 1);
 }
 
 #[test]
-fn minimum_and_maximum_are_kept_and_said() {
-    let mut owner = Owner::new(Rule {
+fn minimum_and_maximum_are_enforced_and_reported() {
+    let mut owner = AutoscalerHarness::new(ScalingPolicy {
         min: 2,
         max: 5,
         ..rule(7, 10)
@@ -147,18 +147,18 @@ fn minimum_and_maximum_are_kept_and_said() {
 }
 
 #[test]
-fn the_next_owner_goes_on_from_the_count_of_the_last_one() {
+fn new_owner_resumes_from_the_previous_count() {
     let rule = rule(7, 10);
-    let mut owner = Owner {
-        scale: Scale::resume(&rule, 20, Mono(5)),
+    let mut owner = AutoscalerHarness {
+        scale: Autoscaler::resume(&rule, 20, Mono(5)),
         now: Mono(5),
         rule,
         changes: 0,
     };
     assert_eq!(owner.hold(130, SECOND * 100), 20);
     assert_eq!(owner.changes, 0);
-    let mut owner = Owner {
-        scale: Scale::resume(&rule, 20, Mono(5)),
+    let mut owner = AutoscalerHarness {
+        scale: Autoscaler::resume(&rule, 20, Mono(5)),
         now: Mono(5),
         rule,
         changes: 0,
@@ -170,9 +170,9 @@ fn the_next_owner_goes_on_from_the_count_of_the_last_one() {
 /// A random load with a steady rate, whose events take 100 ms to 300 ms, sampled every 50 ms for
 /// eleven minutes. Returns the lowest and highest count and the number of changes during the last
 /// ten, and the highest demand.
-fn steady(rule: Rule, rate: u64, seed: u64) -> (u32, u32, u32, u32) {
+fn steady(rule: ScalingPolicy, rate: u64, seed: u64) -> (u32, u32, u32, u32) {
     let mut rng = Rng::from_seed(seed);
-    let mut owner = Owner::new(rule);
+    let mut owner = AutoscalerHarness::new(rule);
     let mut ends: Vec<u64> = Vec::new();
     let (mut least, mut most, mut warm, mut highest) = (u32::MAX, 0, 0, 0);
     for step in 0..11 * 60 * 20_u64 {
@@ -193,7 +193,7 @@ fn steady(rule: Rule, rate: u64, seed: u64) -> (u32, u32, u32, u32) {
 }
 
 #[test]
-fn a_steady_load_moves_the_count_hardly_ever() {
+fn steady_load_rarely_changes_the_count() {
     for (target, limit, rate) in [
         (56, 80, 400),
         (56, 80, 2800),
@@ -227,7 +227,7 @@ fn a_count_is_never_above_need_by_more_than_one_or_a_tenth() {
     for seed in 0..200 {
         let mut rng = Rng::from_seed(seed);
         let rule = rule(1 + rng.below(60) as u32, 80);
-        let mut owner = Owner::new(rule);
+        let mut owner = AutoscalerHarness::new(rule);
         let mut past: Vec<(Mono, u32)> = Vec::new();
         for _ in 0..400 {
             owner.now = owner.now.after(Duration::from_millis(rng.below(8000)));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::placement::Presence;
+use crate::placement::NodeLiveness;
 use crate::placement::samples::{self, MIB};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -12,7 +12,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
     schedulers: BTreeMap<NodeId, Scheduler>,
-    definition: Definition,
+    definition: SchedulingSpec,
     wanted: BTreeMap<NodeId, DesiredCount>,
     targets: BTreeMap<NodeId, NodeTarget>,
     events: BTreeMap<NodeId, u32>,
@@ -31,10 +31,10 @@ impl Cluster {
         let schedulers = nodes.keys().map(|id| (*id, Scheduler::new(*id))).collect();
         let number = |n| NonZeroU32::new(n).expect("not zero");
         let window = SECOND * 5;
-        let definition = Definition {
+        let definition = SchedulingSpec {
             is_job: false,
             is_global: false,
-            rule: Rule {
+            rule: ScalingPolicy {
                 target: number(7),
                 limit: number(10),
                 min: 0,
@@ -73,13 +73,13 @@ impl Cluster {
     /// Runs all schedulers until none has an output.
     fn run(&mut self) {
         for _ in 0..50 {
-            let running = |cluster: &Self| -> BTreeMap<NodeId, Running> {
+            let running = |cluster: &Self| -> BTreeMap<NodeId, InstanceCounts> {
                 let of = |(id, target): (&NodeId, &NodeTarget)| {
                     let events = cluster.events.get(id).copied().unwrap_or(0);
                     let (ready, slots) = (target.count, target.count * 10);
                     (
                         *id,
-                        Running {
+                        InstanceCounts {
                             events,
                             permits: slots,
                             ready,
@@ -99,9 +99,9 @@ impl Cluster {
             };
             let mut running = running(self);
             for (id, events) in &self.events {
-                running.entry(*id).or_insert_with(|| Running {
+                running.entry(*id).or_insert_with(|| InstanceCounts {
                     events: *events,
-                    ..Running::default()
+                    ..InstanceCounts::default()
                 });
             }
             let mut quiet = true;
@@ -112,7 +112,7 @@ impl Cluster {
                     .filter(|(by, _)| *by != id)
                     .map(|(by, w)| (*by, *w))
                     .collect();
-                let observed = Observed {
+                let observed = ObservedComponent {
                     definition: Some(self.definition.clone()),
                     running: running.clone(),
                     wanted,
@@ -184,13 +184,13 @@ impl Cluster {
         self.targets.remove(&node);
         self.wanted.remove(&node);
         self.events.remove(&node);
-        self.nodes.get_mut(&node).expect("a node").presence = Presence::Down;
+        self.nodes.get_mut(&node).expect("a node").presence = NodeLiveness::Down;
         self.update_nodes();
     }
 }
 
 #[test]
-fn demand_anywhere_is_summed_up_by_one_node_and_divided_among_all() {
+fn owner_aggregates_demand_and_instances_are_spread() {
     let mut cluster = Cluster::new(5);
     cluster.demand(1, 70);
     cluster.demand(2, 70);
@@ -270,7 +270,7 @@ fn a_count_that_no_new_owner_confirms_is_forgotten_after_a_while() {
         because: ScaleReason::Unused,
     };
     for wanted in [before.map(|node| (node, count)), None] {
-        let observed = Observed {
+        let observed = ObservedComponent {
             definition: Some(cluster.definition.clone()),
             running: BTreeMap::new(),
             wanted: wanted.into_iter().collect(),
@@ -285,7 +285,7 @@ fn a_count_that_no_new_owner_confirms_is_forgotten_after_a_while() {
 }
 
 #[test]
-fn a_count_is_handed_over_to_a_newcomer_that_is_a_better_owner() {
+fn count_is_handed_over_to_a_higher_ranked_joining_node() {
     for newcomer in 10..40 {
         let mut cluster = Cluster::new(3);
         cluster.demand(1, 70);
@@ -338,7 +338,7 @@ fn a_minimum_is_kept_without_demand_and_never_frozen() {
 }
 
 #[test]
-fn what_serves_on_a_cordoned_node_needs_no_other_and_a_draining_one_is_emptied() {
+fn cordoned_node_keeps_instances_and_draining_node_is_emptied() {
     let mut cluster = Cluster::new(3);
     cluster.demand(1, 21);
     let before: BTreeMap<_, _> = cluster
@@ -367,7 +367,7 @@ fn what_serves_on_a_cordoned_node_needs_no_other_and_a_draining_one_is_emptied()
 }
 
 #[test]
-fn what_no_other_node_can_run_stays_on_a_drained_one_until_that_must_be_empty() {
+fn pinned_component_stays_on_a_draining_node_until_full_drain() {
     let mut cluster = Cluster::new(3);
     let labels = [("disk".to_owned(), "ssd".to_owned())];
     let home = NodeId(2);
@@ -404,7 +404,7 @@ fn a_component_that_is_removed_is_wanted_nowhere() {
     let mut cluster = Cluster::new(3);
     cluster.demand(1, 21);
     for (id, scheduler) in &mut cluster.schedulers {
-        scheduler.handle_component(&api(), Observed::default());
+        scheduler.handle_component(&api(), ObservedComponent::default());
         scheduler.settle(cluster.now);
         let outputs: Vec<_> = std::iter::from_fn(|| scheduler.poll_output()).collect();
         assert!(
@@ -427,11 +427,11 @@ fn held(order: RolloutOrder, running: [(u32, u32); 4]) -> Vec<u64> {
         .map(|(id, (ready, current))| {
             (
                 NodeId(id),
-                Running {
+                InstanceCounts {
                     ready,
                     current,
                     permits: ready * 10,
-                    ..Running::default()
+                    ..InstanceCounts::default()
                 },
             )
         })
@@ -440,7 +440,7 @@ fn held(order: RolloutOrder, running: [(u32, u32); 4]) -> Vec<u64> {
         let definition = Some(cluster.definition.clone());
         scheduler.handle_component(
             &api(),
-            Observed {
+            ObservedComponent {
                 definition,
                 running: running.clone(),
                 wanted: BTreeMap::new(),
@@ -489,14 +489,14 @@ fn an_instance_with_open_connections_keeps_its_place_until_they_end() {
     let mut cluster = Cluster::new(4);
     cluster.definition.rule.min = 1;
     let mut counts = |holder: u64, connected: u32| -> Vec<(u64, u32)> {
-        let running = Running {
+        let running = InstanceCounts {
             ready: 1,
             current: 1,
             permits: 10,
             connected,
-            ..Running::default()
+            ..InstanceCounts::default()
         };
-        let observed = Observed {
+        let observed = ObservedComponent {
             definition: Some(cluster.definition.clone()),
             running: [(NodeId(holder), running)].into(),
             wanted: BTreeMap::new(),

@@ -19,11 +19,11 @@ use crate::base::time::Backoff;
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase, with_causes};
-use crate::placement::dispatch::{Dispatch, NotTaken, Scope};
+use crate::placement::dispatch::{Dispatch, DispatchScope, PeerRejection};
 use crate::proxy::admission::Permit;
 use crate::proxy::body::Payload;
-use crate::proxy::deliver::{Attempt, Carrier, Delivery, Outcome};
-use crate::proxy::hop::call::{self, HopRequest, Source};
+use crate::proxy::deliver::{Attempt, Delivery, Outcome, ProtocolSender};
+use crate::proxy::hop::call::{self, HopRequest, ResponsePayload};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream};
 use crate::proxy::tcp::{self, Framed};
@@ -44,18 +44,18 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_se
 
 /// A connection that an instance has accepted.
 #[derive(Debug)]
-pub struct Callee<'a> {
+pub struct UpstreamConnection<'a> {
     forwarder: &'a Forwarder,
-    way: Way,
+    way: TcpUpstream,
 }
 
 #[derive(Debug)]
-enum Way {
+enum TcpUpstream {
     Local(TcpStream, Permit),
     Remote(PeerStream),
 }
 
-impl Callee<'_> {
+impl UpstreamConnection<'_> {
     /// Copies data until both directions close, the instance stops or the node closes the
     /// connection.
     ///
@@ -73,8 +73,8 @@ impl Callee<'_> {
     ) -> io::Result<()> {
         let all = &self.forwarder.tcp;
         match self.way {
-            Way::Remote(peer) => all.run(client, Framed::new(peer), true).await,
-            Way::Local(mut instance, permit) => {
+            TcpUpstream::Remote(peer) => all.run(client, Framed::new(peer), true).await,
+            TcpUpstream::Local(mut instance, permit) => {
                 let registered = self.forwarder.tunnels.endless.tunnel(permit.endpoint());
                 tcp::set_reset(&instance, true);
                 let copied = all.run(client, &mut instance, is_from_peer);
@@ -96,15 +96,15 @@ impl Forwarder {
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
-    ) -> Result<Callee<'_>, Failure> {
+    ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
-        if component.orders.is_stopped {
+        if component.overrides.is_stopped {
             return Err(Failure::Stopped(component.name.clone()));
         }
         let (dispatch, limit) = (Dispatch::call(component), component.request_timeout);
         match self.deliver_connection(live, port, dispatch, limit).await? {
-            Outcome::Answered(way) => Ok(self.callee(way)),
-            Outcome::Elsewhere(_) => unreachable!("no instance is outside of the cluster"),
+            Outcome::Responded(way) => Ok(self.callee(way)),
+            Outcome::Redirect(_) => unreachable!("no instance is outside of the cluster"),
         }
     }
 
@@ -115,18 +115,18 @@ impl Forwarder {
         live: Result<(Arc<Component>, Arc<EndpointSet>), Failure>,
         head: &RequestHead,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
-    ) -> Option<Accepted> {
+    ) -> Option<AcceptedConnection> {
         let connected = async {
-            let dispatch = Dispatch::new(Scope::Node, None);
+            let dispatch = Dispatch::new(DispatchScope::Node, None);
             (self.deliver_connection(&live?, head.port, dispatch, head.remaining)).await
         };
         let (instance, permit) = match connected.await {
-            Ok(Outcome::Answered(Way::Local(instance, permit))) => (instance, permit),
-            Ok(Outcome::Answered(Way::Remote(_))) => {
+            Ok(Outcome::Responded(TcpUpstream::Local(instance, permit))) => (instance, permit),
+            Ok(Outcome::Responded(TcpUpstream::Remote(_))) => {
                 unreachable!("a connection that a peer forwarded is not forwarded again")
             }
-            Ok(Outcome::Elsewhere(guard)) => return self.refuse(Ok(guard), send).await,
-            Err(failure) => return self.refuse(Err(failure), send).await,
+            Ok(Outcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
+            Err(failure) => return self.reject(Err(failure), send).await,
         };
         let response = ResponseHead {
             status: StatusCode::SWITCHING_PROTOCOLS,
@@ -140,23 +140,23 @@ impl Forwarder {
                 instance: permit.endpoint().instance.clone(),
             },
         };
-        let mut buf = BytesMut::with_capacity(hop::ROOM);
+        let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
         response.put(&mut buf);
         call::write(send, &mut buf, false).await.ok()?;
-        Some(Accepted(Way::Local(instance, permit)))
+        Some(AcceptedConnection(TcpUpstream::Local(instance, permit)))
     }
 
     /// Proxies bytes between a peer and the instance that accepted its connection.
-    pub async fn join_peer(&self, accepted: Accepted, peer: PeerStream) {
+    pub async fn join_peer(&self, accepted: AcceptedConnection, peer: PeerStream) {
         let peer = Framed::new(peer);
         if let Err(error) = self.callee(accepted.0).join_from(peer, true).await {
             tracing::debug!(%error, "a connection of another node broke");
         }
     }
 
-    fn callee(&self, way: Way) -> Callee<'_> {
+    fn callee(&self, way: TcpUpstream) -> UpstreamConnection<'_> {
         let forwarder = self;
-        Callee { forwarder, way }
+        UpstreamConnection { forwarder, way }
     }
 
     async fn deliver_connection(
@@ -165,16 +165,16 @@ impl Forwarder {
         port: Option<u16>,
         mut dispatch: Dispatch,
         limit: Duration,
-    ) -> Result<Outcome<Way>, Failure> {
+    ) -> Result<Outcome<TcpUpstream>, Failure> {
         if live.0.kind != Kind::Service {
             let reason = "only a service accepts connections, and this component is none";
             return Err(not_accepted(&live.0, reason.to_owned()));
         }
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         (delivery.held, delivery.is_connection) = (WAITING_MEMORY, true);
-        delivery.turn = Some(self.tcp.turn(&live.0.name));
+        delivery.turn = Some(self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
-        let carrier = &mut TcpCarrier { forwarder, port };
+        let carrier = &mut TcpSender { forwarder, port };
         // Boxed so that an open connection does not retain the memory of the delivery future.
         Box::pin(delivery.run(carrier, &mut dispatch, ())).await
     }
@@ -182,7 +182,7 @@ impl Forwarder {
 
 /// A peer's forwarded connection, accepted by a local instance.
 #[derive(Debug)]
-pub struct Accepted(Way);
+pub struct AcceptedConnection(TcpUpstream);
 
 fn not_accepted(component: &Component, reason: String) -> Failure {
     Failure::Upstream {
@@ -192,14 +192,14 @@ fn not_accepted(component: &Component, reason: String) -> Failure {
     }
 }
 
-struct TcpCarrier<'a> {
+struct TcpSender<'a> {
     forwarder: &'a Forwarder,
     port: Option<u16>,
 }
 
-impl Carrier for TcpCarrier<'_> {
+impl ProtocolSender for TcpSender<'_> {
     type Event = ();
-    type Answer = Way;
+    type Answer = TcpUpstream;
 
     async fn try_instance(
         &mut self,
@@ -214,7 +214,7 @@ impl Carrier for TcpCarrier<'_> {
         let reason = match dial(to, CONNECT_TIMEOUT.min(delivery.remaining())).await {
             Ok(instance) => {
                 tcp::keep_alive(&instance);
-                return Ok(Attempt::Answered(Way::Local(instance, permit)));
+                return Ok(Attempt::Responded(TcpUpstream::Local(instance, permit)));
             }
             Err(error) => with_causes(&error),
         };
@@ -229,10 +229,10 @@ impl Carrier for TcpCarrier<'_> {
         drop(permit);
         let failures = u32::try_from(delivery.failed.len()).unwrap_or(u32::MAX);
         tokio::time::sleep(RETRY.pause(failures, admission.random())).await;
-        Ok(Attempt::Refused(()))
+        Ok(Attempt::Rejected(()))
     }
 
-    async fn ask_peer(
+    async fn try_peer(
         &mut self,
         delivery: &mut Delivery<'_>,
         node: NodeId,
@@ -253,22 +253,22 @@ impl Carrier for TcpCarrier<'_> {
             may_repeat: true,
         };
         let (reason, why) = match hop.send(Request::new(Payload::default())).await {
-            call::Outcome::Answer(_, Source::Switched(peer)) => {
-                return Ok(Attempt::Answered(Way::Remote(peer)));
+            call::Outcome::Answer(_, ResponsePayload::Switched(peer)) => {
+                return Ok(Attempt::Responded(TcpUpstream::Remote(peer)));
             }
-            call::Outcome::Answer(_, Source::Body(_)) => {
+            call::Outcome::Answer(_, ResponsePayload::Body(_)) => {
                 let reason = "its node has answered a connection with a response";
                 return Err(not_accepted(delivery.component, reason.to_owned()));
             }
             call::Outcome::Failed(full @ Failure::QueueFull { .. }) => {
-                (full.to_string(), NotTaken::Refused)
+                (full.to_string(), PeerRejection::Rejected)
             }
             call::Outcome::Failed(failure) => return Err(failure),
             call::Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Queue)),
             call::Outcome::Back { reason, why, .. } => (reason, why),
-            call::Outcome::Lost(reason) => (reason, NotTaken::Unreachable),
+            call::Outcome::Lost(reason) => (reason, PeerRejection::Unreachable),
         };
         delivery.not_taken = Some(reason);
-        Ok(Attempt::NotTaken((), why))
+        Ok(Attempt::NotAccepted((), why))
     }
 }

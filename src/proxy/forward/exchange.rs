@@ -9,14 +9,14 @@ use std::time::Duration;
 use http::{Request, Response};
 use hyper::body::Incoming;
 
-use super::sender::HttpCarrier;
+use super::sender::HttpSender;
 use crate::model::Component;
 use crate::model::failure::with_causes;
 use crate::proxy::admission::{Admission, Permit};
-use crate::proxy::body::{Payload, Progress};
+use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;
-use crate::proxy::upstream::{ConnectError, Destination, Link, Upstream};
+use crate::proxy::upstream::{BodyConnection, ConnectError, Destination, Upstream};
 
 /// Response delay on a new connection that suggests a serial server, such as Python's `HTTPServer`,
 /// waiting for another connection to close.
@@ -24,25 +24,25 @@ const STALL: Duration = Duration::from_millis(100);
 
 /// Connect timeout for an instance above its concurrency limit. It may be slow to accept, and the
 /// kernel retransmits the SYN after 1, 3, 7, 15 and 31 s.
-const CROWDED: Duration = Duration::from_secs(60);
+const OVERLOAD_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Minimum idle time from which a close is attributed to the instance's idle timeout. Earlier
 /// closes indicate a restart or a per-connection request limit.
 const IDLE_MIN: Duration = Duration::from_millis(200);
 
-impl HttpCarrier<'_> {
+impl HttpSender<'_> {
     /// Returns the head of the response, and the connection that delivers its body.
     pub(super) async fn exchange(
         &mut self,
         component: &Component,
         permit: &Permit,
         request: Request<Payload>,
-    ) -> Result<(Response<Incoming>, Link), AttemptError> {
+    ) -> Result<(Response<Incoming>, BodyConnection), AttemptError> {
         if self.is_grpc {
             return self.over_http2(permit, request).await;
         }
         let limit = if permit.endpoint().in_flight() > component.concurrency.get() {
-            CROWDED
+            OVERLOAD_CONNECT_TIMEOUT
         } else {
             self.forwarder.options.connect_timeout
         };
@@ -59,7 +59,7 @@ impl HttpCarrier<'_> {
         permit: &Permit,
         mut request: Request<Payload>,
         limit: Duration,
-    ) -> Result<(Response<Incoming>, Link), AttemptError> {
+    ) -> Result<(Response<Incoming>, BodyConnection), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
         let pool = self.forwarder.pool.instance(instance, self.port);
@@ -108,7 +108,10 @@ impl HttpCarrier<'_> {
                     if let Some(rest) = headers::keep_alive(response.headers()) {
                         pool.closes_after(rest);
                     }
-                    let early = self.progress.as_deref().is_some_and(Progress::is_running);
+                    let early = self
+                        .progress
+                        .as_deref()
+                        .is_some_and(UploadProgress::is_running);
                     return Ok((response, upstream.into_link(pool, early)));
                 }
                 Err(error) => error,
@@ -147,7 +150,7 @@ impl HttpCarrier<'_> {
         &mut self,
         permit: &Permit,
         request: Request<Payload>,
-    ) -> Result<(Response<Incoming>, Link), AttemptError> {
+    ) -> Result<(Response<Incoming>, BodyConnection), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let pool = self
             .forwarder
@@ -166,7 +169,7 @@ impl HttpCarrier<'_> {
             Ok(response) => {
                 self.connect = connected.since(started);
                 self.first_byte = admission.now().since(connected);
-                Ok((response, Link::Stream))
+                Ok((response, BodyConnection::Stream))
             }
             Err(mut error) => {
                 let reason = format!(

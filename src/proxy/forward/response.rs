@@ -14,14 +14,14 @@ use crate::model::failure::Failure;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::Body;
 use crate::proxy::headers;
-use crate::proxy::hop::call::Source as Rest;
+use crate::proxy::hop::call::ResponsePayload as BodySource;
 use crate::proxy::hop::wire::ResponseHead;
-use crate::proxy::upstream::Link;
+use crate::proxy::upstream::BodyConnection;
 
 /// A response from an instance on this node.
 pub(super) struct LocalResponse {
     pub(super) response: Response<Incoming>,
-    pub(super) link: Link,
+    pub(super) link: BodyConnection,
     pub(super) permit: Permit,
     /// Whether this is an event stream, which the client reopens when it ends.
     pub(super) is_events: bool,
@@ -29,13 +29,13 @@ pub(super) struct LocalResponse {
 }
 
 /// An upstream response, before conversion for the client.
-pub(super) enum Delivered {
+pub(super) enum UpstreamResponse {
     Local(LocalResponse),
     /// A response from a peer.
-    Remote(ResponseHead, Rest),
+    Remote(ResponseHead, BodySource),
 }
 
-impl Delivered {
+impl UpstreamResponse {
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::Local(local) => local.response.status(),
@@ -56,7 +56,7 @@ impl Forwarder {
     pub(super) fn peer_response(
         &self,
         head: ResponseHead,
-        rest: Rest,
+        rest: BodySource,
         upgrade: Option<OnUpgrade>,
         request_id: HeaderValue,
     ) -> Result<(Response<Body>, Timing), Failure> {
@@ -68,17 +68,23 @@ impl Forwarder {
         } = head;
         let (mut parts, ()) = Response::new(()).into_parts();
         (parts.status, parts.headers) = (status, headers);
-        headers::to_client(&mut parts, request_id, matches!(rest, Rest::Switched(_)));
+        headers::to_client(
+            &mut parts,
+            request_id,
+            matches!(rest, BodySource::Switched(_)),
+        );
         let body = match (rest, upgrade) {
-            (Rest::Body(inflow), _) => Body::from_peer(inflow),
-            (Rest::Switched(stream), Some(client)) => {
+            (BodySource::Body(inflow), _) => Body::from_peer(inflow),
+            (BodySource::Switched(stream), Some(client)) => {
                 let tunnels = Arc::clone(&self.tunnels);
                 telemetry::spawn("tunnel", async move {
                     tunnels.run_hop(client, stream, None).await
                 });
                 Body::empty()
             }
-            (Rest::Switched(_), None) => return Err(switched_unasked(timing.instance.component())),
+            (BodySource::Switched(_), None) => {
+                return Err(unsolicited_upgrade(timing.instance.component()));
+            }
         };
         Ok((Response::from_parts(parts, body), timing))
     }
@@ -111,13 +117,19 @@ impl Forwarder {
                 Body::empty()
             }
             (Some(_), None) => {
-                return Err(switched_unasked(permit.endpoint().instance.component()));
+                return Err(unsolicited_upgrade(permit.endpoint().instance.component()));
             }
         };
         Ok((Response::from_parts(parts, body), timing))
     }
 
-    pub(super) fn body(&self, body: Incoming, link: Link, permit: Permit, is_events: bool) -> Body {
+    pub(super) fn body(
+        &self,
+        body: Incoming,
+        link: BodyConnection,
+        permit: Permit,
+        is_events: bool,
+    ) -> Body {
         if !is_events {
             return Body::streamed(body, link, permit);
         }
@@ -126,7 +138,7 @@ impl Forwarder {
     }
 }
 
-fn switched_unasked(component: ComponentName) -> Failure {
+fn unsolicited_upgrade(component: ComponentName) -> Failure {
     Failure::Upstream {
         component,
         sent: true,

@@ -10,33 +10,33 @@ use http::{Method, Request, StatusCode, Version};
 use tokio::io::AsyncWrite;
 use tokio::time::error::Elapsed;
 
-use super::response::{Delivered, LocalResponse};
-use super::{Forwarder, Timing, trial};
+use super::response::{LocalResponse, UpstreamResponse};
+use super::{Forwarder, Timing, standby};
 use crate::activation::endpoints::{Endpoint, EndpointSet};
-use crate::base::connections::Client;
+use crate::base::connections::ClientKey;
 use crate::base::id::{InstanceId, NodeId};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
-use crate::observe::metrics::Class;
+use crate::observe::metrics::StatusClass;
 use crate::placement::dispatch::Dispatch;
 use crate::proxy::admission::Permit;
-use crate::proxy::body::{Payload, Progress};
-use crate::proxy::deliver::{Attempt, Carrier, Delivery};
+use crate::proxy::body::{Payload, UploadProgress};
+use crate::proxy::deliver::{Attempt, Delivery, ProtocolSender};
 use crate::proxy::headers;
 use crate::proxy::hop::call::{HopRequest, Outcome};
 use crate::proxy::hop::serve::request_body;
-use crate::proxy::retry::{AttemptError, Retries};
+use crate::proxy::retry::{AttemptError, RetryBudget};
 
 /// Bytes of memory that a request uses while it waits for a permit: hyper's first read buffer (8
 /// KiB) and the parsed head.
 const REQUEST_MEMORY: u64 = 12 * 1024;
 
 /// Interval at which a slow request checks whether its instance has been abandoned.
-const LOOK: Duration = Duration::from_secs(1);
+const ABANDON_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-request HTTP state shared across attempts, including the retry budget.
-pub(super) struct HttpCarrier<'a> {
+pub(super) struct HttpSender<'a> {
     pub(super) forwarder: &'a Forwarder,
     /// The port of the instances; `None` for their main port.
     pub(super) port: Option<u16>,
@@ -45,8 +45,8 @@ pub(super) struct HttpCarrier<'a> {
     pub(super) is_upgrade: bool,
     /// Browsers open event streams with GET, and reopen them when they end.
     is_get: bool,
-    pub(super) progress: Option<Arc<Progress>>,
-    pub(super) retries: Retries,
+    pub(super) progress: Option<Arc<UploadProgress>>,
+    pub(super) retries: RetryBudget,
     /// Stream to the forwarding peer, until the body has been requested from it.
     pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
     /// As in [`Timing`].
@@ -63,7 +63,7 @@ impl Forwarder {
         limit: Duration,
         request: &Request<Payload>,
         dispatch: &Dispatch,
-    ) -> (Delivery<'a>, HttpCarrier<'a>) {
+    ) -> (Delivery<'a>, HttpSender<'a>) {
         let kind = live.0.kind;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = REQUEST_MEMORY + request.body().held();
@@ -71,19 +71,19 @@ impl Forwarder {
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
         delivery.client = dispatch.instance().map(|_| {
             let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
-            Client::from(proxies.client_behind(unknown, request.headers())).address()
+            ClientKey::from(proxies.client_behind(unknown, request.headers())).address()
         });
         // An SSE request needs a permit until its response identifies it as an event stream.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
-        let carrier = HttpCarrier {
+        let carrier = HttpSender {
             forwarder: self,
             port,
             is_grpc: request.version() == Version::HTTP_2,
             is_upgrade: request.headers().contains_key(http::header::UPGRADE),
             is_get: request.method() == Method::GET,
             progress: request.body().progress(),
-            retries: Retries::new(self.options.tries, kind, request),
+            retries: RetryBudget::new(self.options.tries, kind, request),
             body_owner: None,
             connect: Duration::ZERO,
             first_byte: Duration::ZERO,
@@ -92,7 +92,7 @@ impl Forwarder {
     }
 }
 
-impl HttpCarrier<'_> {
+impl HttpSender<'_> {
     /// Returns the latency of the response just received.
     pub(super) fn took(&self, delivery: &Delivery<'_>) -> Duration {
         delivery.waited + self.connect + self.first_byte
@@ -110,9 +110,9 @@ impl HttpCarrier<'_> {
     }
 }
 
-impl Carrier for HttpCarrier<'_> {
+impl ProtocolSender for HttpSender<'_> {
     type Event = Request<Payload>;
-    type Answer = Delivered;
+    type Answer = UpstreamResponse;
 
     async fn try_instance(
         &mut self,
@@ -133,49 +133,55 @@ impl Carrier for HttpCarrier<'_> {
             permit.endpoint().take();
         }
         let limit = remaining.saturating_add(component.kind.end_grace());
-        let may_repeat = self.retries.may_repeat();
+        let may_repeat = self.retries.is_replayable();
         let is_event = request.headers().contains_key(headers::EVENT);
-        let is_visit = component.kind == Kind::Service && !is_event;
-        let sender = trial::sender(request.headers(), is_event, || {
+        let is_client_request = component.kind == Kind::Service && !is_event;
+        let sender = standby::sender(request.headers(), is_event, || {
             self.forwarder.admission.random()
         });
         let exchange = self.exchange(component, &permit, request);
-        let answered = answer(permit.endpoint(), exchange, limit, may_repeat).await;
+        let answered = await_response(permit.endpoint(), exchange, limit, may_repeat).await;
         let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
         // A service keeps running briefly after an operator terminates it, and its client requests
         // may be retried on another instance.
         let is_cut_off = match component.kind {
-            Kind::Service => !is_visit && matches!(answered, Ok(Err(AttemptError::Lost(_)))),
+            Kind::Service => {
+                !is_client_request && matches!(answered, Ok(Err(AttemptError::Lost(_))))
+            }
             Kind::Job | Kind::Function | Kind::Worker => !is_good,
         };
         if is_cut_off && permit.endpoint().is_ended() {
             return Err(Failure::Ended(component.name.clone()));
         }
         let meter = &permit.endpoint().meter;
-        if is_visit {
-            meter.note_visitor();
+        if is_client_request {
+            meter.record_client_traffic();
         }
         let has_failed = match &answered {
             Ok(Ok((response, _))) => {
-                meter.count(Class::of(response.status().as_u16()), self.took(delivery));
+                meter.count(
+                    StatusClass::of(response.status().as_u16()),
+                    self.took(delivery),
+                );
                 Some(response.status().is_server_error())
             }
             // An incomplete request body is not an instance failure.
             _ if self.progress.as_deref().is_some_and(|body| !body.is_done()) => None,
             Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
-            Ok(Err(AttemptError::Unsent(..) | AttemptError::GivenUp)) => None,
+            Ok(Err(AttemptError::Unsent(..) | AttemptError::Unhealthy)) => None,
         };
         match sender.zip(has_failed) {
-            Some((_, false)) => meter.tally_good(),
+            Some((_, false)) => meter.tally_success(),
             Some((sender, true)) => {
                 meter.tally_failure(sender);
                 // Boxed, or it would enlarge the future of every request.
-                if is_visit && let Some(better) = Box::pin(self.ask_standby(delivery, meter)).await
+                if is_client_request
+                    && let Some(better) = Box::pin(self.retry_on_standby(delivery, meter)).await
                 {
                     if !matches!(answered, Ok(Ok(_))) {
-                        meter.count(Class::Unanswered, self.took(delivery));
+                        meter.count(StatusClass::Unanswered, self.took(delivery));
                     }
-                    return Ok(Attempt::Answered(Delivered::Local(better)));
+                    return Ok(Attempt::Responded(UpstreamResponse::Local(better)));
                 }
             }
             None => {}
@@ -188,13 +194,13 @@ impl Carrier for HttpCarrier<'_> {
             Ok(Ok(answered)) => answered,
             Ok(Err(error)) => {
                 if let AttemptError::Unsent(..) = error {
-                    permit.endpoint().give_back();
+                    permit.endpoint().release_claim();
                 }
                 let request = self.retries.next(&component.name, error)?;
                 return Ok(if self.retries.is_sent() {
                     Attempt::Failed(request)
                 } else {
-                    Attempt::Refused(request)
+                    Attempt::Rejected(request)
                 });
             }
             Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
@@ -204,7 +210,7 @@ impl Carrier for HttpCarrier<'_> {
         if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             _ = permit.become_connection(component.connections.get());
         }
-        Ok(Attempt::Answered(Delivered::Local(LocalResponse {
+        Ok(Attempt::Responded(UpstreamResponse::Local(LocalResponse {
             is_events,
             response,
             link,
@@ -213,7 +219,7 @@ impl Carrier for HttpCarrier<'_> {
         })))
     }
 
-    async fn ask_peer(
+    async fn try_peer(
         &mut self,
         delivery: &mut Delivery<'_>,
         node: NodeId,
@@ -232,7 +238,7 @@ impl Carrier for HttpCarrier<'_> {
             end_grace: delivery.component.kind.end_grace(),
             is_grpc: self.is_grpc,
             is_upgrade: self.is_upgrade,
-            may_repeat: self.retries.may_repeat(),
+            may_repeat: self.retries.is_replayable(),
         };
         let outstanding = self.forwarder.admission.begin_hop(component, node);
         Ok(match hop.send(request).await {
@@ -240,7 +246,7 @@ impl Carrier for HttpCarrier<'_> {
                 if let Some(outstanding) = outstanding {
                     outstanding.complete(head.load);
                 }
-                Attempt::Answered(Delivered::Remote(head, rest))
+                Attempt::Responded(UpstreamResponse::Remote(head, rest))
             }
             Outcome::Failed(failure) => return Err(failure),
             Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Handler)),
@@ -251,7 +257,7 @@ impl Carrier for HttpCarrier<'_> {
             } => {
                 tracing::debug!(%node, %component, reason, "a peer does not take a request");
                 delivery.not_taken = Some(reason);
-                Attempt::NotTaken(*request, why)
+                Attempt::NotAccepted(*request, why)
             }
             Outcome::Lost(reason) => Attempt::Failed(self.retries.next_node(component, &reason)?),
         })
@@ -260,18 +266,18 @@ impl Carrier for HttpCarrier<'_> {
 
 /// Waits up to `limit` for an instance's response. A retryable request stops waiting once the
 /// instance is abandoned.
-async fn answer<T>(
+async fn await_response<T>(
     endpoint: &Endpoint,
     exchange: impl Future<Output = Result<T, AttemptError>>,
     limit: Duration,
     may_repeat: bool,
 ) -> Result<Result<T, AttemptError>, Elapsed> {
     let (mut exchange, mut left) = (pin!(exchange), limit);
-    while may_repeat && left > LOOK {
-        match tokio::time::timeout(LOOK, exchange.as_mut()).await {
+    while may_repeat && left > ABANDON_POLL_INTERVAL {
+        match tokio::time::timeout(ABANDON_POLL_INTERVAL, exchange.as_mut()).await {
             Ok(answered) => return Ok(answered),
-            Err(_) if endpoint.is_given_up() => return Ok(Err(AttemptError::GivenUp)),
-            Err(_) => left -= LOOK,
+            Err(_) if endpoint.is_given_up() => return Ok(Err(AttemptError::Unhealthy)),
+            Err(_) => left -= ABANDON_POLL_INTERVAL,
         }
     }
     tokio::time::timeout(left, exchange).await

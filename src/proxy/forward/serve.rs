@@ -9,30 +9,30 @@ use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use tokio::io::AsyncWrite;
 
-use super::response::{Delivered, LocalResponse};
-use super::{Accepted, Forwarder};
+use super::response::{LocalResponse, UpstreamResponse};
+use super::{AcceptedConnection, Forwarder};
 use crate::activation::endpoints::EndpointSet;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::model::Component;
 use crate::model::failure::Failure;
-use crate::placement::dispatch::{Dispatch, Scope};
+use crate::placement::dispatch::{Dispatch, DispatchScope};
 use crate::proxy::admission::{ForwardGuard, Permit};
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::Outcome;
-use crate::proxy::hop::serve::{BodyReader, First};
+use crate::proxy::hop::serve::{BodyReader, FirstFrame};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
-use crate::proxy::hop::{self, PeerStream, Question};
-use crate::proxy::upstream::Link;
+use crate::proxy::hop::{self, IncomingRpc, PeerStream};
+use crate::proxy::upstream::BodyConnection;
 
 /// A peer stream that the caller must continue to handle. Unlike requests, these are not awaited at
 /// shutdown.
 #[derive(Debug)]
-pub enum Unfinished<A> {
+pub enum StreamHandoff<A> {
     /// The stream carries an RPC instead of a forwarded request.
-    Question(Question<A>),
+    Rpc(IncomingRpc<A>),
     /// A TCP connection, for [`Forwarder::join_peer`].
-    Connection(Accepted, PeerStream),
+    Connection(AcceptedConnection, PeerStream),
 }
 
 impl Forwarder {
@@ -44,17 +44,17 @@ impl Forwarder {
         find: F,
         stream: PeerStream,
         abandoned: A,
-    ) -> Option<Unfinished<A>>
+    ) -> Option<StreamHandoff<A>>
     where
         F: FnOnce(&ComponentName) -> Option<(Arc<Component>, Arc<EndpointSet>)>,
         A: Future<Output = ()>,
     {
         let mut send = stream.send;
         let (head, frames) = match hop::serve::read_first(stream.receive).await {
-            Ok(First::Request(head, frames)) => (head, frames),
-            Ok(First::Question(bytes, frames)) => {
+            Ok(FirstFrame::Request(head, frames)) => (head, frames),
+            Ok(FirstFrame::Rpc(bytes, frames)) => {
                 let receive = hop::serve::into_raw(frames);
-                return Some(Unfinished::Question(Question {
+                return Some(StreamHandoff::Rpc(IncomingRpc {
                     bytes,
                     stream: PeerStream { send, receive },
                     abandoned,
@@ -77,7 +77,7 @@ impl Forwarder {
                 () = abandoned => return None,
             };
             let receive = hop::serve::into_raw(frames);
-            return Some(Unfinished::Connection(
+            return Some(StreamHandoff::Connection(
                 accepted,
                 PeerStream { send, receive },
             ));
@@ -108,13 +108,13 @@ impl Forwarder {
         head: RequestHead,
         payload: Payload,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
-    ) -> Option<(OnUpgrade, Permit, Link)> {
-        let mut buf = BytesMut::with_capacity(hop::ROOM);
+    ) -> Option<(OnUpgrade, Permit, BodyConnection)> {
+        let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
         let served = match &live {
             Err(failure) => Err(failure.clone()),
             Ok(live) => {
                 let (port, limit, has_body) = (head.port, head.remaining, head.has_body);
-                let dispatch = &mut Dispatch::new(Scope::Node, head.instance.clone());
+                let dispatch = &mut Dispatch::new(DispatchScope::Node, head.instance.clone());
                 let request = head.into_request(payload);
                 let (mut delivery, mut carrier) =
                     self.prepare(live, port, limit, &request, dispatch);
@@ -124,7 +124,7 @@ impl Forwarder {
         };
         // A failed write needs no handling here: the peer notices that the response is missing.
         let _ = match served {
-            Ok(Outcome::Answered(Delivered::Local(local))) => {
+            Ok(Outcome::Responded(UpstreamResponse::Local(local))) => {
                 let LocalResponse {
                     mut response,
                     link,
@@ -150,17 +150,17 @@ impl Forwarder {
                 let mut body = self.body(body, link, permit, is_events);
                 hop::call::send_rest(&mut body, send, &mut buf).await
             }
-            Ok(Outcome::Answered(Delivered::Remote(..))) => {
+            Ok(Outcome::Responded(UpstreamResponse::Remote(..))) => {
                 unreachable!("a request that a peer forwarded is not forwarded again")
             }
-            Ok(Outcome::Elsewhere(guard)) => return self.refuse(Ok(guard), send).await,
-            Err(failure) => return self.refuse(Err(failure), send).await,
+            Ok(Outcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
+            Err(failure) => return self.reject(Err(failure), send).await,
         };
         None
     }
 
     /// Sends a peer a redirect or a failure for its event. Always returns `None`.
-    pub(super) async fn refuse<T>(
+    pub(super) async fn reject<T>(
         &self,
         why: Result<Option<ForwardGuard>, Failure>,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,

@@ -11,14 +11,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::codec::FramedRead;
 use tokio_util::sync::DropGuard;
 
-use super::wire::{self, Frames};
+use super::wire::{self, FrameDecoder};
 use crate::proxy::body::BodyError;
 
 /// The frames that the peer sends.
-pub(crate) type Receiver = FramedRead<Box<dyn AsyncRead + Send + Unpin>, Frames>;
+pub(crate) type Receiver = FramedRead<Box<dyn AsyncRead + Send + Unpin>, FrameDecoder>;
 
 /// The sending half of the stream while the response is read.
-pub(crate) enum Hold {
+pub(crate) enum SendHalfGuard {
     /// The idle send half, used again only after a protocol upgrade.
     Half(Box<dyn AsyncWrite + Send + Unpin>),
     /// A task is sending the request body, until the response is dropped.
@@ -28,7 +28,7 @@ pub(crate) enum Hold {
 pub(crate) struct PeerBody {
     frames: Receiver,
     is_over: bool,
-    _hold: Hold,
+    _hold: SendHalfGuard,
 }
 
 impl fmt::Debug for PeerBody {
@@ -40,7 +40,7 @@ impl fmt::Debug for PeerBody {
 }
 
 impl PeerBody {
-    pub(crate) fn new(frames: Receiver, hold: Hold) -> Self {
+    pub(crate) fn new(frames: Receiver, hold: SendHalfGuard) -> Self {
         Self {
             frames,
             is_over: false,
@@ -73,7 +73,7 @@ impl PeerBody {
                     | wire::Frame::Head(_)
                     | wire::Frame::Go
                     | wire::Frame::Elsewhere
-                    | wire::Frame::Question(_),
+                    | wire::Frame::RpcRequest(_),
                 )
                 | Err(_),
             )

@@ -14,13 +14,13 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::codec::FramedRead;
 use tokio_util::sync::CancellationToken;
 
-use super::body::{Hold, PeerBody, Receiver};
-use super::wire::{self, Frame, Frames, RequestHead, ResponseHead, WireError};
-use super::{PeerStream, Peers, ROOM, Silence};
+use super::body::{PeerBody, Receiver, SendHalfGuard};
+use super::wire::{self, Frame, FrameDecoder, RequestHead, ResponseHead, WireError};
+use super::{HEAD_BUFFER_CAPACITY, PeerStallWatch, PeerStream, PeerStreamOpener};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::telemetry;
 use crate::model::failure::Failure;
-use crate::placement::dispatch::{NotTaken, may_go_elsewhere};
+use crate::placement::dispatch::{PeerRejection, is_retryable_elsewhere};
 use crate::proxy::body::Payload;
 
 /// Grace period after the deadline for the peer's own timeout error, which says whether an instance
@@ -28,17 +28,17 @@ use crate::proxy::body::Payload;
 const GRACE: Duration = Duration::from_millis(500);
 
 /// Write coalescing threshold in bytes: a typical read plus a frame header.
-const GATHER: usize = 16 * 1024;
+const WRITE_BATCH_BYTES: usize = 16 * 1024;
 
 /// The result of a hop.
 pub(crate) enum Outcome {
     /// The head of the response and the source of its body.
-    Answer(ResponseHead, Source),
+    Answer(ResponseHead, ResponsePayload),
     /// The request was not handed to any instance; it is returned here with the reason.
     Back {
         request: Box<Request<Payload>>,
         reason: String,
-        why: NotTaken,
+        why: PeerRejection,
     },
     /// The request may have reached an instance, but no response will arrive.
     Lost(String),
@@ -49,7 +49,7 @@ pub(crate) enum Outcome {
 }
 
 /// The part of a response that follows the head.
-pub(crate) enum Source {
+pub(crate) enum ResponsePayload {
     Body(Box<PeerBody>),
     /// The connection was upgraded to a raw bidirectional stream.
     Switched(PeerStream),
@@ -57,7 +57,7 @@ pub(crate) enum Source {
 
 /// A request to be forwarded to a peer.
 pub(crate) struct HopRequest<'a> {
-    pub(crate) peers: &'a dyn Peers,
+    pub(crate) peers: &'a dyn PeerStreamOpener,
     pub(crate) node: NodeId,
     pub(crate) component: &'a ComponentName,
     /// The sticky instance. If it is gone, the peer sends the request back.
@@ -89,7 +89,7 @@ impl HopRequest<'_> {
                 return Outcome::Back {
                     request: Box::new(request),
                     reason: error.to_string(),
-                    why: NotTaken::Unreachable,
+                    why: PeerRejection::Unreachable,
                 };
             }
         };
@@ -119,7 +119,7 @@ impl HopRequest<'_> {
             has_body: !payload.is_end_stream(),
         };
         let PeerStream { mut send, receive } = stream;
-        let mut buf = BytesMut::with_capacity(ROOM);
+        let mut buf = BytesMut::with_capacity(HEAD_BUFFER_CAPACITY);
         head.put(&mut buf);
         // Nothing follows: close the stream together with the head, to save a packet.
         let is_all = !head.has_body && !head.is_upgrade;
@@ -127,13 +127,13 @@ impl HopRequest<'_> {
             let reason = format!("the stream to the other node broke: {error}");
             // Without a body the head is the whole request, and it may have arrived.
             return if head.has_body {
-                back(head, payload, reason, NotTaken::Unreachable)
+                back(head, payload, reason, PeerRejection::Unreachable)
             } else {
                 Outcome::Lost(reason)
             };
         }
-        let mut frames = FramedRead::with_capacity(receive, Frames, ROOM);
-        let (mut payload, mut hold) = (Some(payload), Hold::Half(send));
+        let mut frames = FramedRead::with_capacity(receive, FrameDecoder, HEAD_BUFFER_CAPACITY);
+        let (mut payload, mut hold) = (Some(payload), SendHalfGuard::Half(send));
         loop {
             // A dead peer may appear alive and connected for a few seconds. A retryable request
             // fails over without waiting for that.
@@ -141,25 +141,25 @@ impl HopRequest<'_> {
             let frame = tokio::select! {
                 biased;
                 frame = frames.next() => frame,
-                () = falls_silent(&mut silence), if may_leave => Some(Err(WireError::Silent)),
+                () = wait_for_stall(&mut silence), if may_leave => Some(Err(WireError::Silent)),
             };
             let reason = match frame {
                 Some(Ok(Frame::Go)) => match (payload.take_if(|_| head.has_body), hold) {
-                    (Some(payload), Hold::Half(send)) => {
+                    (Some(payload), SendHalfGuard::Half(send)) => {
                         hold = pump(payload, send);
                         continue;
                     }
                     _ => return Outcome::Lost("the other node asked for a body twice".to_owned()),
                 },
                 Some(Ok(Frame::Head(bytes))) => match ResponseHead::get(bytes) {
-                    Ok(Ok(response)) => return answer(response, frames, hold),
+                    Ok(Ok(response)) => return response_outcome(response, frames, hold),
                     Ok(Err(failure)) => match payload {
-                        Some(payload) if may_go_elsewhere(&failure) => {
+                        Some(payload) if is_retryable_elsewhere(&failure) => {
                             return back(
                                 head,
                                 payload,
                                 failure.to_string(),
-                                NotTaken::of(&failure),
+                                PeerRejection::of(&failure),
                             );
                         }
                         Some(_) | None => return Outcome::Failed(failure),
@@ -169,7 +169,7 @@ impl HopRequest<'_> {
                 Some(Ok(Frame::Elsewhere)) => {
                     let reason = "its instances are on other nodes now".to_owned();
                     return match payload {
-                        Some(payload) => back(head, payload, reason, NotTaken::Elsewhere),
+                        Some(payload) => back(head, payload, reason, PeerRejection::Redirected),
                         None => Outcome::Failed(Failure::Upstream {
                             component: head.component,
                             sent: false,
@@ -185,7 +185,7 @@ impl HopRequest<'_> {
                 // A request with a body reaches no instance until the peer requests that body, so
                 // it is safe to retry.
                 Some(payload) if head.has_body => {
-                    back(head, payload, reason, NotTaken::Unreachable)
+                    back(head, payload, reason, PeerRejection::Unreachable)
                 }
                 Some(_) | None => Outcome::Lost(reason),
             };
@@ -193,14 +193,14 @@ impl HopRequest<'_> {
     }
 }
 
-async fn falls_silent(silence: &mut Silence) {
+async fn wait_for_stall(silence: &mut PeerStallWatch) {
     if silence.wait_for(|is_silent| *is_silent).await.is_err() {
         // The connection is closed; the stream's reader will detect that.
         std::future::pending().await
     }
 }
 
-fn back(head: RequestHead, payload: Payload, reason: String, why: NotTaken) -> Outcome {
+fn back(head: RequestHead, payload: Payload, reason: String, why: PeerRejection) -> Outcome {
     Outcome::Back {
         request: Box::new(head.into_request(payload)),
         reason,
@@ -208,19 +208,22 @@ fn back(head: RequestHead, payload: Payload, reason: String, why: NotTaken) -> O
     }
 }
 
-fn answer(response: ResponseHead, frames: Receiver, hold: Hold) -> Outcome {
+fn response_outcome(response: ResponseHead, frames: Receiver, hold: SendHalfGuard) -> Outcome {
     if response.status != StatusCode::SWITCHING_PROTOCOLS {
         return Outcome::Answer(
             response,
-            Source::Body(Box::new(PeerBody::new(frames, hold))),
+            ResponsePayload::Body(Box::new(PeerBody::new(frames, hold))),
         );
     }
     match hold {
-        Hold::Half(send) => {
+        SendHalfGuard::Half(send) => {
             let receive = super::serve::into_raw(frames);
-            Outcome::Answer(response, Source::Switched(PeerStream { send, receive }))
+            Outcome::Answer(
+                response,
+                ResponsePayload::Switched(PeerStream { send, receive }),
+            )
         }
-        Hold::Task(_) => {
+        SendHalfGuard::Task(_) => {
             Outcome::Lost("the protocol was changed in the middle of a body".to_owned())
         }
     }
@@ -241,9 +244,9 @@ pub(crate) async fn write(
 }
 
 /// Sends a body in its own task: the response may begin before the body ends.
-fn pump(mut payload: Payload, mut send: Box<dyn AsyncWrite + Send + Unpin>) -> Hold {
+fn pump(mut payload: Payload, mut send: Box<dyn AsyncWrite + Send + Unpin>) -> SendHalfGuard {
     let done = CancellationToken::new();
-    let hold = Hold::Task(done.clone().drop_guard());
+    let hold = SendHalfGuard::Task(done.clone().drop_guard());
     telemetry::spawn("hop body", async move {
         // Fails if the peer stops reading; its response gives the reason. A body without its final
         // frame counts as aborted.
@@ -255,7 +258,7 @@ fn pump(mut payload: Payload, mut send: Box<dyn AsyncWrite + Send + Unpin>) -> H
 }
 
 /// Writes all frames of a body and closes the stream. Frames that are available at once are written
-/// together, up to about [`GATHER`] bytes.
+/// together, up to about [`WRITE_BATCH_BYTES`] bytes.
 pub(crate) async fn send_body<B>(
     body: &mut B,
     send: &mut Box<dyn AsyncWrite + Send + Unpin>,
@@ -263,7 +266,7 @@ pub(crate) async fn send_body<B>(
 where
     B: http_body::Body<Data = bytes::Bytes> + Unpin,
 {
-    let mut buf = BytesMut::with_capacity(GATHER);
+    let mut buf = BytesMut::with_capacity(WRITE_BATCH_BYTES);
     send_rest(body, send, &mut buf).await
 }
 
@@ -300,7 +303,7 @@ where
                 return write(send, buf, true).await;
             }
         }
-        if buf.len() >= GATHER {
+        if buf.len() >= WRITE_BATCH_BYTES {
             write(send, buf, false).await?;
         }
     }

@@ -9,34 +9,36 @@ use tokio::sync::mpsc;
 use tokio_util::codec::FramedRead;
 
 use super::body::Receiver;
-use super::wire::{self, Frame, Frames, RequestHead, WireError};
-use crate::proxy::body::{Payload, Piece};
+use super::wire::{self, Frame, FrameDecoder, RequestHead, WireError};
+use crate::proxy::body::{BodyChunk, Payload};
 
 /// Timeout for the request head, which the peer sends in one write.
-const HEAD_TIME: Duration = Duration::from_secs(5);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum body frames buffered for the instance, each at most 64 KiB.
-const PIECES: usize = 4;
+const BUFFERED_FRAMES_MAX: usize = 4;
 
 /// The first frame of an incoming stream.
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all are requests, and each would be boxed for the others"
 )]
-pub(crate) enum First {
+pub(crate) enum FirstFrame {
     /// A request head and the receiver for the remaining frames.
     Request(RequestHead, Receiver),
-    Question(Bytes, Receiver),
+    Rpc(Bytes, Receiver),
 }
 
 /// Reads a stream's first frame: a request head or an RPC.
 pub(crate) async fn read_first(
     receive: Box<dyn AsyncRead + Send + Unpin>,
-) -> Result<First, WireError> {
-    let mut frames = FramedRead::with_capacity(receive, Frames, super::ROOM);
-    match tokio::time::timeout(HEAD_TIME, frames.next()).await {
-        Ok(Some(Ok(Frame::Head(bytes)))) => Ok(First::Request(RequestHead::get(bytes)?, frames)),
-        Ok(Some(Ok(Frame::Question(bytes)))) => Ok(First::Question(bytes, frames)),
+) -> Result<FirstFrame, WireError> {
+    let mut frames = FramedRead::with_capacity(receive, FrameDecoder, super::HEAD_BUFFER_CAPACITY);
+    match tokio::time::timeout(HEAD_TIMEOUT, frames.next()).await {
+        Ok(Some(Ok(Frame::Head(bytes)))) => {
+            Ok(FirstFrame::Request(RequestHead::get(bytes)?, frames))
+        }
+        Ok(Some(Ok(Frame::RpcRequest(bytes)))) => Ok(FirstFrame::Rpc(bytes, frames)),
         Ok(Some(Err(error))) => Err(error),
         Ok(Some(Ok(_)) | None) => Err(WireError::Malformed(
             "something else than the head of a request",
@@ -48,7 +50,7 @@ pub(crate) async fn read_first(
 /// Reads what follows the head: the body, and then the end of the stream.
 pub(crate) struct BodyReader {
     frames: Receiver,
-    pieces: Option<mpsc::Sender<Piece>>,
+    pieces: Option<mpsc::Sender<BodyChunk>>,
     /// More frames are expected.
     is_open: bool,
 }
@@ -65,7 +67,7 @@ impl BodyReader {
                 Payload::default(),
             );
         }
-        let (pieces, receiver) = mpsc::channel(PIECES);
+        let (pieces, receiver) = mpsc::channel(BUFFERED_FRAMES_MAX);
         // Over HTTP/2, trailers may follow a body of known length.
         let length = head
             .headers
@@ -90,15 +92,15 @@ impl BodyReader {
                 return;
             };
             let piece = match frame {
-                Frame::Data(data) => Piece::Frame(http_body::Frame::data(data)),
-                Frame::Trailers(trailers) => Piece::Frame(http_body::Frame::trailers(trailers)),
+                Frame::Data(data) => BodyChunk::Frame(http_body::Frame::data(data)),
+                Frame::Trailers(trailers) => BodyChunk::Frame(http_body::Frame::trailers(trailers)),
                 Frame::End => {
                     self.is_open = false;
-                    Piece::End
+                    BodyChunk::End
                 }
                 // A truncated body counts as aborted.
                 Frame::Broken => break,
-                Frame::Head(_) | Frame::Go | Frame::Elsewhere | Frame::Question(_) => return,
+                Frame::Head(_) | Frame::Go | Frame::Elsewhere | Frame::RpcRequest(_) => return,
             };
             let Some(pieces) = &self.pieces else { return };
             // If the instance has stopped reading, the rest is discarded, but the stream is still

@@ -32,7 +32,7 @@ const TRAILERS_MAX: usize = 64 * 1024;
 const FAILURE_MAX: usize = 64 * 1024;
 
 /// Maximum RPC request size in bytes, enough for a command line.
-pub(crate) const QUESTION_MAX: usize = 256 * 1024;
+pub(crate) const RPC_REQUEST_MAX: usize = 256 * 1024;
 
 /// Cap on header preallocation, regardless of the declared count. Enough for most requests.
 const HEADERS_CAPACITY: usize = 32;
@@ -76,8 +76,8 @@ pub(crate) enum Frame {
     End,
     /// The body was aborted at its source.
     Broken,
-    /// The first frame of a streaming RPC: see [`super::Question`].
-    Question(Bytes),
+    /// The first frame of a streaming RPC: see [`super::IncomingRpc`].
+    RpcRequest(Bytes),
 }
 
 const HEAD: u8 = 0;
@@ -86,7 +86,7 @@ const DATA: u8 = 2;
 const TRAILERS: u8 = 3;
 const END: u8 = 4;
 const BROKEN: u8 = 5;
-const QUESTION: u8 = 6;
+const RPC_REQUEST: u8 = 6;
 const ELSEWHERE: u8 = 7;
 
 fn put_header(buf: &mut BytesMut, kind: u8, length: usize) {
@@ -111,9 +111,9 @@ pub(crate) fn put_broken(buf: &mut BytesMut) {
     put_header(buf, BROKEN, 0);
 }
 
-/// Encodes an RPC request of at most [`QUESTION_MAX`] bytes.
-pub(crate) fn put_question(buf: &mut BytesMut, question: &[u8]) {
-    put_header(buf, QUESTION, question.len());
+/// Encodes an RPC request of at most [`RPC_REQUEST_MAX`] bytes.
+pub(crate) fn put_rpc_request(buf: &mut BytesMut, question: &[u8]) {
+    put_header(buf, RPC_REQUEST, question.len());
     buf.put_slice(question);
 }
 
@@ -139,9 +139,9 @@ fn with_length(buf: &mut BytesMut, kind: u8, put: impl FnOnce(&mut BytesMut)) {
 
 /// Decodes frames from a stream.
 #[derive(Debug, Default)]
-pub(crate) struct Frames;
+pub(crate) struct FrameDecoder;
 
-impl Decoder for Frames {
+impl Decoder for FrameDecoder {
     type Item = Frame;
     type Error = WireError;
 
@@ -155,7 +155,7 @@ impl Decoder for Frames {
             HEAD => HEAD_MAX,
             DATA => DATA_MAX,
             TRAILERS => TRAILERS_MAX,
-            QUESTION => QUESTION_MAX,
+            RPC_REQUEST => RPC_REQUEST_MAX,
             GO | ELSEWHERE | END | BROKEN => 0,
             kind => return Err(WireError::Kind(kind)),
         };
@@ -178,7 +178,7 @@ impl Decoder for Frames {
             }
             GO => Frame::Go,
             ELSEWHERE => Frame::Elsewhere,
-            QUESTION => Frame::Question(bytes),
+            RPC_REQUEST => Frame::RpcRequest(bytes),
             END => Frame::End,
             _ => Frame::Broken,
         }))
@@ -451,7 +451,8 @@ mod tests {
     }
 
     fn frames(mut buf: BytesMut) -> Vec<Frame> {
-        let frames = std::iter::from_fn(|| Frames.decode(&mut buf).expect("frames")).collect();
+        let frames =
+            std::iter::from_fn(|| FrameDecoder.decode(&mut buf).expect("frames")).collect();
         assert!(buf.is_empty());
         frames
     }
@@ -466,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_and_failures_come_out_as_they_went_in() {
+    fn heads_and_failures_round_trip() {
         assert_eq!(
             RequestHead::get(head(|buf| request_head().put(buf))).expect("a head"),
             request_head()
@@ -505,13 +506,13 @@ mod tests {
         put_trailers(&mut buf, &request_head().headers);
         put_end(&mut buf);
         put_broken(&mut buf);
-        put_question(&mut buf, b"what?");
+        put_rpc_request(&mut buf, b"what?");
         let shown: Vec<String> = frames(buf)
             .into_iter()
             .map(|frame| match frame {
                 Frame::Data(bytes) => format!("data {}", bytes.len()),
                 Frame::Trailers(trailers) => format!("trailers {}", trailers.len()),
-                Frame::Question(bytes) => format!("question {}", bytes.len()),
+                Frame::RpcRequest(bytes) => format!("question {}", bytes.len()),
                 other @ (Frame::Head(_)
                 | Frame::Go
                 | Frame::Elsewhere
@@ -526,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_too_long_or_of_no_kind_is_refused_before_it_is_read() {
+    fn oversized_or_unknown_frame_is_rejected_before_it_is_read() {
         for (bytes, why) in [
             (&[9, 0, 0, 0, 0][..], "unknown kind 9"),
             (&[2, 0, 1, 0, 1][..], "65537 bytes; the limit is 65536"),
@@ -534,7 +535,7 @@ mod tests {
             (&[4, 0, 0, 0, 1][..], "the limit is 0"),
             (&[6, 0, 4, 0, 1][..], "the limit is 262144"),
         ] {
-            let error = Frames
+            let error = FrameDecoder
                 .decode(&mut BytesMut::from(bytes))
                 .expect_err("refused")
                 .to_string();
@@ -544,7 +545,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cut_altered_and_random_heads_are_an_error_or_another_head(
+        fn truncated_corrupt_and_random_heads_never_panic(
             cut in 0..400_usize, at in 0..400_usize, byte in any::<u8>(), noise in proptest::collection::vec(any::<u8>(), 0..200),
         ) {
             for whole in [head(|buf| request_head().put(buf)), head(|buf| response_head().put(buf))] {
@@ -558,7 +559,7 @@ mod tests {
                     let _ = ResponseHead::get(bytes);
                 }
             }
-            let _ = Frames.decode(&mut BytesMut::from(&noise[..]));
+            let _ = FrameDecoder.decode(&mut BytesMut::from(&noise[..]));
         }
     }
 }

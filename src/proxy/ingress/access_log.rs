@@ -14,7 +14,7 @@ use serde_json::json;
 use super::Options;
 use crate::base::id::ComponentName;
 use crate::base::time::Now;
-use crate::model::component::AccessLog;
+use crate::model::component::AccessLogFormat;
 use crate::proxy::headers::REQUEST_ID;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::{Body, ByteCount, Payload};
@@ -29,9 +29,9 @@ const HEADER_MAX: usize = 1024;
 
 /// The log entry of an in-flight request, written on drop.
 #[derive(Debug)]
-pub(super) struct Access {
+pub(super) struct AccessLogEntry {
     sink: Arc<dyn LogSink>,
-    format: AccessLog,
+    format: AccessLogFormat,
     component: ComponentName,
     began: Now,
     client: Option<IpAddr>,
@@ -47,12 +47,12 @@ pub(super) struct Access {
     size: u64,
 }
 
-impl Access {
+impl AccessLogEntry {
     /// `None` if the listener has no access log.
     #[cold]
     pub(super) fn begin(
         options: &Options,
-        (component, format): (&ComponentName, AccessLog),
+        (component, format): (&ComponentName, AccessLogFormat),
         client: Option<IpAddr>,
         request: &Request<Payload>,
         host: &str,
@@ -98,7 +98,7 @@ impl Access {
         );
         match self.format {
             // Field names match Caddy's access log.
-            AccessLog::Json => json!({
+            AccessLogFormat::Json => json!({
                 "ts": now.wall.0 as f64 / 1000.0,
                 "request": {
                     "remote_ip": client,
@@ -116,7 +116,7 @@ impl Access {
                 "request_id": self.request_id,
             })
             .to_string(),
-            AccessLog::Combined => format!(
+            AccessLogFormat::Combined => format!(
                 "{client} - - [{}] \"{method} {} {version:?}\" {} {} \"{}\" \"{}\"",
                 Timestamp::from(now.wall).strftime("%d/%b/%Y:%H:%M:%S +0000"),
                 self.target,
@@ -129,13 +129,13 @@ impl Access {
     }
 }
 
-impl ByteCount for Access {
+impl ByteCount for AccessLogEntry {
     fn sent(&mut self, bytes: usize) {
         self.size += bytes as u64;
     }
 }
 
-impl Drop for Access {
+impl Drop for AccessLogEntry {
     fn drop(&mut self) {
         let now = self.sink.now();
         self.sink.access(&self.component, now.wall, self.line(now));

@@ -19,11 +19,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use super::Options;
-use super::spool::{Disk, Spool};
-use crate::base::connections::{Client, Share, Taken};
+use super::spool::{Spool, SpoolStorage};
+use crate::base::connections::{ClientKey, Quota, QuotaPermit};
 use crate::base::telemetry;
 use crate::proxy::body::BodyError;
-use crate::proxy::ingress::error_response::Refusal;
+use crate::proxy::ingress::error_response::RequestRejection;
 use crate::proxy::{Body, Payload};
 
 /// In-memory bytes per body. The second value applies while more than [`FEW`] requests are waiting,
@@ -41,28 +41,28 @@ const LARGE: usize = 8 << 10;
 
 /// Poll interval for responses. One that is blocked on its client for two consecutive polls is
 /// buffered.
-const CHECK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Write timeout for buffered responses. TCP detects a non-reading client, but not one that keeps
 /// its HTTP/2 window closed. Socket buffers may take minutes to drain on a slow link.
-const STALLED: Duration = Duration::from_secs(300);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
 pub(super) struct Buffers {
-    disk: Arc<Disk>,
-    waiting: Arc<Share>,
+    disk: Arc<SpoolStorage>,
+    waiting: Arc<Quota>,
     body_timeout: Duration,
-    responses: Mutex<Vec<Weak<Mutex<Sending>>>>,
+    responses: Mutex<Vec<Weak<Mutex<InFlightResponse>>>>,
     has_responses: Notify,
     /// Counts in-flight responses through its reference count.
-    under_way: Arc<()>,
+    in_flight: Arc<()>,
 }
 
 /// State of an in-flight response.
 #[derive(Debug)]
-struct Sending {
+struct InFlightResponse {
     body: Body,
-    client: Client,
+    client: ClientKey,
     /// Whether the response is blocked on the instance rather than the client.
     waits_for_instance: bool,
     /// Consecutive polls at which it was blocked on the client.
@@ -73,16 +73,16 @@ impl Buffers {
     pub(super) fn new(options: &Options) -> Self {
         let folder = options.buffer_folder.clone();
         Self {
-            disk: Arc::new(Disk {
+            disk: Arc::new(SpoolStorage {
                 folder: folder.unwrap_or_else(|| std::env::temp_dir().into()),
-                room: Share::new(options.buffer_max),
+                room: Quota::new(options.buffer_max),
                 logs: options.logs.clone(),
             }),
-            waiting: Share::new(WAITING_MAX),
+            waiting: Quota::new(WAITING_MAX),
             body_timeout: options.body_timeout,
             responses: Mutex::default(),
             has_responses: Notify::new(),
-            under_way: Arc::default(),
+            in_flight: Arc::default(),
         }
     }
 
@@ -90,7 +90,7 @@ impl Buffers {
     ///
     /// # Errors
     /// The client has exhausted its quota.
-    pub(super) fn wait(&self, client: Client) -> Result<Taken, Refusal> {
+    pub(super) fn wait(&self, client: ClientKey) -> Result<QuotaPermit, RequestRejection> {
         let mut place = self.waiting.open(client);
         if place.grow(1) {
             return Ok(place);
@@ -98,7 +98,7 @@ impl Buffers {
         if let Some(logs) = &self.disk.logs {
             logs.limited(client, "has its share of unfinished requests; more get 429");
         }
-        Err(Refusal::TooMany(Duration::from_secs(1)))
+        Err(RequestRejection::RateLimited(Duration::from_secs(1)))
     }
 
     /// Buffers as much of a request body as fits, and replaces the body with the buffered one.
@@ -109,12 +109,12 @@ impl Buffers {
     pub(super) async fn take_request(
         &self,
         request: &mut Request<Payload>,
-        client: Client,
+        client: ClientKey,
         max: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRejection> {
         let mut length = request.body().size_hint().exact();
         if length.is_some_and(|length| length > max) {
-            return Err(Refusal::BodyTooLarge(max));
+            return Err(RequestRejection::BodyTooLarge(max));
         }
         let _place = self.wait(client)?;
         let memory = if self.waiting.used() > FEW {
@@ -125,11 +125,13 @@ impl Buffers {
         let mut spool = Spool::new(&self.disk, client, memory);
         let (mut rest, mut read) = (Some(std::mem::take(request.body_mut())), 0);
         while let Some(body) = &mut rest
-            && spool.make_room().await
+            && spool.spill_if_needed().await
         {
             let frame = tokio::time::timeout(self.body_timeout, body.frame()).await;
-            let frame = frame.map_err(|_| Refusal::BodyTimeout)?;
-            let frame = frame.transpose().map_err(|_| Refusal::BrokenBody)?;
+            let frame = frame.map_err(|_| RequestRejection::BodyTimeout)?;
+            let frame = frame
+                .transpose()
+                .map_err(|_| RequestRejection::BrokenBody)?;
             if frame.is_none() || body.is_end_stream() {
                 rest = None;
             }
@@ -138,7 +140,7 @@ impl Buffers {
                 spool.push(frame);
             }
             if read > max {
-                return Err(Refusal::BodyTooLarge(max));
+                return Err(RequestRejection::BodyTooLarge(max));
             }
         }
         let is_complete = rest.is_none();
@@ -161,8 +163,8 @@ impl Buffers {
     }
 
     /// Wraps a response body so that it is buffered if the client falls behind.
-    pub(super) fn watch_response(&self, body: &mut Body, client: Client) {
-        let sending = Arc::new(Mutex::new(Sending {
+    pub(super) fn watch_response(&self, body: &mut Body, client: ClientKey) {
+        let sending = Arc::new(Mutex::new(InFlightResponse {
             body: std::mem::take(body),
             client,
             waits_for_instance: false,
@@ -173,10 +175,10 @@ impl Buffers {
             self.has_responses.notify_one();
         }
         all.push(Arc::downgrade(&sending));
-        *body = Body::of(Watched {
+        *body = Body::of(MonitoredBody {
             sending,
-            under_way: Arc::clone(&self.under_way),
-            loan: None,
+            in_flight: Arc::clone(&self.in_flight),
+            completion: None,
         });
     }
 
@@ -187,14 +189,14 @@ impl Buffers {
             if watched.is_empty() {
                 self.has_responses.notified().await;
             }
-            tokio::time::sleep(CHECK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             watched.append(&mut self.responses.lock());
             watched.retain(|one| one.upgrade().is_some_and(|one| self.check(&mut one.lock())));
         }
     }
 
     /// Returns whether the response must be checked again.
-    fn check(&self, sending: &mut Sending) -> bool {
+    fn check(&self, sending: &mut InFlightResponse) -> bool {
         sending.lags = if sending.waits_for_instance {
             0
         } else {
@@ -208,43 +210,46 @@ impl Buffers {
             let buffered = Body::pieces(pieces, sending.body.size_hint().exact());
             let rest = std::mem::replace(&mut sending.body, buffered);
             let spool = Spool::new(&self.disk, sending.client, MEMORY.1);
-            telemetry::spawn("buffered response", spool.pump(Some(rest), sender, STALLED));
+            telemetry::spawn(
+                "buffered response",
+                spool.pump(Some(rest), sender, WRITE_TIMEOUT),
+            );
         }
         false
     }
 }
 
-/// The body through which the connection reads a [`Sending`].
-struct Watched {
-    sending: Arc<Mutex<Sending>>,
-    under_way: Arc<()>,
+/// The body through which the connection reads a [`InFlightResponse`].
+struct MonitoredBody {
+    sending: Arc<Mutex<InFlightResponse>>,
+    in_flight: Arc<()>,
     /// Completion signal of the previous chunk, if the next one must wait for it.
-    loan: Option<Arc<Loan>>,
+    completion: Option<Arc<ChunkCompletion>>,
 }
 
 #[derive(Default)]
-struct Loan {
+struct ChunkCompletion {
     is_returned: AtomicBool,
     waker: AtomicWaker,
 }
 
 /// A chunk that signals on drop that the connection has sent it.
-struct Lent(Bytes, Arc<Loan>);
+struct InFlightChunk(Bytes, Arc<ChunkCompletion>);
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for InFlightChunk {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Lent {
+impl Drop for InFlightChunk {
     fn drop(&mut self) {
         self.1.is_returned.store(true, Ordering::Release);
         self.1.waker.wake();
     }
 }
 
-impl HttpBody for Watched {
+impl HttpBody for MonitoredBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -252,12 +257,12 @@ impl HttpBody for Watched {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let Some(loan) = &self.loan {
-            loan.waker.register(cx.waker());
-            if !loan.is_returned.load(Ordering::Acquire) {
+        if let Some(completion) = &self.completion {
+            completion.waker.register(cx.waker());
+            if !completion.is_returned.load(Ordering::Acquire) {
                 return Poll::Pending;
             }
-            self.loan = None;
+            self.completion = None;
         }
         let mut sending = self.sending.lock();
         let frame = Pin::new(&mut sending.body).poll_frame(cx);
@@ -266,10 +271,13 @@ impl HttpBody for Watched {
         sending.waits_for_instance = frame.is_pending();
         drop(sending);
         let lend = |data: Bytes| {
-            if data.len() < LARGE || Arc::strong_count(&self.under_way) <= FEW_RESPONSES {
+            if data.len() < LARGE || Arc::strong_count(&self.in_flight) <= FEW_RESPONSES {
                 return data;
             }
-            Bytes::from_owner(Lent(data, Arc::clone(self.loan.insert(Arc::default()))))
+            Bytes::from_owner(InFlightChunk(
+                data,
+                Arc::clone(self.completion.insert(Arc::default())),
+            ))
         };
         frame.map_ok(|frame| frame.map_data(lend))
     }

@@ -17,12 +17,12 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 use tokio_util::either::Either;
 
-use super::stream::{self, Activity, ClientStream, Stream};
+use super::stream::{self, ClientStream, ClientStreamState, Stream};
 use super::{Port, Routes, Server, request};
-use crate::base::connections::Usage;
+use crate::base::connections::ConnectionActivity;
 use crate::base::telemetry;
 use crate::proxy::headers::FIELDS_MAX;
-use crate::proxy::{Body, Ends, Origin};
+use crate::proxy::{Body, ConnectionInfo, Origin};
 
 /// Number of checks per `head_timeout`. The timeout fires at most one check interval late.
 const CHECKS: u32 = 4;
@@ -40,31 +40,31 @@ const WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 pub(super) struct Connection {
     pub(super) server: Arc<Server>,
     pub(super) origin: Origin,
-    pub(super) ends: Ends,
+    pub(super) ends: ConnectionInfo,
     /// Whether the remote end is a trusted proxy.
     pub(super) is_trusted: bool,
     /// Whether hosts with a certificate are redirected to https.
     pub(super) redirects: bool,
     /// `None` for HTTP/2.
-    pub(super) head: Option<Arc<Activity>>,
+    pub(super) head: Option<Arc<ClientStreamState>>,
 }
 
 /// Serves a connection until it closes or is evicted from its connection slot.
 pub(super) async fn serve<S: Stream>(
     server: &Arc<Server>,
     mut stream: S,
-    mut ends: Ends,
+    mut ends: ConnectionInfo,
     port: Port,
 ) {
-    let (usage, peer) = (Arc::<Usage>::default(), ends.client);
-    let mut seat = server.seat(peer.ip(), &usage);
+    let (usage, peer) = (Arc::<ConnectionActivity>::default(), ends.client);
+    let mut seat = server.acquire_slot(peer.ip(), &usage);
     let first = usage
         .unless_closed(pin!(first_bytes(server, &mut stream, &mut ends)))
         .await;
     let Some(Some(mut read)) = first else { return };
     if ends.client != peer {
         drop(seat);
-        seat = server.seat(ends.client.ip(), &usage);
+        seat = server.acquire_slot(ends.client.ip(), &usage);
     }
     let options = &server.options;
     let is_trusted = options.trusted_proxies.contains(ends.client.ip());
@@ -103,14 +103,14 @@ pub(super) async fn serve<S: Stream>(
         }
         None => return,
     };
-    let activity = Activity::new(Arc::clone(&usage), options.head_max);
+    let activity = ClientStreamState::new(Arc::clone(&usage), options.head_max);
     let head = (!is_http2).then(|| Arc::clone(&activity));
     let io = TokioIo::new(ClientStream::new(stream, read, head.clone()));
     let connection = Arc::new(Connection {
         server: Arc::clone(server),
         origin: match &server.routes {
             Routes::Table(_) => Origin::connection(ends, is_trusted),
-            Routes::Call(call) => Origin::call(ends, &call.caller),
+            Routes::Mesh(call) => Origin::call(ends, &call.caller),
         },
         ends,
         is_trusted,
@@ -120,9 +120,9 @@ pub(super) async fn serve<S: Stream>(
     let service = service_fn(|request| {
         let (active, connection) = (usage.begin(), Arc::clone(&connection));
         async move {
-            let mut response = request::answer(&connection, request).await;
+            let mut response = request::handle_request(&connection, request).await;
             let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            let is_last = |head: &Arc<Activity>| {
+            let is_last = |head: &Arc<ClientStreamState>| {
                 connection.server.connections.closing().is_cancelled() || head.should_end()
             };
             if !switched && connection.head.as_ref().is_some_and(is_last) {
@@ -162,7 +162,7 @@ async fn first_read(server: &Server, stream: &mut impl Stream, read: &mut Vec<u8
 async fn first_bytes(
     server: &Server,
     stream: &mut impl Stream,
-    ends: &mut Ends,
+    ends: &mut ConnectionInfo,
 ) -> Option<Vec<u8>> {
     let (options, peer) = (&server.options, ends.client);
     let mut read = Vec::new();
@@ -182,7 +182,7 @@ async fn first_bytes(
 
 async fn serve_http2(
     server: &Server,
-    activity: &Activity,
+    activity: &ClientStreamState,
     io: TokioIo<impl Stream>,
     service: impl HttpService<Incoming, ResBody = Body, Error = Infallible, Future: Send + 'static>,
 ) -> hyper::Result<()> {
@@ -201,7 +201,7 @@ async fn serve_http2(
         if server.connections.closing().is_cancelled() {
             server.connections.lingered().await;
         }
-        until_closing_slow(server, activity).await;
+        wait_for_shutdown_or_timeout(server, activity).await;
     };
     tokio::select! {
         biased;
@@ -215,14 +215,14 @@ async fn serve_http2(
 
 async fn serve_http1(
     server: &Server,
-    activity: &Activity,
+    activity: &ClientStreamState,
     io: TokioIo<impl Stream>,
     service: impl HttpService<Incoming, ResBody = Body, Error = Infallible>,
 ) -> hyper::Result<()> {
     let options = &server.options;
     let connection = http1::Builder::new()
         // hyper's own timer also runs between requests and is created again for each one;
-        // `until_closing_slow` covers both.
+        // `wait_for_shutdown_or_timeout` covers both.
         .header_read_timeout(None)
         .max_header_size(options.head_max)
         // Large enough for the biggest request head plus any bytes read along with it.
@@ -236,7 +236,7 @@ async fn serve_http1(
     tokio::select! {
         biased;
         result = connection.as_mut() => result,
-        slow = until_closing_slow(server, activity) => {
+        slow = wait_for_shutdown_or_timeout(server, activity) => {
             if slow {
                 return Ok(());
             }
@@ -254,7 +254,7 @@ async fn serve_http1(
 }
 
 /// Returns `false` on shutdown, or `true` on an idle or header read timeout.
-async fn until_closing_slow(server: &Server, activity: &Activity) -> bool {
+async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamState) -> bool {
     let options = &server.options;
     let step = (options.head_timeout / CHECKS).max(CHECK_MIN);
     let mut tick = tokio::time::interval(step);

@@ -17,17 +17,17 @@ use crate::proxy::{Body, headers};
 
 /// `Retry-After` when out of memory. Long enough to limit retries, each of which queries all nodes;
 /// short enough for auto-reloading pages.
-const NO_ROOM: Duration = Duration::from_secs(5);
+const NO_CAPACITY_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Reason for rejecting a request before dispatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RequestRejection {
     /// Ambiguous message framing.
     #[error(
         "the request has two lengths (Content-Length twice, or with Transfer-Encoding); send only \
          one"
     )]
-    TwoLengths,
+    AmbiguousLength,
     /// Missing, duplicate or invalid `Host` header.
     #[error("the request needs exactly one valid Host header")]
     Host,
@@ -45,10 +45,10 @@ pub enum Refusal {
     Forbidden,
     /// Authentication required. Holds the `WWW-Authenticate` value.
     #[error("a valid login is required")]
-    Login(&'static str),
+    Unauthorized(&'static str),
     /// Rate limited. Holds the retry delay.
     #[error("too many requests; try again later")]
-    TooMany(Duration),
+    RateLimited(Duration),
     /// The source was on hold for the whole request timeout.
     #[error("the service is being changed; try again later")]
     Held,
@@ -62,21 +62,23 @@ pub enum Refusal {
 
 /// The failure detail disclosed to the client.
 #[derive(Debug)]
-pub enum Shown {
+pub enum ErrorDisclosure {
     Reason(String),
     /// Error ID for `maelctl explain`, if the reason was logged.
     Id(Option<String>),
 }
 
-impl Refusal {
+impl RequestRejection {
     fn status(self) -> (StatusCode, &'static str) {
         match self {
-            Self::TwoLengths | Self::Host | Self::Path => (StatusCode::BAD_REQUEST, "bad_request"),
+            Self::AmbiguousLength | Self::Host | Self::Path => {
+                (StatusCode::BAD_REQUEST, "bad_request")
+            }
             Self::Coding => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
             Self::Connect => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
             Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
-            Self::Login(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
-            Self::TooMany(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
+            Self::Unauthorized(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
+            Self::RateLimited(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Self::Held => (StatusCode::SERVICE_UNAVAILABLE, "held"),
             Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
             Self::BrokenBody => (StatusCode::BAD_REQUEST, "broken_body"),
@@ -134,7 +136,7 @@ struct Problem<'a> {
 pub fn failed(
     failure: &Failure,
     format: &ErrorFormat,
-    show: impl FnOnce(&ComponentName, String) -> Shown,
+    show: impl FnOnce(&ComponentName, String) -> ErrorDisclosure,
 ) -> Response<Body> {
     use Failure as F;
     let (status, code, phase, component) = match failure {
@@ -195,7 +197,7 @@ pub fn failed(
         // second.
         F::Draining => Some(Duration::from_secs(1)),
         // Memory becomes free when an instance reaches its idle timeout; that time is unknown.
-        F::NoRoom { .. } | F::Nowhere { .. } => Some(NO_ROOM),
+        F::NoRoom { .. } | F::Nowhere { .. } => Some(NO_CAPACITY_RETRY_AFTER),
         F::NoRoute
         | F::NoComponent(_)
         | F::Deadline { .. }
@@ -206,7 +208,7 @@ pub fn failed(
         | F::Stopped(_)
         | F::Ended(_) => None,
     };
-    let (error, id) = words(failure, component, show);
+    let (error, id) = client_message(failure, component, show);
     let problem = Problem {
         error,
         code,
@@ -222,10 +224,10 @@ pub fn failed(
 }
 
 /// Returns the client-facing message, plus an error ID if the reason is withheld.
-fn words(
+fn client_message(
     failure: &Failure,
     component: Option<&ComponentName>,
-    show: impl FnOnce(&ComponentName, String) -> Shown,
+    show: impl FnOnce(&ComponentName, String) -> ErrorDisclosure,
 ) -> (String, Option<String>) {
     use Failure as F;
     let general = match failure {
@@ -258,9 +260,9 @@ fn words(
         reason.push_str(&format!("; `maelctl logs {component}` shows its output"));
     }
     match component.map(|component| show(component, reason)) {
-        Some(Shown::Reason(reason)) => (reason, None),
-        Some(Shown::Id(Some(id))) => (format!("{general} (error ID {id})"), Some(id)),
-        Some(Shown::Id(None)) | None => (general.to_owned(), None),
+        Some(ErrorDisclosure::Reason(reason)) => (reason, None),
+        Some(ErrorDisclosure::Id(Some(id))) => (format!("{general} (error ID {id})"), Some(id)),
+        Some(ErrorDisclosure::Id(None)) | None => (general.to_owned(), None),
     }
 }
 
@@ -273,7 +275,7 @@ fn set_retry_after(response: &mut Response<Body>, after: Duration) {
 /// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
 /// because the bytes that follow cannot be trusted. HTTP/2 separates requests reliably and has no
 /// such header.
-pub fn refused(refusal: Refusal, format: &ErrorFormat, close: bool) -> Response<Body> {
+pub fn rejected(refusal: RequestRejection, format: &ErrorFormat, close: bool) -> Response<Body> {
     let (status, code) = refusal.status();
     let problem = Problem {
         error: refusal.to_string(),
@@ -283,9 +285,9 @@ pub fn refused(refusal: Refusal, format: &ErrorFormat, close: bool) -> Response<
         id: None,
     };
     let mut response = build(status, &problem, format);
-    if let Refusal::Login(scheme) = refusal {
+    if let RequestRejection::Unauthorized(scheme) = refusal {
         (response.headers_mut()).insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
-    } else if let Refusal::TooMany(after) = refusal {
+    } else if let RequestRejection::RateLimited(after) = refusal {
         set_retry_after(&mut response, after);
     }
     if close {
@@ -383,7 +385,7 @@ mod tests {
     use super::*;
 
     fn failed(failure: &Failure, format: &ErrorFormat) -> Response<Body> {
-        super::failed(failure, format, |_, reason| Shown::Reason(reason))
+        super::failed(failure, format, |_, reason| ErrorDisclosure::Reason(reason))
     }
 
     fn format(accept: &'static str) -> ErrorFormat {
@@ -394,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn every_failure_has_the_status_of_the_manual() {
+    fn failures_map_to_documented_status_codes() {
         let component = || "api".parse().expect("a name");
         let second = Duration::from_millis(1500);
         for (failure, status, retry) in [
@@ -481,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_browser_reads_text_and_everyone_else_json() {
+    fn browsers_get_text_and_other_clients_json() {
         for (accept, text) in [
             ("text/html,application/xhtml+xml,*/*;q=0.8", true),
             ("*/*", false),
@@ -492,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grpc_client_reads_its_own_status() {
+    fn grpc_clients_get_grpc_status() {
         let format = ErrorFormat {
             accept: None,
             grpc: true,

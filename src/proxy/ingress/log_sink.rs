@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::base::connections::Client;
+use crate::base::connections::ClientKey;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::{Now, Wall};
 
@@ -18,7 +18,7 @@ pub trait LogSink: fmt::Debug + Send + Sync + 'static {
     fn failed(&self, component: &ComponentName, reason: String) -> Option<String>;
 
     /// Reports that a client hit a limit. `what` completes a sentence whose subject is the client.
-    fn limited(&self, client: Client, what: &'static str);
+    fn limited(&self, client: ClientKey, what: &'static str);
 
     /// Records a just-finished run so that its log lines can be located.
     fn run(&self, id: &str, instance: &InstanceId, took: Duration);

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 use super::Server;
-use crate::base::connections::Client;
+use crate::base::connections::ClientKey;
 use crate::base::id::SourceName;
 use crate::base::time::Mono;
 use crate::model::source::Rate;
-use crate::proxy::ingress::error_response::Refusal;
+use crate::proxy::ingress::error_response::RequestRejection;
 use crate::proxy::router::Target;
 
 /// Maximum number of clients tracked by the rate limiter (about 100 bytes each).
@@ -26,20 +26,20 @@ const CLIENTS_MAX: usize = 100_000;
 /// GCRA rate limiter. Stores, per source and client, the time at which the allowance is fully
 /// replenished.
 #[derive(Debug, Default)]
-pub(super) struct Rates(Mutex<Allowances>);
+pub(super) struct RateLimiter(Mutex<RateLimiterState>);
 
 #[derive(Debug, Default)]
-struct Allowances {
-    full_at: BTreeMap<(Client, Option<SourceName>), Mono>,
+struct RateLimiterState {
+    full_at: BTreeMap<(ClientKey, Option<SourceName>), Mono>,
     /// The entry count that triggers a sweep of old entries.
     sweep_at: usize,
 }
 
-impl Rates {
+impl RateLimiter {
     /// Counts a request. Returns the retry delay as the error if rate limited.
     fn count(
         &self,
-        key: (Client, Option<SourceName>),
+        key: (ClientKey, Option<SourceName>),
         rate: Rate,
         now: Mono,
     ) -> Result<(), Duration> {
@@ -66,11 +66,11 @@ impl Rates {
 /// attacks. Omit `rates` if the request was already counted.
 pub(super) fn check(
     server: &Server,
-    rates: Option<&Rates>,
+    rates: Option<&RateLimiter>,
     target: &Target,
     address: IpAddr,
     headers: &HeaderMap,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRejection> {
     let Some(guards) = &target.guards else {
         return Ok(());
     };
@@ -79,7 +79,7 @@ pub(super) fn check(
         .iter()
         .any(|network| network.contains(&address.to_canonical()));
     if !is_allowed && !guards.allow.is_empty() {
-        return Err(Refusal::Forbidden);
+        return Err(RequestRejection::Forbidden);
     }
     if let Some((rate, rates)) = guards.rate.zip(rates) {
         let (client, now) = (address.into(), server.forwarder.admission().now());
@@ -88,7 +88,7 @@ pub(super) fn check(
                 client,
                 "sends more requests than the rate of an event source allows, and gets 429",
             );
-            return Err(Refusal::TooMany(wait));
+            return Err(RequestRejection::RateLimited(wait));
         }
     }
     let settings = server.options.settings.as_ref();
@@ -105,7 +105,7 @@ pub(super) fn check(
     {
         return Ok(());
     }
-    Err(Refusal::Login(match basic {
+    Err(RequestRejection::Unauthorized(match basic {
         Some(_) => "Basic realm=\"Login\", charset=\"UTF-8\"",
         None => "Bearer",
     }))
@@ -135,8 +135,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_may_use_its_rate_at_once_and_then_gets_it_back_bit_by_bit() {
-        let (rates, rate) = (Rates::default(), Rate::parse("4/s").expect("a rate"));
+    fn rate_limit_allows_burst_and_refills_gradually() {
+        let (rates, rate) = (RateLimiter::default(), Rate::parse("4/s").expect("a rate"));
         let count = |client: u8, millis: u64| {
             let client = IpAddr::from([192, 0, 2, client]).into();
             rates.count((client, None), rate, Mono(millis * 1_000_000))
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_line_of_the_setting_is_a_login() {
+    fn credentials_must_match_a_whole_line() {
         let known = b"ann:one\r\n\nbob:two\n";
         assert!(has_line(known, b"ann:one") && has_line(known, b"bob:two"));
         for wrong in ["", "ann:", "ann:two", "ann:one\r\n\nbob:two\n"] {

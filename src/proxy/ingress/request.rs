@@ -9,13 +9,13 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
 
-use super::access_log::Access;
+use super::access_log::AccessLogEntry;
 use super::connection::Connection;
-use super::stream::{self, Activity};
-use super::{Edge, HEALTH, policy};
+use super::stream::{self, ClientStreamState};
+use super::{ClientLimits, HEALTH, policy};
 use crate::model::failure::Failure;
-use crate::observe::metrics::Class;
-use crate::proxy::ingress::error_response::{self, ErrorFormat, Refusal};
+use crate::observe::metrics::StatusClass;
+use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
 use crate::proxy::router::Target;
 use crate::proxy::{Body, Payload, Scheme, headers};
 
@@ -24,9 +24,12 @@ const HOLD_CHECK: Duration = Duration::from_millis(50);
 
 /// Largest response in bytes that a connection absorbs without the client reading: for HTTP/1, and
 /// for HTTP/2 (a single chunk).
-const TAKEN_AT_ONCE: (u64, u64) = (64 << 10, 4 << 10);
+const UNBUFFERED_RESPONSE_MAX: (u64, u64) = (64 << 10, 4 << 10);
 
-pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) -> Response<Body> {
+pub(super) async fn handle_request(
+    connection: &Connection,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let (server, head) = (&*connection.server, connection.head.as_ref());
     let format = ErrorFormat::of(request.headers());
     let (parts, body) = request.into_parts();
@@ -38,9 +41,9 @@ pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) 
         activity.uploads(request.body().progress(), length);
     }
     if let Err(refusal) = check(&request, head.map(|activity| &**activity)) {
-        return error_response::refused(refusal, &format, head.is_some());
+        return error_response::rejected(refusal, &format, head.is_some());
     }
-    if let Some(response) = own_answer(connection, &request) {
+    if let Some(response) = builtin_response(connection, &request) {
         return response;
     }
     let Some(mut target) = server.routes.lookup(host(&request), request.uri().path()) else {
@@ -52,7 +55,7 @@ pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) 
     if let Some(format) = component.and_then(|component| component.access_log) {
         let (log, client) = ((&target.component, format), connection.client(&request));
         let client = server.edge.as_ref().map(|_| client);
-        access = Access::begin(&server.options, log, client, &request, host(&request));
+        access = AccessLogEntry::begin(&server.options, log, client, &request, host(&request));
     }
     let is_grpc = format.is_grpc() && head.is_none();
     let is_buffered = component.is_some_and(|component| component.buffer) && !is_grpc;
@@ -64,7 +67,7 @@ pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) 
     if let Some((edge, client)) = edge {
         let others = server
             .routes
-            .guarded_alike(host(&request), request.uri().path());
+            .protected_aliases(host(&request), request.uri().path());
         let has_body = is_buffered && !request.body().is_end_stream();
         if target.guards.is_some() || !others.is_empty() || has_body {
             let guarded = (&mut target, others);
@@ -80,7 +83,7 @@ pub(super) async fn answer(connection: &Connection, request: Request<Incoming>) 
         }
     }
     let mut response = match admitted {
-        Err(refusal) => refuse(refusal, &target, &format, head.is_some()),
+        Err(refusal) => reject(refusal, &target, &format, head.is_some()),
         Ok(()) => {
             if let Some(activity) = head.filter(|_| request.version() == Version::HTTP_11) {
                 pass_hints(&mut request, Arc::clone(activity));
@@ -126,7 +129,7 @@ impl Connection {
 }
 
 /// Handles built-in routes: health check, ACME challenge and HTTPS redirect.
-fn own_answer(connection: &Connection, request: &Request<Payload>) -> Option<Response<Body>> {
+fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Option<Response<Body>> {
     let (server, path) = (&connection.server, request.uri().path());
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if path == HEALTH && is_read {
@@ -159,12 +162,12 @@ fn own_answer(connection: &Connection, request: &Request<Payload>) -> Option<Res
 /// body, and waits out any hold.
 async fn admit(
     connection: &Connection,
-    edge: &Edge,
+    edge: &ClientLimits,
     (target, others): (&mut Arc<Target>, Vec<Arc<Target>>),
     client: IpAddr,
     has_body: bool,
     request: &mut Request<Payload>,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRejection> {
     let server = &connection.server;
     for one in others.iter().chain([&*target]) {
         policy::check(server, Some(&edge.rates), one, client, request.headers())?;
@@ -181,7 +184,7 @@ async fn admit(
             .buffers
             .take_request(request, client.into(), max_body)
             .await;
-        if let Err(Refusal::BodyTooLarge(_)) = taken {
+        if let Err(RequestRejection::BodyTooLarge(_)) = taken {
             server.forwarder.admission().too_large(&component.name);
         }
         taken?;
@@ -199,11 +202,11 @@ async fn admit(
             Some(())
         };
         let released = tokio::time::timeout(patience, released).await;
-        released.ok().flatten().ok_or(Refusal::Held)?;
+        released.ok().flatten().ok_or(RequestRejection::Held)?;
         // The access policy may have changed during the hold.
         for one in server
             .routes
-            .guarded_alike(&host, uri.path())
+            .protected_aliases(&host, uri.path())
             .iter()
             .chain([&*target])
         {
@@ -214,26 +217,29 @@ async fn admit(
 }
 
 #[cold]
-fn refuse(
-    refusal: Refusal,
+fn reject(
+    refusal: RequestRejection,
     target: &Target,
     format: &ErrorFormat,
     is_http1: bool,
 ) -> Response<Body> {
     if let Some((_, endpoints)) = &target.live {
-        let class = if refusal == Refusal::Held {
-            Class::Unanswered
+        let class = if refusal == RequestRejection::Held {
+            StatusClass::Unanswered
         } else {
-            Class::ClientError
+            StatusClass::ClientError
         };
         endpoints.meter("").count(class, Duration::ZERO);
     }
-    let is_unfinished = matches!(refusal, Refusal::BodyTimeout | Refusal::BrokenBody);
-    error_response::refused(refusal, format, is_http1 && is_unfinished)
+    let is_unfinished = matches!(
+        refusal,
+        RequestRejection::BodyTimeout | RequestRejection::BrokenBody
+    );
+    error_response::rejected(refusal, format, is_http1 && is_unfinished)
 }
 
 /// Sends the client each `103 Early Hints` of the instance.
-fn pass_hints(request: &mut Request<Payload>, activity: Arc<Activity>) {
+fn pass_hints(request: &mut Request<Payload>, activity: Arc<ClientStreamState>) {
     hyper::ext::on_informational(request, move |hints| {
         if hints.status() == StatusCode::EARLY_HINTS {
             let mut headers = hints.headers().clone();
@@ -244,11 +250,11 @@ fn pass_hints(request: &mut Request<Payload>, activity: Arc<Activity>) {
 }
 
 /// Whether a slow client could tie up the instance with this response. SSE streams hold no permit.
-fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<Activity>>) -> bool {
+fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<ClientStreamState>>) -> bool {
     let most = match head {
         Some(activity) if activity.is_slow.load(Ordering::Relaxed) => 0,
-        Some(_) => TAKEN_AT_ONCE.0,
-        None => TAKEN_AT_ONCE.1,
+        Some(_) => UNBUFFERED_RESPONSE_MAX.0,
+        None => UNBUFFERED_RESPONSE_MAX.1,
     };
     // Responses from peers have no size hint, only `Content-Length`.
     let said = || {
@@ -277,7 +283,10 @@ fn host(request: &Request<Payload>) -> &str {
         .map_or_else(|| named.unwrap_or_default(), |authority| authority.as_str())
 }
 
-fn check(request: &Request<Payload>, head: Option<&Activity>) -> Result<(), Refusal> {
+fn check(
+    request: &Request<Payload>,
+    head: Option<&ClientStreamState>,
+) -> Result<(), RequestRejection> {
     let headers = request.headers();
     // hyper decodes `chunked` and removes the header. With any other coding, the instance would get
     // a coded body without the header that says so.
@@ -286,42 +295,42 @@ fn check(request: &Request<Payload>, head: Option<&Activity>) -> Result<(), Refu
         .next()
         .is_none_or(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if !is_chunked || codings.next().is_some() {
-        return Err(Refusal::Coding);
+        return Err(RequestRejection::Coding);
     }
     if headers.get_all(header::CONTENT_LENGTH).iter().count() > 1 {
-        return Err(Refusal::TwoLengths);
+        return Err(RequestRejection::AmbiguousLength);
     }
     if let Some(activity) = head {
         let chunked = headers.contains_key(header::TRANSFER_ENCODING);
         if activity.take_head(|head| chunked && stream::has_two_lengths(head)) {
-            return Err(Refusal::TwoLengths);
+            return Err(RequestRejection::AmbiguousLength);
         }
     }
     if *request.method() == Method::CONNECT {
-        return Err(Refusal::Connect);
+        return Err(RequestRejection::Connect);
     }
-    if leaves_prefix(request.uri().path()) {
-        return Err(Refusal::Path);
+    if has_path_traversal(request.uri().path()) {
+        return Err(RequestRejection::Path);
     }
     if request
         .uri()
         .authority()
         .is_some_and(|authority| !valid_host(authority.as_str().as_bytes()))
     {
-        return Err(Refusal::Host);
+        return Err(RequestRejection::Host);
     }
     let mut hosts = headers.get_all(header::HOST).iter();
     match (hosts.next(), hosts.next()) {
-        (_, Some(_)) => Err(Refusal::Host),
-        (Some(host), None) if !valid_host(host.as_bytes()) => Err(Refusal::Host),
-        (None, None) if request.version() == Version::HTTP_11 => Err(Refusal::Host),
+        (_, Some(_)) => Err(RequestRejection::Host),
+        (Some(host), None) if !valid_host(host.as_bytes()) => Err(RequestRejection::Host),
+        (None, None) if request.version() == Version::HTTP_11 => Err(RequestRejection::Host),
         _ => Ok(()),
     }
 }
 
 /// Detects path traversal out of the source's prefix. Servers differ in what they decode and treat
 /// as a separator, so every interpretation is checked.
-fn leaves_prefix(path: &str) -> bool {
+fn has_path_traversal(path: &str) -> bool {
     let may = path.contains("..") || path.contains("%2e") || path.contains("%2E");
     let plain = || {
         path.to_ascii_lowercase()
@@ -358,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_that_some_server_resolves_to_outside_of_its_prefix_is_refused() {
+    fn path_traversal_is_rejected() {
         for path in [
             "/pub/../x",
             "/pub/%2e%2E/x",
@@ -368,15 +377,15 @@ mod tests {
             "/..",
             "/pub\\..\\x",
         ] {
-            assert!(leaves_prefix(path), "{path}");
+            assert!(has_path_traversal(path), "{path}");
         }
         for path in ["/", "/a..b/..c/d..", "/...", "/v1.2/%2e", "/a%2fb"] {
-            assert!(!leaves_prefix(path), "{path}");
+            assert!(!has_path_traversal(path), "{path}");
         }
     }
 
     #[test]
-    fn a_host_has_a_name_or_an_address_and_perhaps_a_port() {
+    fn host_is_name_or_address_with_optional_port() {
         for host in [
             "a.example",
             "a_b-c:80",

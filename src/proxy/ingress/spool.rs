@@ -16,51 +16,51 @@ use http_body::{Body, Frame};
 use http_body_util::BodyExt as _;
 use tokio::sync::mpsc;
 
-use crate::base::connections::{Client, Share, Taken};
+use crate::base::connections::{ClientKey, Quota, QuotaPermit};
 use crate::base::disk::on_disk;
-use crate::proxy::body::Piece;
+use crate::proxy::body::BodyChunk;
 use crate::proxy::ingress::log_sink::LogSink;
 
 /// Maximum spill file size in bytes: twice the default `max_body`.
 const FILE_MAX: u64 = 128 << 20;
 
 /// File read size in bytes. After the first chunk, `memory_max` is used if larger.
-const PIECE: usize = 16 << 10;
+const CHUNK_SIZE: usize = 16 << 10;
 
 /// Spill directory and disk quota.
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct SpoolStorage {
     pub(super) folder: Arc<Path>,
-    pub(super) room: Arc<Share>,
+    pub(super) room: Arc<Quota>,
     pub(super) logs: Option<Arc<dyn LogSink>>,
 }
 
 /// A FIFO byte buffer that spills to disk. Bytes in the file precede those in memory.
 #[derive(Debug)]
 pub(super) struct Spool {
-    disk: Arc<Disk>,
-    client: Client,
+    disk: Arc<SpoolStorage>,
+    client: ClientKey,
     memory_max: usize,
     memory: BytesMut,
     /// Replaces `memory` once `memory_max` is exceeded. Avoids copying large frames.
     excess: Bytes,
-    stored: Option<Stored>,
+    stored: Option<SpillFile>,
     trailers: Option<HeaderMap>,
     /// Set after a write error; disables further spilling.
     lacks_disk: bool,
 }
 
 #[derive(Debug)]
-struct Stored {
+struct SpillFile {
     file: Arc<File>,
     /// Positions in the file. `read` is below `written`.
     read: u64,
     written: u64,
-    room: Taken,
+    room: QuotaPermit,
 }
 
 impl Spool {
-    pub(super) fn new(disk: &Arc<Disk>, client: Client, memory_max: usize) -> Self {
+    pub(super) fn new(disk: &Arc<SpoolStorage>, client: ClientKey, memory_max: usize) -> Self {
         Self {
             disk: Arc::clone(disk),
             client,
@@ -73,7 +73,7 @@ impl Spool {
         }
     }
 
-    /// Appends a frame. [`Self::make_room`] must have returned `true`.
+    /// Appends a frame. [`Self::spill_if_needed`] must have returned `true`.
     pub(super) fn push(&mut self, frame: Frame<Bytes>) {
         match frame.into_data() {
             Ok(data) if self.memory.is_empty() && data.len() > self.memory_max => {
@@ -106,7 +106,7 @@ impl Spool {
     }
 
     /// Spills to disk if over the memory limit. Returns whether more data may be pushed.
-    pub(super) async fn make_room(&mut self) -> bool {
+    pub(super) async fn spill_if_needed(&mut self) -> bool {
         if self.excess.is_empty() {
             return true;
         }
@@ -139,7 +139,7 @@ impl Spool {
             return false;
         };
         self.excess = Bytes::new();
-        let stored = self.stored.get_or_insert(Stored {
+        let stored = self.stored.get_or_insert(SpillFile {
             file,
             read: 0,
             written: 0,
@@ -159,7 +159,7 @@ impl Spool {
         };
         let (file, at) = (Arc::clone(&stored.file), stored.read);
         // Keep the first chunk small: it stays in memory while the request waits for an instance.
-        let most = PIECE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
+        let most = CHUNK_SIZE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
         let mut piece = vec![0; most.min(stored.written - at) as usize];
         let read = on_disk(move || file.read_exact_at(&mut piece, at).map(|()| piece)).await;
         let piece = read.ok_or(io::ErrorKind::Other)??;
@@ -175,7 +175,7 @@ impl Spool {
     pub(super) async fn pump<B>(
         mut self,
         mut rest: Option<B>,
-        to: mpsc::Sender<Piece>,
+        to: mpsc::Sender<BodyChunk>,
         patience: Duration,
     ) where
         B: Body<Data = Bytes> + Unpin,
@@ -187,7 +187,7 @@ impl Spool {
             // after the first send.
             let is_taken_now =
                 has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
-            let has_room = !is_taken_now && self.make_room().await;
+            let has_room = !is_taken_now && self.spill_if_needed().await;
             let next = async {
                 match rest.as_mut().filter(|_| has_room) {
                     Some(rest) => rest.frame().await,
@@ -200,7 +200,7 @@ impl Spool {
                 Ok(place) = to.reserve(), if !self.is_empty() => match self.pop().await {
                     Ok(piece) => {
                         has_sent = true;
-                        place.send(Piece::Frame(Frame::data(piece)));
+                        place.send(BodyChunk::Frame(Frame::data(piece)));
                     }
                     Err(error) => return tracing::warn!(%error, "cannot read a buffered body"),
                 },
@@ -216,8 +216,8 @@ impl Spool {
             let trailers = self
                 .trailers
                 .take()
-                .map(|all| Piece::Frame(Frame::trailers(all)));
-            for piece in trailers.into_iter().chain([Piece::End]) {
+                .map(|all| BodyChunk::Frame(Frame::trailers(all)));
+            for piece in trailers.into_iter().chain([BodyChunk::End]) {
                 // The receiver may have been dropped.
                 let _ = to.send(piece).await;
             }
@@ -232,19 +232,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_first_piece_from_the_file_is_small() {
+    async fn only_first_file_chunk_is_small() {
         let folder = tempfile::tempdir().expect("a folder");
-        let disk = Arc::new(Disk {
+        let disk = Arc::new(SpoolStorage {
             folder: folder.path().into(),
-            room: Share::new(FILE_MAX),
+            room: Quota::new(FILE_MAX),
             logs: None,
         });
-        let (client, memory_max) = (IpAddr::from(Ipv4Addr::LOCALHOST).into(), 4 * PIECE);
+        let (client, memory_max) = (IpAddr::from(Ipv4Addr::LOCALHOST).into(), 4 * CHUNK_SIZE);
         let mut spool = Spool::new(&disk, client, memory_max);
         spool.push(Frame::data(vec![0; 4 * memory_max].into()));
-        assert!(spool.make_room().await);
+        assert!(spool.spill_if_needed().await);
 
-        for length in [PIECE, memory_max, memory_max] {
+        for length in [CHUNK_SIZE, memory_max, memory_max] {
             assert_eq!(spool.pop().await.expect("a piece").len(), length);
         }
     }

@@ -18,8 +18,8 @@ use ppp::{HeaderResult, PartialResult as _, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-use crate::base::connections::Usage;
-use crate::proxy::body::Progress;
+use crate::base::connections::ConnectionActivity;
+use crate::proxy::body::UploadProgress;
 
 /// A client byte stream: TCP, TLS or Unix socket.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
@@ -80,7 +80,7 @@ pub(super) async fn proxied(
         }
         let header = HeaderResult::parse(read);
         if !header.is_incomplete() {
-            let (length, ends) = ends(&header)?;
+            let (length, ends) = proxy_header_addresses(&header)?;
             read.drain(..length);
             return Ok(ends);
         }
@@ -91,7 +91,7 @@ pub(super) async fn proxied(
     }
 }
 
-fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
+fn proxy_header_addresses(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
     let v4 = |ip: &v2::IPv4| {
         let client = (ip.source_address, ip.source_port).into();
         Some((client, (ip.destination_address, ip.destination_port).into()))
@@ -129,36 +129,36 @@ fn ends(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Maximum request body size in bytes that is drained to keep the connection alive.
-const REST_MAX: u64 = 1024 * 1024;
+const DRAIN_MAX: u64 = 1024 * 1024;
 
 /// The state of a connection, shared between its stream, its requests and the check for slow
 /// clients.
 #[derive(Debug)]
-pub(super) struct Activity {
-    pub(super) usage: Arc<Usage>,
+pub(super) struct ClientStreamState {
+    pub(super) usage: Arc<ConnectionActivity>,
     /// Whether the client has ever read more slowly than the node wrote.
     pub(super) is_slow: AtomicBool,
     /// Bytes read while no request is in progress: the head of the next one.
     head: Mutex<Vec<u8>>,
     /// Maximum recorded head size in bytes.
     head_max: usize,
-    hints: Hints,
+    hints: EarlyHints,
     /// Read progress of the latest request body, if any.
-    upload: Mutex<Option<Arc<Progress>>>,
+    upload: Mutex<Option<Arc<UploadProgress>>>,
     /// Whether the latest request body is small enough to drain.
     is_short: AtomicBool,
 }
 
 /// Informational responses (103) to be sent before the final one. hyper's server cannot send them.
 #[derive(Debug, Default)]
-struct Hints {
+struct EarlyHints {
     is_there: AtomicBool,
     bytes: Mutex<Vec<u8>>,
     /// Wakes the connection's task.
     waker: AtomicWaker,
 }
 
-impl Hints {
+impl EarlyHints {
     fn take(&self) -> Vec<u8> {
         if !self.is_there.swap(false, Ordering::AcqRel) {
             return Vec::new();
@@ -167,22 +167,22 @@ impl Hints {
     }
 }
 
-impl Activity {
-    pub(super) fn new(usage: Arc<Usage>, head_max: usize) -> Arc<Self> {
+impl ClientStreamState {
+    pub(super) fn new(usage: Arc<ConnectionActivity>, head_max: usize) -> Arc<Self> {
         Arc::new(Self {
             usage,
             is_slow: AtomicBool::new(false),
             head: Mutex::default(),
             head_max,
-            hints: Hints::default(),
+            hints: EarlyHints::default(),
             upload: Mutex::default(),
             is_short: AtomicBool::new(false),
         })
     }
 
     /// Registers the body of a request, if it has one, with its length if that is known.
-    pub(super) fn uploads(&self, progress: Option<Arc<Progress>>, length: Option<u64>) {
-        let is_short = length.is_some_and(|length| length <= REST_MAX);
+    pub(super) fn uploads(&self, progress: Option<Arc<UploadProgress>>, length: Option<u64>) {
+        let is_short = length.is_some_and(|length| length <= DRAIN_MAX);
         self.is_short.store(is_short, Ordering::Release);
         *self.upload.lock() = progress;
     }
@@ -223,7 +223,7 @@ impl Activity {
         seen
     }
 
-    /// Sends `103 Early Hints` to the client, unless the final response has begun.
+    /// Sends `103 Early EarlyHints` to the client, unless the final response has begun.
     pub(super) fn hint(&self, headers: &HeaderMap) {
         let mut bytes = self.hints.bytes.lock();
         if bytes.len() > self.head_max {
@@ -275,7 +275,7 @@ pub(super) fn has_two_lengths(head: &[u8]) -> bool {
 pub(super) struct ClientStream<S> {
     stream: S,
     first: Vec<u8>,
-    activity: Option<Arc<Activity>>,
+    activity: Option<Arc<ClientStreamState>>,
     /// The unsent remainder of an Early Hints response.
     hints: Vec<u8>,
     /// Lingering close timer.
@@ -284,7 +284,7 @@ pub(super) struct ClientStream<S> {
 
 impl<S: Stream> ClientStream<S> {
     /// `activity` is only for HTTP/1, where heads are recorded.
-    pub(super) fn new(stream: S, first: Vec<u8>, activity: Option<Arc<Activity>>) -> Self {
+    pub(super) fn new(stream: S, first: Vec<u8>, activity: Option<Arc<ClientStreamState>>) -> Self {
         Self {
             stream,
             first,
@@ -407,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_lengths_are_seen_in_any_order_and_case_and_not_in_the_body() {
+    fn detects_conflicting_length_headers_in_head_only() {
         for (head, expected) in [
             (
                 "POST / HTTP/1.1\r\nContent-Length: 1\r\nTRANSFER-ENCODING: chunked\r\n\r\n",

@@ -1,7 +1,7 @@
 //! TLS termination: handshakes, SNI certificate selection, cluster-wide session tickets, ACME
 //! challenges and HTTPS redirects.
 //!
-//! The daemon supplies new [`Keys`] whenever they change.
+//! The daemon supplies new [`TlsKeys`] whenever they change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use tokio_rustls::server::{StartHandshake, TlsStream};
 
 use super::Stream;
 use crate::pki::certificates::{TICKET_PERIOD, covering};
-use crate::proxy::router::pattern::{HOST_MAX, normal_host};
+use crate::proxy::router::pattern::{HOST_MAX, normalize_host};
 
 /// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
 pub const CHALLENGE: &str = "/.well-known/acme-challenge/";
 
 /// Certificates and keys for TLS termination.
 #[derive(Default)]
-pub struct Keys {
+pub struct TlsKeys {
     /// Certificates by hostname or wildcard (`*.domain`).
     pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
     /// The hosts whose certificates the cluster orders. Challenges for other hosts go to their components.
@@ -37,19 +37,19 @@ pub struct Keys {
     pub tickets: Vec<[u8; 32]>,
 }
 
-impl fmt::Debug for Keys {
+impl fmt::Debug for TlsKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Keys").finish_non_exhaustive()
     }
 }
 
 #[derive(Debug, Default)]
-struct Current(ArcSwap<Keys>);
+struct SharedTlsKeys(ArcSwap<TlsKeys>);
 
 /// Server-side TLS state.
 #[derive(Debug)]
 pub struct Tls {
-    keys: Arc<Current>,
+    keys: Arc<SharedTlsKeys>,
     config: Arc<ServerConfig>,
     /// The port to which clients are redirected.
     port: u16,
@@ -61,7 +61,7 @@ impl Tls {
     /// # Errors
     /// rustls was built without a cipher for these versions.
     pub fn new(port: u16) -> Result<Arc<Self>, rustls::Error> {
-        let keys = Arc::<Current>::default();
+        let keys = Arc::<SharedTlsKeys>::default();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -74,7 +74,7 @@ impl Tls {
     }
 
     /// Replaces the keys used for new handshakes.
-    pub fn set_keys(&self, keys: Keys) {
+    pub fn set_keys(&self, keys: TlsKeys) {
         self.keys.0.store(Arc::new(keys));
     }
 
@@ -146,12 +146,12 @@ impl Tls {
 /// A host in lower case, without its port.
 fn name(host: &str) -> Option<String> {
     let mut buffer = [0; HOST_MAX];
-    String::from_utf8(normal_host(host, &mut buffer)?.to_vec()).ok()
+    String::from_utf8(normalize_host(host, &mut buffer)?.to_vec()).ok()
 }
 
 /// Aborts the handshake if no certificate matches. A self-signed fallback would train users to
 /// ignore warnings.
-impl ResolvesServerCert for Current {
+impl ResolvesServerCert for SharedTlsKeys {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         covering(&self.0.load().certificates, hello.server_name()?).cloned()
     }
@@ -164,7 +164,7 @@ fn cipher(key: &[u8; 32]) -> Option<LessSafeKey> {
 }
 
 /// Ticket layout: the encrypted session followed by its random nonce.
-impl ProducesTickets for Current {
+impl ProducesTickets for SharedTlsKeys {
     fn enabled(&self) -> bool {
         true
     }

@@ -8,7 +8,7 @@ pub const HOST_MAX: usize = 256;
 ///
 /// `None` for an empty host and for one longer than [`HOST_MAX`]. The port of an IPv6 literal
 /// follows the bracket, so `[::1]:80` becomes `::1`; a bare `::1` is taken as it is.
-pub fn normal_host<'b>(raw: &str, buffer: &'b mut [u8; HOST_MAX]) -> Option<&'b [u8]> {
+pub fn normalize_host<'b>(raw: &str, buffer: &'b mut [u8; HOST_MAX]) -> Option<&'b [u8]> {
     let raw = raw.as_bytes();
     let host = match raw.first()? {
         b'[' => &raw[1..raw.iter().position(|&byte| byte == b']')?],
@@ -34,11 +34,11 @@ pub fn wildcard(host: &str) -> Option<&str> {
 }
 
 /// A path prefix without its trailing slash; the root becomes the empty prefix.
-pub fn normal_prefix(path: &str) -> &str {
+pub fn normalize_prefix(path: &str) -> &str {
     path.strip_suffix('/').unwrap_or(path)
 }
 
-/// Whether `prefix` (as from [`normal_prefix`]) covers `path` in whole segments: `/foo` covers
+/// Whether `prefix` (as from [`normalize_prefix`]) covers `path` in whole segments: `/foo` covers
 /// `/foo` and `/foo/bar`, not `/foobar`. Percent-encoding is compared literally.
 pub fn covers(prefix: &str, path: &str) -> bool {
     path.starts_with('/')
@@ -61,7 +61,7 @@ pub fn strip<'p>(prefix: &str, path: &'p str) -> &'p str {
 /// Normalizes a path as lenient servers do: percent-decoded, lowercased, `\` as `/`, and without
 /// `;parameters`, empty segments or `.`. Returns two variants, since servers strip parameters
 /// either before or after decoding.
-pub fn plain_paths(path: &str) -> [String; 2] {
+pub fn normalized_paths(path: &str) -> [String; 2] {
     let without_parameters = |path: &str| {
         let segments = path
             .split(['/', '\\'])
@@ -93,7 +93,8 @@ mod tests {
     use super::*;
 
     fn normal(raw: &str) -> Option<String> {
-        normal_host(raw, &mut [0; HOST_MAX]).map(|host| String::from_utf8_lossy(host).into_owned())
+        normalize_host(raw, &mut [0; HOST_MAX])
+            .map(|host| String::from_utf8_lossy(host).into_owned())
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::activation::endpoints::EndpointSet;
 use crate::base::id::{ComponentName, SourceName};
 use crate::model::Component;
-use crate::model::source::{Guards, Http, Source, Trigger};
+use crate::model::source::{AccessPolicy, Http, Source, Trigger};
 use crate::proxy::router::pattern::{self, HOST_MAX};
 
 #[derive(Debug)]
@@ -21,18 +21,18 @@ pub struct Target {
     pub component: ComponentName,
     /// The component and its live instances; `None` if the component does not exist.
     pub live: Option<(Arc<Component>, Arc<EndpointSet>)>,
-    /// The path prefix to remove, in the form of [`pattern::normal_prefix`].
+    /// The path prefix to remove, in the form of [`pattern::normalize_prefix`].
     pub strip: Option<String>,
     /// The port of the instances; `None` for their main port.
     pub port: Option<u16>,
     /// The source's access policy, if any.
-    pub guards: Option<Box<Guards>>,
+    pub guards: Option<Box<AccessPolicy>>,
 }
 
 /// Two enabled sources claim the same host and path. Both were accepted (at the same time, on
 /// different nodes); the one whose name sorts first serves until someone resolves the conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shadowed {
+pub struct RouteConflict {
     /// The source that receives the requests.
     pub winner: SourceName,
     /// The shadowed source.
@@ -52,7 +52,7 @@ pub struct Table {
     /// The number of labels of the longest wildcard domain: longer suffixes of a host need no
     /// lookup.
     wild_labels: usize,
-    shadowed: Vec<Shadowed>,
+    shadowed: Vec<RouteConflict>,
     /// Raw and normalized prefixes of routes with an access policy.
     guarded_paths: BTreeSet<(String, String)>,
 }
@@ -128,14 +128,15 @@ impl Table {
             let Some((http, host)) = route_of(source) else {
                 continue;
             };
-            let prefix = pattern::normal_prefix(&http.path);
+            let prefix = pattern::normalize_prefix(&http.path);
             let target = Target {
                 source: Some(source.name.clone()),
                 component: source.component.clone(),
                 live,
                 strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
                 port: http.port.map(u16::from),
-                guards: (http.guards != Guards::default()).then(|| Box::new(http.guards.clone())),
+                guards: (http.guards != AccessPolicy::default())
+                    .then(|| Box::new(http.guards.clone())),
             };
             let key = (host, prefix);
             match routes.get_mut(&key) {
@@ -154,7 +155,7 @@ impl Table {
             .shadowed
             .extend(losers.iter().filter_map(|(key, loser)| {
                 let (winner, _) = routes.get(key)?;
-                Some(Shadowed {
+                Some(RouteConflict {
                     winner: winner.name.clone(),
                     loser: loser.name.clone(),
                 })
@@ -184,7 +185,7 @@ impl Table {
                 continue;
             }
             if target.guards.is_some() {
-                let [plain, _] = pattern::plain_paths(prefix);
+                let [plain, _] = pattern::normalized_paths(prefix);
                 table.guarded_paths.insert((prefix.to_owned(), plain));
             }
             host.depth = host
@@ -227,7 +228,7 @@ impl Table {
             return None;
         }
         let mut buffer = [0; HOST_MAX];
-        if let Some(host) = pattern::normal_host(host, &mut buffer) {
+        if let Some(host) = pattern::normalize_host(host, &mut buffer) {
             if let Some(target) = self
                 .host(&self.exact, host)
                 .and_then(|at| self.longest_prefix(at, path))
@@ -246,11 +247,11 @@ impl Table {
     /// Returns other protected targets that the path matches once normalized. Their access policies
     /// also apply, or `//admin` and `/%61dmin` would bypass that of `/admin`. Prefixes that match
     /// the raw path lost to a longer prefix and are ignored.
-    pub fn guarded_alike(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
+    pub fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
         if self.guarded_paths.is_empty() {
             return Vec::new();
         }
-        let spellings = pattern::plain_paths(path);
+        let spellings = pattern::normalized_paths(path);
         let alike = self.guarded_paths.iter().filter(|(prefix, plain)| {
             !pattern::covers(prefix, path)
                 && spellings.iter().any(|one| pattern::covers(plain, one))
@@ -271,7 +272,7 @@ impl Table {
     }
 
     /// The sources shadowed by another one with the same host and path, sorted by name.
-    pub fn shadowed(&self) -> &[Shadowed] {
+    pub fn shadowed(&self) -> &[RouteConflict] {
         &self.shadowed
     }
 
@@ -352,13 +353,13 @@ pub fn conflict<'s>(
     others: impl IntoIterator<Item = &'s Source>,
 ) -> Option<&'s SourceName> {
     let (http, host) = route_of(candidate)?;
-    let prefix = pattern::normal_prefix(&http.path);
+    let prefix = pattern::normalize_prefix(&http.path);
     others
         .into_iter()
         .filter(|other| other.name != candidate.name)
         .filter(|other| {
             route_of(other).is_some_and(|(http, other)| {
-                other == host && pattern::normal_prefix(&http.path) == prefix
+                other == host && pattern::normalize_prefix(&http.path) == prefix
             })
         })
         .map(|other| &other.name)
@@ -378,8 +379,8 @@ fn route_of(source: &Source) -> Option<(&Http, HostKey)> {
     let key = match http.host.as_deref() {
         None => HostKey::Any,
         Some(host) => match pattern::wildcard(host) {
-            Some(domain) => HostKey::Wild(pattern::normal_host(domain, &mut buffer)?.to_vec()),
-            None => HostKey::Exact(pattern::normal_host(host, &mut buffer)?.to_vec()),
+            Some(domain) => HostKey::Wild(pattern::normalize_host(domain, &mut buffer)?.to_vec()),
+            None => HostKey::Exact(pattern::normalize_host(host, &mut buffer)?.to_vec()),
         },
     };
     Some((http, key))
@@ -483,7 +484,7 @@ mod tests {
             component: "api".parse().expect("a name"),
             enabled: true,
             trigger: Trigger::Http(Http {
-                guards: Guards::default(),
+                guards: AccessPolicy::default(),
                 port: None,
                 host: host.map(str::to_owned),
                 path: path.to_owned(),
@@ -536,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn of_sources_that_want_the_same_the_least_name_serves_and_each_loser_is_reported() {
+    fn first_name_wins_route_conflict_and_losers_are_reported() {
         let sources = [
             source("c", None, "/x"),
             source("a", None, "/x"),
@@ -544,7 +545,7 @@ mod tests {
         ];
         let table = table(&sources);
         assert_eq!(found(&table, "", "/x"), Some("a"));
-        let pair = |loser: &str| Shadowed {
+        let pair = |loser: &str| RouteConflict {
             winner: "a".parse().expect("a name"),
             loser: loser.parse().expect("a name"),
         };
@@ -558,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disabled_source_takes_nothing_and_conflicts_with_nobody() {
+    fn disabled_source_neither_matches_nor_conflicts() {
         let mut off = source("off", None, "/");
         off.enabled = false;
         assert!(table(std::slice::from_ref(&off)).is_empty());
@@ -594,7 +595,7 @@ mod tests {
             let Trigger::Http(http) = &source.trigger else {
                 continue;
             };
-            let prefix = pattern::normal_prefix(&http.path);
+            let prefix = pattern::normalize_prefix(&http.path);
             if !pattern::covers(prefix, path) {
                 continue;
             }
@@ -620,7 +621,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_lookup_answers_as_the_plain_rule_does(
+        fn lookup_matches_reference_implementation(
             routes in proptest::collection::vec(
                 (proptest::option::of("(\\*\\.)?[ab](\\.[ab]){0,3}"), "(/[xy]{1,2}){0,3}"), 0..20),
             asks in proptest::collection::vec(("[ab](\\.[ab]){0,4}", "/|(/[xy]{0,2}){1,4}"), 1..20),

@@ -27,7 +27,7 @@ thread_local! {
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     chunks: AtomicU64,
-    is_asking: AtomicBool,
+    awaits_response: AtomicBool,
     is_behind: AtomicBool,
 }
 
@@ -38,8 +38,8 @@ impl Traffic {
     }
 
     /// Whether the client sent last and is thus probably awaiting a response.
-    pub(super) fn is_asking(&self) -> bool {
-        self.is_asking.load(Ordering::Relaxed)
+    pub(super) fn awaits_response(&self) -> bool {
+        self.awaits_response.load(Ordering::Relaxed)
     }
 
     /// Whether data is buffered for a slow reader.
@@ -49,7 +49,8 @@ impl Traffic {
 
     fn note(&self, is_from_client: bool) {
         self.chunks.fetch_add(1, Ordering::Relaxed);
-        self.is_asking.store(is_from_client, Ordering::Relaxed);
+        self.awaits_response
+            .store(is_from_client, Ordering::Relaxed);
     }
 }
 
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_server_gets_every_byte_and_answers_a_client_that_has_closed_its_half() {
+    async fn slow_server_receives_all_data_and_responds_after_half_close() {
         let ((mut client, near), (far, mut server)) = (duplex(1 << 20), duplex(7));
         let sent: Vec<u8> = (0..200_000_u32).map(|n| (n % 251) as u8).collect();
         client.write_all(&sent).await.expect("room");

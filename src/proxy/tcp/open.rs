@@ -17,14 +17,14 @@ use crate::base::id::ComponentName;
 
 /// Initial and minimum idle time required to close a connection. Starts above typical pauses within
 /// a transaction and halves on each attempt, so busy connections close eventually.
-const SILENCE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(5));
+const IDLE_THRESHOLD: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(5));
 
 /// Poll interval while waiting for a response.
-const ANSWER_CHECK: Duration = Duration::from_millis(50);
+const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Daemon shutdown stage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum ShutdownStage {
     #[default]
     Serving,
     Announced,
@@ -35,7 +35,7 @@ enum Stage {
 /// All open connections. Their number is bounded by the accepting servers.
 #[derive(Debug, Default)]
 pub struct TcpConnections {
-    stage: watch::Sender<Stage>,
+    stage: watch::Sender<ShutdownStage>,
     /// Connections still awaiting a response that was pending when shutdown was announced.
     asking: TaskTracker,
     /// Cross-node connections.
@@ -46,28 +46,29 @@ pub struct TcpConnections {
 
 impl TcpConnections {
     /// Waits for responses to the current in-flight requests without closing any connection.
-    pub async fn answered(&self) {
-        self.advance(Stage::Announced, &self.asking).await;
+    pub async fn responses_completed(&self) {
+        self.advance(ShutdownStage::Announced, &self.asking).await;
     }
 
     /// Closes cross-node connections as they become idle, and waits for completion.
     pub async fn close_remote(&self) {
-        self.advance(Stage::ClosingRemote, &self.remote).await;
+        self.advance(ShutdownStage::ClosingRemote, &self.remote)
+            .await;
     }
 
     /// Like `close_remote`, for local connections.
     pub async fn close_local(&self) {
-        self.advance(Stage::ClosingAll, &self.local).await;
+        self.advance(ShutdownStage::ClosingAll, &self.local).await;
     }
 
     /// Returns the per-component lock that new connections hold while waiting for an instance.
-    pub(in crate::proxy) fn turn(&self, component: &ComponentName) -> Arc<Mutex<()>> {
+    pub(in crate::proxy) fn connect_lock(&self, component: &ComponentName) -> Arc<Mutex<()>> {
         let mut all = self.turns.lock();
         all.retain(|name, turn| name == component || Arc::strong_count(turn) > 1);
         Arc::clone(all.entry(component.clone()).or_default())
     }
 
-    async fn advance(&self, to: Stage, until_empty: &TaskTracker) {
+    async fn advance(&self, to: ShutdownStage, until_empty: &TaskTracker) {
         self.stage.send_modify(|stage| *stage = to.max(*stage));
         until_empty.close();
         until_empty.wait().await;
@@ -84,22 +85,24 @@ impl TcpConnections {
         is_remote: bool,
     ) -> io::Result<()> {
         let (_open, closing) = if is_remote {
-            (self.remote.token(), Stage::ClosingRemote)
+            (self.remote.token(), ShutdownStage::ClosingRemote)
         } else {
-            (self.local.token(), Stage::ClosingAll)
+            (self.local.token(), ShutdownStage::ClosingAll)
         };
         let (traffic, mut stage) = (Traffic::default(), self.stage.subscribe());
-        let asking = (*stage.borrow() == Stage::Serving).then(|| self.asking.token());
+        let asking = (*stage.borrow() == ShutdownStage::Serving).then(|| self.asking.token());
         let closed = async {
             // The sender lives as long as `self`.
-            _ = stage.wait_for(|stage| *stage >= Stage::Announced).await;
+            _ = stage
+                .wait_for(|stage| *stage >= ShutdownStage::Announced)
+                .await;
             let chunks = traffic.chunks();
-            while traffic.is_asking() && traffic.chunks() == chunks {
-                tokio::time::sleep(ANSWER_CHECK).await;
+            while traffic.awaits_response() && traffic.chunks() == chunks {
+                tokio::time::sleep(RESPONSE_POLL_INTERVAL).await;
             }
             drop(asking);
             _ = stage.wait_for(|stage| *stage >= closing).await;
-            until_silent(&traffic).await
+            wait_until_idle(&traffic).await
         };
         let was_idle = tokio::select! {
             biased;
@@ -117,15 +120,15 @@ impl TcpConnections {
 
 /// Waits until the connection is idle. Returns whether it was idle from the start; a shorter pause
 /// may be a gap in a download.
-async fn until_silent(traffic: &Traffic) -> bool {
-    let mut silence = SILENCE.0;
+async fn wait_until_idle(traffic: &Traffic) -> bool {
+    let mut silence = IDLE_THRESHOLD.0;
     loop {
         let chunks = traffic.chunks();
         tokio::time::sleep(silence).await;
-        if traffic.chunks() == chunks && !traffic.is_asking() && !traffic.is_behind() {
-            return silence == SILENCE.0;
+        if traffic.chunks() == chunks && !traffic.awaits_response() && !traffic.is_behind() {
+            return silence == IDLE_THRESHOLD.0;
         }
-        silence = SILENCE.1.max(silence / 2);
+        silence = IDLE_THRESHOLD.1.max(silence / 2);
     }
 }
 
@@ -136,13 +139,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_closed_only_after_its_question_was_answered() {
+    async fn connection_closes_only_after_pending_response() {
         let ((mut client, near), (far, mut server)) = (duplex(64), duplex(64));
         let all = TcpConnections::default();
         client.write_u8(1).await.expect("room");
         let serve = async {
             server.read_u8().await.expect("the question");
-            tokio::time::sleep(SILENCE.0 * 2).await;
+            tokio::time::sleep(IDLE_THRESHOLD.0 * 2).await;
             server.write_u8(2).await.expect("an open connection");
         };
         let (_, (), ()) = tokio::join!(all.run(near, far, false), serve, all.close_local());
@@ -152,13 +155,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_download_to_a_slow_client_is_not_taken_for_a_silent_connection() {
+    async fn slow_download_is_not_considered_idle() {
         let ((mut client, near), (far, mut server)) = (duplex(8), duplex(64));
         let all = TcpConnections::default();
         server.write_all(&[7; 64]).await.expect("room");
         let mut got = Vec::new();
         let read = async {
-            tokio::time::sleep(SILENCE.0 * 2).await;
+            tokio::time::sleep(IDLE_THRESHOLD.0 * 2).await;
             client.read_to_end(&mut got).await.expect("an end");
         };
         let _ = tokio::join!(all.run(near, far, false), read, all.close_local());

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::alert_ledgers::AlertLedgerRows;
+use super::notification_logs::NotificationLogRows;
 use super::{Definitions, Entry, Rows};
 use crate::base::id::AlertName;
-use crate::crdt::{Expect, Kind, Register, Row};
+use crate::crdt::{Kind, Register, Row, WritePrecondition};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::audit::{AuditEntry, verb};
-use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// Maximum number of alerts, since each runs a task on every node. Use Alertmanager for more
 /// receivers.
@@ -49,18 +49,18 @@ impl AlertRows {
 
 /// Creates or replaces an alert. Its notification log is kept, so a corrected URL receives
 /// undelivered notifications.
-pub(crate) fn put(name: AlertName, row: Row, expect: Expect) -> Edit {
+pub(crate) fn put(name: AlertName, row: Row, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let created = !definitions.alerts.0.contains_key(&name);
         if created && definitions.alerts.0.len() >= ALERTS_MAX {
-            return Err(EditError::Refused(format!(
+            return Err(EditError::Rejected(format!(
                 "a cluster has at most {ALERTS_MAX} alerts; remove one with `maelctl alert rm`"
             )));
         }
         let write = AlertRows::write_if(&name, Some(row), expect)?;
-        Ok(Edited {
+        Ok(EditOutcome {
             created,
-            ..Edited::of([write]).logged(audit(EventKind::Put, &name, verb(created)))
+            ..EditOutcome::of([write]).logged(audit(EventKind::Put, &name, verb(created)))
         })
     })
 }
@@ -69,10 +69,10 @@ pub(crate) fn remove(name: AlertName) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.alerts.require(&name)?;
         let writes = [
-            AlertLedgerRows::write(&name, None)?,
+            NotificationLogRows::write(&name, None)?,
             AlertRows::write(&name, None)?,
         ];
-        Ok(Edited::of(writes).logged(audit(EventKind::Removed, &name, "removed")))
+        Ok(EditOutcome::of(writes).logged(audit(EventKind::Removed, &name, "removed")))
     })
 }
 

@@ -7,25 +7,25 @@ use super::{Definitions, Rows, json_row};
 use crate::crdt::{Kind, Register};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-use crate::pki::certificates::{self, Certificate, Record};
+use crate::pki::certificates::{self, Certificate, CertificateRecord};
 use crate::registry::audit::{AuditEntry, verb};
-use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::registry::secrets::{ClusterKey, SecretError, row_of};
 
 #[derive(Debug, Default)]
-pub(crate) struct CertificateRows(pub(crate) BTreeMap<String, Record>);
+pub(crate) struct CertificateRows(pub(crate) BTreeMap<String, CertificateRecord>);
 
 impl Rows for CertificateRows {
     const KIND: Kind = Kind::CERTIFICATE;
     /// A hostname or wildcard (`*.domain`).
     type Name = String;
-    type Value = Record;
+    type Value = CertificateRecord;
 
-    fn read(_: &String, register: &Register) -> Option<Record> {
-        super::decode_siblings(register).reduce(Record::merge)
+    fn read(_: &String, register: &Register) -> Option<CertificateRecord> {
+        super::decode_siblings(register).reduce(CertificateRecord::merge)
     }
 
-    fn set(definitions: &mut Definitions, name: String, record: Option<Record>) {
+    fn set(definitions: &mut Definitions, name: String, record: Option<CertificateRecord>) {
         super::set(&mut definitions.certificates.0, name, record);
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn unseal(
 }
 
 /// Whether a holder of a previous cluster secret may have the certificate's private key.
-pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &Record) -> bool {
+pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &CertificateRecord) -> bool {
     let both = CertificateRows::key(name)
         .ok()
         .zip(record.certificate.as_ref());
@@ -86,10 +86,11 @@ pub(crate) fn put(name: String, certificate: Certificate) -> Edit {
     Edit::new(move |definitions, _| {
         let created = !definitions.certificates.0.contains_key(&name);
         let text = format!("{}, valid until {}", verb(created), certificate.not_after);
-        let write = CertificateRows::write(&name, Some(json_row(&Record::from(certificate))))?;
-        Ok(Edited {
+        let write =
+            CertificateRows::write(&name, Some(json_row(&CertificateRecord::from(certificate))))?;
+        Ok(EditOutcome {
             created,
-            ..Edited::of([write]).logged(audit(EventKind::Put, &name, &text))
+            ..EditOutcome::of([write]).logged(audit(EventKind::Put, &name, &text))
         })
     })
 }
@@ -105,18 +106,23 @@ pub(crate) fn remove(name: String) -> Edit {
             ));
         }
         let write = CertificateRows::write(&name, None)?;
-        Ok(Edited::of([write]).logged(audit(EventKind::Removed, &name, "removed")))
+        Ok(EditOutcome::of([write]).logged(audit(EventKind::Removed, &name, "removed")))
     })
 }
 
 /// Stores the result of an ACME controller step by compare-and-swap. Logs an event for a new
 /// certificate or a new failure reason.
-pub(crate) fn save(name: String, before: Option<Record>, after: Option<Record>) -> Edit {
+pub(crate) fn save(
+    name: String,
+    before: Option<CertificateRecord>,
+    after: Option<CertificateRecord>,
+) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions.certificates.0.get(&name) != before.as_ref() {
-            return Err(EditError::Overtaken);
+            return Err(EditError::Conflict);
         }
-        let edited = Edited::of([CertificateRows::write(&name, after.as_ref().map(json_row))?]);
+        let edited =
+            EditOutcome::of([CertificateRows::write(&name, after.as_ref().map(json_row))?]);
         let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
         let [old, new] = [before.failures, after.failures].map(|all| all.map(|all| all.reason));
         let issued = after

@@ -13,13 +13,13 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Version};
 use crate::model::cfg::CfgName;
 use crate::model::constraint::Constraint;
-use crate::model::{Component, Invalid};
+use crate::model::{Component, ValidationErrors};
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{EditError, not_found};
 
 mod edits;
 
-pub(crate) use edits::{Put, judge, remove, take_for_worker, undo};
+pub(crate) use edits::{PutComponent, reclassify_as_worker, record_outcome, remove, undo};
 
 #[derive(Debug, Default)]
 pub(crate) struct ComponentRows(BTreeMap<ComponentName, LazyComponent>);
@@ -39,7 +39,9 @@ impl Rows for ComponentRows {
         let before = before.map(|lazy| (&*lazy.uses, &*lazy.mounts));
         let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
         definitions.settings.set_uses(&name, before.0, after.0);
-        definitions.homes.set_mounts(&name, before.1, after.1);
+        definitions
+            .node_bindings
+            .set_mounts(&name, before.1, after.1);
         super::set(&mut definitions.components.0, name, lazy);
     }
 
@@ -55,7 +57,7 @@ impl Rows for ComponentRows {
 impl ComponentRows {
     /// Invalidates a component's cached definition after a related row changed. It is reparsed
     /// lazily.
-    pub(super) fn parse_again(&mut self, name: &ComponentName) {
+    pub(super) fn invalidate(&mut self, name: &ComponentName) {
         if let Some(lazy) = self.0.get_mut(name) {
             lazy.entry = OnceLock::new();
         }
@@ -89,21 +91,21 @@ pub(crate) struct LazyComponent {
 #[serde(default)]
 struct ComponentSummary {
     kind: String,
-    instances: Instances,
-    cfg: Vec<Named>,
+    instances: InstancesSummary,
+    cfg: Vec<SettingSummary>,
     constraints: Vec<String>,
     volumes: Vec<serde_json::Value>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Instances {
+struct InstancesSummary {
     min: Option<u32>,
     global: bool,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct SettingSummary {
     name: String,
 }
 
@@ -142,10 +144,10 @@ impl LazyComponent {
     fn entry(&self, name: &ComponentName, all: &Definitions) -> Option<&Arc<Entry<Component>>> {
         let parse = |doc: &serde_json::Value| {
             let mut component = Component::parse_stored(name, doc, all.image_volumes.of(name))?;
-            component.orders = all.orders.of(name);
-            component.home = all.homes.of(&component);
+            component.overrides = all.overrides.of(name);
+            component.home = all.node_bindings.of(&component);
             component.moves = all.volume_moves.of(&component);
-            Ok::<_, Invalid>(component)
+            Ok::<_, ValidationErrors>(component)
         };
         self.entry
             .get_or_init(|| entry(&self.register, parse, name.as_str()).map(Arc::new))
@@ -180,14 +182,14 @@ impl Definitions {
     }
 
     /// Components constrained to a named node whose binding is missing or points to a lost node.
-    pub(crate) fn without_home(
+    pub(crate) fn unbound_components(
         &self,
         is_lost: impl Fn(NodeId) -> bool,
     ) -> impl Iterator<Item = &ComponentName> {
         let all = self.components.0.iter();
         let named = all.filter_map(|(name, lazy)| Some((name, lazy.named_node.as_deref()?)));
         let without = named.filter(move |(name, node)| {
-            let home = self.homes.own(name);
+            let home = self.node_bindings.own(name);
             let home = home.filter(|home| home.named.as_deref() == Some(*node));
             home.is_none_or(|home| is_lost(home.node))
         });

@@ -1,7 +1,7 @@
 //! Registry rows for image-declared volumes. Stored separately because they are known only once a
 //! node has the image, and outlive their component like the data.
 //!
-//! Volume locations are tracked in `homes`.
+//! Volume locations are tracked in `node_bindings`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::crdt::{Kind, Register, Write};
 use crate::model::component::{Volume, VolumeKind};
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 
 /// The declared volumes by component. A row has the name of the volume for each path in the container.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl Rows for ImageVolumeRows {
     }
 
     fn set(definitions: &mut Definitions, name: ComponentName, volumes: Option<Vec<Volume>>) {
-        definitions.components.parse_again(&name);
+        definitions.components.invalidate(&name);
         super::set(&mut definitions.image_volumes.0, name, volumes);
     }
 
@@ -65,10 +65,10 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
         let new = volumes.into_iter().filter(|(target, _)| is_new(target));
         let new: Vec<Volume> = new.map(volume).collect();
         if new.is_empty() {
-            return Ok(Edited::default());
+            return Ok(EditOutcome::default());
         }
         let write = write(&name, known.iter().chain(&new))?;
-        Ok(Edited::of([write]).logged(AuditEntry::put(definitions, &name, text)))
+        Ok(EditOutcome::of([write]).logged(AuditEntry::put(definitions, &name, text)))
     })
 }
 
@@ -76,14 +76,14 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
 /// was deleted there.
 pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
-        let mut writes = definitions.homes.without(&volume, node)?;
+        let mut writes = definitions.node_bindings.without(&volume, node)?;
         writes.extend(definitions.volume_moves.without(&volume)?);
         let all = &definitions.image_volumes;
         for (name, _) in all.iter().filter(|(_, one)| one.source == volume) {
             let others = all.of(name).iter().filter(|one| one.source != volume);
             writes.push(write(name, others)?);
         }
-        Ok(Edited::of(writes))
+        Ok(EditOutcome::of(writes))
     })
 }
 

@@ -12,7 +12,7 @@ use crate::observe::events::Subject;
 use crate::pki::keyring::{Generation, Keyring, ROW};
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::transport::token::Secret;
 
 /// Secret generations from all siblings of the row.
@@ -62,7 +62,7 @@ pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> E
                 &keyring.live()[0],
                 "all earlier ones have ended",
             ),
-            None => Ok(Edited::default()),
+            None => Ok(EditOutcome::default()),
         }
     })
 }
@@ -72,10 +72,10 @@ fn save(
     what: EventKind,
     about: &Generation,
     text: &str,
-) -> Result<Edited, EditError> {
+) -> Result<EditOutcome, EditError> {
     let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(keyring)))?;
     let subject = Subject::Secret(about.number.to_string());
-    Ok(Edited::of([write]).logged(AuditEntry::new(what, subject, None, text)))
+    Ok(EditOutcome::of([write]).logged(AuditEntry::new(what, subject, None, text)))
 }
 
 /// Collects the generations from all siblings of the keyring row.

@@ -10,7 +10,7 @@ use crate::crdt::{Kind, Register, Registry};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, Edited};
+use crate::registry::edit::{Edit, EditOutcome};
 
 /// Accumulated name and label overrides per node.
 #[derive(Debug, Default)]
@@ -63,6 +63,6 @@ pub(crate) fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
             None,
             format!("changed: {}", parts.join(", ")),
         );
-        Ok(Edited::of([NodeLabelRows::write(&node, Some(json_row(&all)))?]).logged(entry))
+        Ok(EditOutcome::of([NodeLabelRows::write(&node, Some(json_row(&all)))?]).logged(entry))
     })
 }

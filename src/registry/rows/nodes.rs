@@ -13,7 +13,7 @@ use crate::model::node_mode::NodeMode;
 use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 
 /// Operator-set modes of cordoned and draining nodes.
 pub(crate) type NodeModes = BTreeMap<NodeId, NodeRow>;
@@ -99,7 +99,7 @@ pub(crate) fn remove(node: NodeId, name: String) -> Edit {
     Edit::new(move |_, now| {
         let text = "it cannot join again with its ID, and all earlier join tokens have ended";
         let entry = AuditEntry::new(EventKind::Removed, Subject::Node(name), None, text);
-        Ok(Edited::of([NodeRows::write(&node, Some(removed_row(now)))?]).logged(entry))
+        Ok(EditOutcome::of([NodeRows::write(&node, Some(removed_row(now)))?]).logged(entry))
     })
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: 
             .is_some_and(|row| row.removed)
         {
             let problem = format!("node {node} was removed from the cluster");
-            return Err(EditError::Refused(problem));
+            return Err(EditError::Rejected(problem));
         }
         let (what, text) = match mode {
             NodeMode::Draining if keeps_bound => (
@@ -125,7 +125,7 @@ pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: 
             NodeMode::Active => (EventKind::Uncordon, "it can get new instances again"),
         };
         let entry = AuditEntry::new(what, Subject::Node(name), None, text);
-        Ok(Edited::of([NodeRows::write(&node, mode_row(mode, keeps_bound))?]).logged(entry))
+        Ok(EditOutcome::of([NodeRows::write(&node, mode_row(mode, keeps_bound))?]).logged(entry))
     })
 }
 
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
     use crate::base::time::Wall;
     use crate::crdt::row::Dot;
-    use crate::crdt::{Expect, Hlc, Key, Merged, Registry};
+    use crate::crdt::{Hlc, Key, MergeOutcome, Registry, WritePrecondition};
 
     fn removed_nodes(registry: &Registry) -> BTreeSet<NodeId> {
         Definitions::of(registry).nodes.removed()
@@ -174,7 +174,7 @@ mod tests {
         let name = NodeId(7).to_string();
         let row = mode_row(NodeMode::Draining, true).expect("a row");
         registry
-            .put(Kind::NODE, &name, row, Expect::Any, Wall(1))
+            .put(Kind::NODE, &name, row, WritePrecondition::Any, Wall(1))
             .expect("written");
         let modes = node_modes(&registry);
         assert_eq!(modes[&NodeId(7)].mode, NodeMode::Draining);
@@ -182,13 +182,13 @@ mod tests {
         assert!(removed_nodes(&registry).is_empty());
         assert_eq!(mode_row(NodeMode::Active, true), None);
         registry
-            .delete(Kind::NODE, &name, Expect::Any, Wall(2))
+            .delete(Kind::NODE, &name, WritePrecondition::Any, Wall(2))
             .expect("written");
         assert!(node_modes(&registry).is_empty());
     }
 
     #[test]
-    fn a_node_that_was_removed_on_one_side_and_drained_later_on_the_other_stays_removed() {
+    fn removal_wins_over_concurrent_drain() {
         let mut registry = registry();
         let name = NodeId(7).to_string();
         registry
@@ -196,7 +196,7 @@ mod tests {
                 Kind::NODE,
                 &name,
                 removed_row(Wall(1)),
-                Expect::Any,
+                WritePrecondition::Any,
                 Wall(1),
             )
             .expect("written");
@@ -206,7 +206,7 @@ mod tests {
         };
         let other = Register::write(None, later, mode_row(NodeMode::Draining, true));
         let merged = registry.merge(Key::new(Kind::NODE, &name).expect("a key"), other);
-        assert!(matches!(merged, Merged::Changed(_)), "{merged:?}");
+        assert!(matches!(merged, MergeOutcome::Changed(_)), "{merged:?}");
         assert_eq!(removed_nodes(&registry), [NodeId(7)].into());
     }
 }

@@ -7,21 +7,23 @@ use std::ops::Deref;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use super::releases::{Content, Side, Wanted};
+use super::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, revisions, values};
 use crate::base::id::{ComponentName, NameError, ProjectName};
 use crate::base::time::Wall;
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write};
 use crate::deploy::Revision;
-use crate::deploy::release::{KeepReason, Members, Problem, Project, Release, Stage};
+use crate::deploy::release::{
+    KeepReason, Project, ProjectResources, Release, ReleaseFailure, Stage,
+};
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
 use crate::model::component;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// What a release belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,9 +127,9 @@ impl Definitions {
     }
 
     /// Returns the target state of the project's last successful release.
-    pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<Content>> {
+    pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
         let id = self.projects.get(name)?.current()?.id;
-        self.releases.get(name, id, Side::Target)
+        self.releases.get(name, id, SnapshotKind::Target)
     }
 
     /// Sorts jobs last, because a job cannot be removed while it is the `before` of a component.
@@ -144,10 +146,13 @@ impl Definitions {
     }
 
     /// Iterates over the target states of in-progress releases.
-    fn rolling(&self) -> impl Iterator<Item = &Arc<Content>> {
+    fn rolling(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
         let all = self.projects.iter();
         let all = all.filter(|(_, project)| project.release.stage == Stage::Rolling);
-        all.filter_map(|(name, one)| self.releases.get(name, one.release.id, Side::Target))
+        all.filter_map(|(name, one)| {
+            self.releases
+                .get(name, one.release.id, SnapshotKind::Target)
+        })
     }
 
     /// Returns the archive with which an in-progress release seeds `volume` if it is new.
@@ -165,17 +170,17 @@ impl Definitions {
 
 /// A release that is about to begin.
 #[derive(Debug)]
-pub(crate) struct Begin {
+pub(crate) struct BeginRelease {
     pub(crate) name: Owner,
     pub(crate) release: Release,
-    pub(crate) target: Content,
+    pub(crate) target: ProjectSnapshot,
     /// The project snapshot that the plan was computed from.
-    pub(crate) base: (Option<Arc<Project>>, Content),
+    pub(crate) base: (Option<Arc<Project>>, ProjectSnapshot),
 }
 
-impl From<Begin> for Edit {
-    fn from(begin: Begin) -> Self {
-        let Begin {
+impl From<BeginRelease> for Edit {
+    fn from(begin: BeginRelease) -> Self {
+        let BeginRelease {
             name,
             release,
             target,
@@ -184,12 +189,12 @@ impl From<Begin> for Edit {
         Self::new(move |definitions, _| {
             let mut members = project
                 .as_ref()
-                .map_or_else(Members::default, |one| one.members.clone());
+                .map_or_else(ProjectResources::default, |one| one.members.clone());
             members.extend(target.members());
             if definitions.projects.of(&name) != project.as_ref()
                 || definitions.snapshot(&members, &[&before]) != before
             {
-                return Err(EditError::Overtaken);
+                return Err(EditError::Conflict);
             }
             if matches!(name, Owner::Component(_)) {
                 // Components that share a migration must not run it concurrently either.
@@ -200,12 +205,13 @@ impl From<Begin> for Edit {
                 .lock_holder(&members.components)
                 .is_some()
             {
-                return Err(EditError::Overtaken);
+                return Err(EditError::Conflict);
             }
             let project = Project::begin(project.as_deref(), release, members);
             let release = &project.release;
             let rows = |one: &Release| {
-                [Side::Target, Side::Before].map(|side| side.row_name(&name, one.id))
+                [SnapshotKind::Target, SnapshotKind::Before]
+                    .map(|side| side.row_name(&name, one.id))
             };
             let kept = BTreeSet::from_iter(project.succeeded().flat_map(rows));
             let old = definitions
@@ -215,10 +221,13 @@ impl From<Begin> for Edit {
             let mut writes = old
                 .map(|row| ReleaseRows::write(row, None))
                 .collect::<Result<Vec<_>, _>>()?;
-            for (side, content) in [(Side::Target, &target), (Side::Before, &before)] {
+            for (side, content) in [
+                (SnapshotKind::Target, &target),
+                (SnapshotKind::Before, &before),
+            ] {
                 let row = json_row(content);
                 if row.bytes.len() > ROW_MAX {
-                    return Err(EditError::Refused(format!(
+                    return Err(EditError::Rejected(format!(
                         "the definitions and secrets of project {name} have {} bytes together, and \
                          {ROW_MAX} are allowed; divide it into two projects",
                         row.bytes.len()
@@ -244,12 +253,12 @@ impl From<Begin> for Edit {
 /// A release as last observed by this node. Its edits fail with a conflict if the release has since
 /// advanced.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedRelease {
     pub(crate) name: Owner,
     pub(crate) project: Arc<Project>,
 }
 
-impl Seen {
+impl ObservedRelease {
     /// Combines `edit` atomically with a project update.
     pub(crate) fn with(
         &self,
@@ -263,13 +272,13 @@ impl Seen {
                     == (project.release.id, &project.release.stage)
             };
             let found = definitions.projects.of(&name).filter(is_same);
-            let mut project = Project::clone(found.ok_or(EditError::Overtaken)?);
+            let mut project = Project::clone(found.ok_or(EditError::Conflict)?);
             let edited = edit.map(|edit| edit.check(definitions, now));
             let mut edited = edited.transpose()?.unwrap_or_default();
             change(definitions, &mut project);
             if matches!(name, Owner::Component(_)) && !project.release.is_open() {
                 // Only the outcome is still needed: a component's history is in its revisions.
-                project.members = Members::default();
+                project.members = ProjectResources::default();
                 edited.writes.extend(remove_contents(definitions, &name)?);
             }
             (edited.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
@@ -278,7 +287,12 @@ impl Seen {
     }
 
     /// Writes a component and the project's settings for it in one step. `put` writes the definition.
-    pub(crate) fn put(&self, component: ComponentName, wanted: Wanted, put: Edit) -> Edit {
+    pub(crate) fn put(
+        &self,
+        component: ComponentName,
+        wanted: DesiredComponent,
+        put: Edit,
+    ) -> Edit {
         let (name, members) = (component.clone(), self.project.members.clone());
         let both = Edit::new(move |definitions, now| {
             let mut edited = put.check(definitions, now)?;
@@ -322,7 +336,7 @@ impl Seen {
             let release = &mut project.release;
             if stage == Stage::Done {
                 let introduced = release.put.iter().filter_map(|name| {
-                    let revision = revisions::in_force(definitions, name)?;
+                    let revision = revisions::current_revision(definitions, name)?;
                     release
                         .introduced(name, &revision)
                         .then(|| (name.clone(), revision.fingerprint))
@@ -370,14 +384,14 @@ pub(super) fn roll_back(
         return Ok(None);
     };
     let mut project = Project::clone(project);
-    project.release.stage = Stage::GoingBack(Problem {
+    project.release.stage = Stage::GoingBack(ReleaseFailure {
         component: Some(component.clone()),
         text: problem.to_owned(),
     });
     // What the release has pruned becomes a member again.
     if let Some(before) = definitions
         .releases
-        .get(name, project.release.id, Side::Before)
+        .get(name, project.release.id, SnapshotKind::Before)
     {
         project.members.extend(before.members());
     }
@@ -413,8 +427,8 @@ fn remove_contents(definitions: &Definitions, owner: &Owner) -> Result<Vec<Write
 }
 
 /// The release of a single component appears in the event log only as the change itself.
-fn logged(writes: Vec<Write>, what: EventKind, owner: &Owner, text: String) -> Edited {
-    let edited = Edited::of(writes);
+fn logged(writes: Vec<Write>, what: EventKind, owner: &Owner, text: String) -> EditOutcome {
+    let edited = EditOutcome::of(writes);
     match owner {
         Owner::Project(name) => edited.logged(AuditEntry::new(
             what,

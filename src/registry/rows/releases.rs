@@ -12,24 +12,24 @@ use serde_json::Value;
 use super::{Definitions, Rows};
 use crate::base::id::{CallId, ComponentName, SourceName};
 use crate::crdt::{Kind, Register, Row};
-use crate::deploy::release::Members;
+use crate::deploy::release::ProjectResources;
 use crate::model::Source;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
-use crate::model::{Component, Invalid};
+use crate::model::{Component, ValidationErrors};
 
-/// Release snapshots, keyed by [`Side::row_name`].
+/// Release snapshots, keyed by [`SnapshotKind::row_name`].
 #[derive(Debug, Default)]
-pub(crate) struct ReleaseRows(BTreeMap<String, Arc<Content>>);
+pub(crate) struct ReleaseRows(BTreeMap<String, Arc<ProjectSnapshot>>);
 
 /// Selects a release's target or previous snapshot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Side {
+pub(crate) enum SnapshotKind {
     Target,
     Before,
 }
 
-impl Side {
+impl SnapshotKind {
     pub(super) fn row_name(self, owner: &impl Display, release: u64) -> String {
         let side = match self {
             Self::Target => "target",
@@ -42,8 +42,8 @@ impl Side {
 /// Snapshot of a project's definitions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Content {
-    pub(crate) components: BTreeMap<ComponentName, Wanted>,
+pub(crate) struct ProjectSnapshot {
+    pub(crate) components: BTreeMap<ComponentName, DesiredComponent>,
     pub(crate) sources: BTreeMap<SourceName, Value>,
     /// Jobs to run while applying this snapshot.
     pub(crate) jobs: BTreeSet<ComponentName>,
@@ -63,7 +63,7 @@ pub(crate) struct Content {
 /// Desired state of one component.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredComponent {
     pub(crate) service: String,
     /// The canonical document; includes `kind` if set explicitly.
     pub(crate) doc: Value,
@@ -92,13 +92,13 @@ impl SettingRow {
     }
 }
 
-impl Content {
-    pub(crate) fn members(&self) -> Members {
+impl ProjectSnapshot {
+    pub(crate) fn members(&self) -> ProjectResources {
         let settings = self.components.iter().flat_map(|(component, wanted)| {
             let names = wanted.settings.keys();
             names.map(move |name| format!("{component}/{name}"))
         });
-        Members {
+        ProjectResources {
             components: self.components.keys().cloned().collect(),
             sources: self.sources.keys().cloned().collect(),
             settings: settings.collect(),
@@ -138,19 +138,24 @@ impl Content {
 impl Rows for ReleaseRows {
     const KIND: Kind = Kind(17);
     type Name = String;
-    type Value = Arc<Content>;
+    type Value = Arc<ProjectSnapshot>;
 
-    fn read(_: &String, register: &Register) -> Option<Arc<Content>> {
+    fn read(_: &String, register: &Register) -> Option<Arc<ProjectSnapshot>> {
         serde_json::from_slice(&register.winner()?.bytes).ok()
     }
 
-    fn set(definitions: &mut Definitions, name: String, content: Option<Arc<Content>>) {
+    fn set(definitions: &mut Definitions, name: String, content: Option<Arc<ProjectSnapshot>>) {
         super::set(&mut definitions.releases.0, name, content);
     }
 }
 
 impl ReleaseRows {
-    pub(crate) fn get(&self, owner: &impl Display, id: u64, side: Side) -> Option<&Arc<Content>> {
+    pub(crate) fn get(
+        &self,
+        owner: &impl Display,
+        id: u64,
+        side: SnapshotKind,
+    ) -> Option<&Arc<ProjectSnapshot>> {
         self.0.get(&side.row_name(owner, id))
     }
 
@@ -160,7 +165,7 @@ impl ReleaseRows {
         self.0.keys().filter(move |name| name.starts_with(&start))
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Content>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
         self.0.values()
     }
 }
@@ -170,8 +175,8 @@ impl Definitions {
     pub(crate) fn wanted(
         &self,
         name: &ComponentName,
-        wanted: &Wanted,
-    ) -> Result<Component, Invalid> {
+        wanted: &DesiredComponent,
+    ) -> Result<Component, ValidationErrors> {
         let new = Component::parse_stored(name, &wanted.doc, self.image_volumes.of(name))?;
         let Some(old) = self.component(name).map(|entry| &entry.value) else {
             return Ok(new);
@@ -186,7 +191,7 @@ impl Definitions {
     pub(crate) fn member_settings(
         &self,
         component: &ComponentName,
-        members: &Members,
+        members: &ProjectResources,
     ) -> BTreeMap<String, SettingRow> {
         let row = |name: &crate::model::cfg::CfgName| {
             let key = CfgKey {
@@ -200,7 +205,12 @@ impl Definitions {
     }
 
     /// Whether a component's definition or settings differ from `wanted`.
-    pub(crate) fn differs(&self, name: &ComponentName, wanted: &Wanted, members: &Members) -> bool {
+    pub(crate) fn differs(
+        &self,
+        name: &ComponentName,
+        wanted: &DesiredComponent,
+        members: &ProjectResources,
+    ) -> bool {
         let doc = self.wanted(name, wanted).map(|new| new.to_doc());
         self.component(name).map(|entry| entry.value.to_doc()) != doc.ok()
             || self.member_settings(name, members) != wanted.settings
@@ -208,7 +218,11 @@ impl Definitions {
 
     /// Snapshots the current state of `members`. `known` supplies metadata absent from definitions,
     /// such as ordering.
-    pub(crate) fn snapshot(&self, members: &Members, known: &[&Content]) -> Content {
+    pub(crate) fn snapshot(
+        &self,
+        members: &ProjectResources,
+        known: &[&ProjectSnapshot],
+    ) -> ProjectSnapshot {
         let component = |name: &ComponentName| {
             let mut known = known
                 .iter()
@@ -221,7 +235,7 @@ impl Definitions {
             let settings = self.member_settings(name, members);
             Some((
                 name.clone(),
-                Wanted {
+                DesiredComponent {
                     doc,
                     settings,
                     ..known
@@ -230,12 +244,12 @@ impl Definitions {
         };
         let source =
             |name: &SourceName| Some((name.clone(), self.sources.get(name)?.value.to_doc()));
-        Content {
+        ProjectSnapshot {
             components: members.components.iter().filter_map(component).collect(),
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
             prune: true,
-            ..Content::default()
+            ..ProjectSnapshot::default()
         }
     }
 }
@@ -243,7 +257,7 @@ impl Definitions {
 /// The project's sources that a release removes. Sources of unpruned orphan components are kept.
 pub(crate) fn dropped_sources<'a>(
     present: impl Iterator<Item = &'a Source>,
-    target: &Content,
+    target: &ProjectSnapshot,
 ) -> impl Iterator<Item = &'a Source> {
     present.filter(|source| {
         let is_managed = target.prune || target.components.contains_key(&source.component);

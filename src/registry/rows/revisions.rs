@@ -127,7 +127,10 @@ pub(crate) fn marked(
 }
 
 /// Returns the current revision.
-pub(crate) fn in_force(definitions: &Definitions, name: &ComponentName) -> Option<Revision> {
+pub(crate) fn current_revision(
+    definitions: &Definitions,
+    name: &ComponentName,
+) -> Option<Revision> {
     let fingerprint = definitions.fingerprint(&definitions.component(name)?.value);
     definitions
         .revisions(name)?
@@ -160,7 +163,7 @@ pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Opti
 
 /// Returns the rollback target and its document: revision `to`, or else the latest earlier one that
 /// did not fail.
-pub(crate) fn earlier(
+pub(crate) fn rollback_target(
     definitions: &Definitions,
     name: &ComponentName,
     to: Option<u32>,
@@ -169,7 +172,10 @@ pub(crate) fn earlier(
         name: name.clone(),
         problem,
     };
-    let (revisions, now) = match (definitions.revisions(name), in_force(definitions, name)) {
+    let (revisions, now) = match (
+        definitions.revisions(name),
+        current_revision(definitions, name),
+    ) {
         (Some(revisions), Some(now)) => (revisions, now),
         _ => {
             return Err(nothing(

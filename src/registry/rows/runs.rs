@@ -8,12 +8,12 @@ use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
 use crate::crdt::{Kind, Register, Version, Write};
 use crate::model::Source;
-use crate::model::source::{Cron, Delivery, Trigger};
+use crate::model::source::{Cron, DeliveryGuarantee, Trigger};
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::store::{Store, StoreError};
 use crate::source::cron::history::{Outcome, Status};
-use crate::source::cron::{Ledger, claim};
+use crate::source::cron::{RunHistory, claim};
 
 /// A claim on the scheduled time of an at-most-once run.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
@@ -41,7 +41,7 @@ impl Rows for RunRows {
     }
 
     fn announce(catalog: &Catalog, name: SourceName, _: &mut Vec<ComponentName>) {
-        catalog.tell_runs(&name);
+        catalog.notify_runs(&name);
     }
 }
 
@@ -53,19 +53,19 @@ impl RunRows {
 
 impl Definitions {
     /// The recorded runs of a schedule, if there are any.
-    pub(crate) fn ledger(&self, name: &SourceName) -> Option<Ledger> {
+    pub(crate) fn run_history(&self, name: &SourceName) -> Option<RunHistory> {
         let copies = values(self.runs.0.get(name)?);
-        Some(Ledger::merge(copies.filter_map(Ledger::parse)))
+        Some(RunHistory::merge(copies.filter_map(RunHistory::parse)))
     }
 }
 
-fn write(name: &SourceName, ledger: Option<&Ledger>) -> Result<Write, EditError> {
+fn write(name: &SourceName, ledger: Option<&RunHistory>) -> Result<Write, EditError> {
     RunRows::write(name, ledger.map(|ledger| row(ledger.encode())))
 }
 
 /// Builds the history write for a new, re-enabled or rescheduled source, so that earlier times are
 /// not caught up.
-pub(crate) fn begun(
+pub(crate) fn reset_catch_up(
     definitions: &Definitions,
     new: &Source,
     now: Wall,
@@ -95,7 +95,7 @@ pub(crate) fn begun(
     // removal. They do not belong to this schedule.
     let is_known = definitions.sources.contains_key(&new.name);
     let mut ledger = definitions
-        .ledger(&new.name)
+        .run_history(&new.name)
         .filter(|_| is_known)
         .unwrap_or_default();
     ledger.since = ledger.since.max(now);
@@ -105,17 +105,19 @@ pub(crate) fn begun(
 /// Updates a schedule's run history. Writes no audit entry.
 pub(crate) fn change(
     name: SourceName,
-    change: impl FnOnce(&mut Ledger) + Send + Sync + 'static,
+    change: impl FnOnce(&mut RunHistory) + Send + Sync + 'static,
 ) -> Edit {
     Edit::new(move |definitions, now| {
         definitions.sources.require(&name)?;
-        let before = definitions.ledger(&name);
-        let mut ledger = before.clone().unwrap_or_else(|| Ledger::starting_at(now));
+        let before = definitions.run_history(&name);
+        let mut ledger = before
+            .clone()
+            .unwrap_or_else(|| RunHistory::starting_at(now));
         change(&mut ledger);
         if before.as_ref() == Some(&ledger) {
-            return Ok(Edited::default());
+            return Ok(EditOutcome::default());
         }
-        Ok(Edited::of([write(&name, Some(&ledger))?]))
+        Ok(EditOutcome::of([write(&name, Some(&ledger))?]))
     })
 }
 
@@ -125,7 +127,7 @@ pub(crate) fn removed(
     name: &SourceName,
 ) -> Result<Option<Write>, EditError> {
     definitions
-        .ledger(name)
+        .run_history(name)
         .is_some()
         .then(|| write(name, None))
         .transpose()
@@ -140,9 +142,9 @@ pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write
         let Trigger::Cron(cron) = &source.value.trigger else {
             continue;
         };
-        let mut ledger = definitions.ledger(name).unwrap_or_default();
+        let mut ledger = definitions.run_history(name).unwrap_or_default();
         let before = ledger.clone();
-        if cron.delivery == Delivery::AtMostOnce {
+        if cron.delivery == DeliveryGuarantee::AtMostOnce {
             ledger.since = ledger.since.max(now);
         }
         for run in before.open().iter().filter(|run| run.held.is_some()) {
@@ -157,7 +159,7 @@ pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write
 }
 
 /// Returns the metadata key of the latest granted scheduled time.
-fn note_name(source: &SourceName, is_manual: bool) -> String {
+fn grant_key(source: &SourceName, is_manual: bool) -> String {
     format!(
         "{}/{source}",
         if is_manual {
@@ -171,12 +173,12 @@ fn note_name(source: &SourceName, is_manual: bool) -> String {
 /// Durably grants a scheduled time, unless it or a later one was already granted.
 pub(crate) fn grant(
     store: &mut Store,
-    ledger: &Ledger,
+    ledger: &RunHistory,
     claim: &RunClaim,
     now: Wall,
 ) -> Result<bool, StoreError> {
-    let name = note_name(&claim.source, claim.is_manual);
-    let granted = store.note(&name)?.map(|bytes| {
+    let name = grant_key(&claim.source, claim.is_manual);
+    let granted = store.metadata(&name)?.map(|bytes| {
         // Unknown format from another release: treat everything up to now as granted.
         bytes
             .try_into()
@@ -184,7 +186,7 @@ pub(crate) fn grant(
     });
     let is_granted = claim::may_grant(ledger, granted, claim.planned, now);
     if is_granted {
-        store.set_note(&name, Some(&claim.planned.0.to_be_bytes()))?;
+        store.set_metadata(&name, Some(&claim.planned.0.to_be_bytes()))?;
     }
     Ok(is_granted)
 }
@@ -192,9 +194,9 @@ pub(crate) fn grant(
 /// Deletes the grants of a removed schedule. They are not needed for a new one of the same name,
 /// because it only runs later times.
 pub(crate) fn forget(store: &mut Store, source: &SourceName) -> Result<(), StoreError> {
-    for name in [false, true].map(|is_manual| note_name(source, is_manual)) {
-        if store.note(&name)?.is_some() {
-            store.set_note(&name, None)?;
+    for name in [false, true].map(|is_manual| grant_key(source, is_manual)) {
+        if store.metadata(&name)?.is_some() {
+            store.set_metadata(&name, None)?;
         }
     }
     Ok(())
@@ -204,12 +206,12 @@ pub(crate) fn forget(store: &mut Store, source: &SourceName) -> Result<(), Store
 mod tests {
     use super::*;
     use crate::base::id::NodeId;
-    use crate::crdt::{Expect, Hlc, Registry};
+    use crate::crdt::{Hlc, Registry, WritePrecondition};
     use crate::registry::rows::json_row;
-    use crate::source::cron::history::{Cause, Holder, Run, RunId};
+    use crate::source::cron::history::{NodeIncarnation, Run, RunId, RunTrigger};
 
     #[test]
-    fn a_planned_time_is_granted_once_also_after_a_restart() {
+    fn scheduled_time_is_granted_once_across_restarts() {
         let dir = tempfile::tempdir().expect("a directory");
         let claim = |planned: u64, is_manual: bool| RunClaim {
             source: "s".parse().expect("a name"),
@@ -217,7 +219,7 @@ mod tests {
             planned: Wall(planned),
         };
         let grant = |store: &mut Store, claim: &RunClaim| {
-            grant(store, &Ledger::default(), claim, Wall(9)).expect("durable")
+            grant(store, &RunHistory::default(), claim, Wall(9)).expect("durable")
         };
         let (mut store, _) = Store::open(dir.path(), 1, Wall(0)).expect("a store");
         assert!(grant(&mut store, &claim(5, false)));
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_was_under_way_at_a_backup_is_not_repeated_after_the_restore() {
+    fn run_in_progress_at_backup_is_not_repeated_after_restore() {
         let name: SourceName = "nightly".parse().expect("a name");
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         let doc = serde_json::json!({"component": "backup", "cron": {"schedule": "@daily"}});
@@ -247,18 +249,18 @@ mod tests {
             Kind::SOURCE,
             "nightly",
             json_row(&doc),
-            Expect::Any,
+            WritePrecondition::Any,
             Wall(1),
         );
         source.expect("written");
-        let (planned, mut ledger) = (Wall(86_400_000), Ledger::starting_at(Wall(1)));
+        let (planned, mut ledger) = (Wall(86_400_000), RunHistory::starting_at(Wall(1)));
         let id = RunId {
             planned,
             is_manual: false,
         };
-        let mut run = Run::new(id, Cause::Schedule, planned);
+        let mut run = Run::new(id, RunTrigger::Schedule, planned);
         run.held = Some((
-            Holder {
+            NodeIncarnation {
                 node: NodeId(2),
                 incarnation: 1,
             },
@@ -270,7 +272,9 @@ mod tests {
         let now = Wall(planned.0 + 1000);
         let writes = restored(&Definitions::of(&registry), now).expect("possible");
         registry.write(writes, now).expect("written");
-        let ledger = Definitions::of(&registry).ledger(&name).expect("a ledger");
+        let ledger = Definitions::of(&registry)
+            .run_history(&name)
+            .expect("a ledger");
         assert!(
             ledger.open().is_empty() && ledger.ended().len() == 1,
             "{ledger:?}"

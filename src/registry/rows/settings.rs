@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Definitions, Rows};
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
-use crate::crdt::{Dot, Expect, Kind, Register, Row, Sibling, Version};
+use crate::crdt::{Dot, Kind, Register, Row, Sibling, Version, WritePrecondition};
 use crate::model::Component;
-use crate::model::cfg::{CfgKey, CfgName, CfgUse};
+use crate::model::cfg::{CfgKey, CfgName, SettingRef};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::audit::{AuditEntry, verb};
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::registry::secrets;
 
 /// One setting. It always has a value: deleted ones are not kept.
@@ -29,7 +29,8 @@ impl Setting {
     }
 
     pub(crate) fn is_secret(&self) -> bool {
-        self.row().is_some_and(|row| secrets::shown(row).is_none())
+        self.row()
+            .is_some_and(|row| secrets::plaintext_value(row).is_none())
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -66,8 +67,8 @@ pub(crate) struct SettingRows {
 
 /// A setting resolved for a component.
 #[derive(Debug)]
-pub(crate) struct Resolved<'a> {
-    pub(crate) to: CfgUse,
+pub(crate) struct ResolvedSetting<'a> {
+    pub(crate) to: SettingRef,
     /// The matching key, or the global key if the setting is missing.
     pub(crate) key: CfgKey,
     pub(crate) setting: Option<&'a Setting>,
@@ -98,12 +99,15 @@ impl Rows for SettingRows {
     fn restore(definitions: &Definitions, name: String) -> Option<(ComponentName, Edit)> {
         let key = CfgKey::from_row_name(&name)?;
         let row = definitions.settings.get(&key)?.row()?.clone();
-        Some((key.component.clone()?, put(key, row, Expect::Absent)))
+        Some((
+            key.component.clone()?,
+            put(key, row, WritePrecondition::Absent),
+        ))
     }
 }
 
 /// Creates or replaces a setting. The row holds the value, encrypted if it is a secret.
-pub(crate) fn put(key: CfgKey, row: Row, expect: Expect) -> Edit {
+pub(crate) fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let created = definitions.settings.get(&key).is_none();
         let users = definitions.settings.users(&key).map(ComponentName::as_str);
@@ -118,16 +122,16 @@ pub(crate) fn put(key: CfgKey, row: Row, expect: Expect) -> Edit {
         let absent = component.filter(|name| definitions.component(name).is_none());
         let warning = absent.map(|name| format!("component {name} does not exist yet"));
         let write = SettingRows::write_if(&key.row_name(), Some(row), expect)?;
-        Ok(Edited {
+        Ok(EditOutcome {
             created,
             warnings: warning.into_iter().collect(),
-            ..Edited::of([write]).logged(audit(EventKind::Put, &key, text))
+            ..EditOutcome::of([write]).logged(audit(EventKind::Put, &key, text))
         })
     })
 }
 
 /// Removes a setting. Without `force`, fails if a component requires it.
-pub(crate) fn remove(key: CfgKey, force: bool, expect: Expect) -> Edit {
+pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let settings = &definitions.settings;
         if settings.get(&key).is_none() {
@@ -141,7 +145,7 @@ pub(crate) fn remove(key: CfgKey, force: bool, expect: Expect) -> Edit {
             return Err(EditError::InUse { key, users });
         }
         let write = SettingRows::write_if(&key.row_name(), None, expect)?;
-        Ok(Edited::of([write]).logged(audit(EventKind::Removed, &key, "removed".to_owned())))
+        Ok(EditOutcome::of([write]).logged(audit(EventKind::Removed, &key, "removed".to_owned())))
     })
 }
 
@@ -253,28 +257,28 @@ impl SettingRows {
     }
 
     /// All settings that a component gets.
-    pub(crate) fn resolve(&self, component: &Component) -> Vec<Resolved<'_>> {
+    pub(crate) fn resolve(&self, component: &Component) -> Vec<ResolvedSetting<'_>> {
         let own = |name: &CfgName| CfgKey {
             component: Some(component.name.clone()),
             name: name.clone(),
         };
-        let mut all: Vec<Resolved<'_>> = component
+        let mut all: Vec<ResolvedSetting<'_>> = component
             .cfg
             .iter()
             .map(|to| self.look_up(to, own(&to.name)))
             .collect();
         for name in self.own(&component.name) {
             if !component.cfg.iter().any(|named| named.name == *name) {
-                all.push(self.look_up(&CfgUse::plain(name.clone()), own(name)));
+                all.push(self.look_up(&SettingRef::plain(name.clone()), own(name)));
             }
         }
         all
     }
 
-    fn look_up(&self, to: &CfgUse, own: CfgKey) -> Resolved<'_> {
+    fn look_up(&self, to: &SettingRef, own: CfgKey) -> ResolvedSetting<'_> {
         let to = to.clone();
         match self.get(&own) {
-            Some(setting) => Resolved {
+            Some(setting) => ResolvedSetting {
                 to,
                 key: own,
                 setting: Some(setting),
@@ -285,7 +289,7 @@ impl SettingRows {
                     name: own.name,
                 };
                 let setting = self.get(&key);
-                Resolved { to, key, setting }
+                ResolvedSetting { to, key, setting }
             }
         }
     }
@@ -354,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_component_gets_what_it_names_and_its_own_and_its_own_hides_that_for_all() {
+    fn component_scoped_settings_override_global_ones() {
         let settings = settings(&["A", "B", "C", "api/B", "api/D", "web/E"]);
         assert_eq!(
             found(&settings, &component("api", json!(["A", "B", "X"]))),
@@ -368,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_changes_with_each_put_of_what_is_used_and_with_nothing_else() {
+    fn fingerprint_changes_only_when_a_used_setting_is_written() {
         let mut settings = settings(&["A", "B"]);
         let api = component("api", json!(["A"]));
         let before = settings.mark(&api);
@@ -393,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn users_follow_the_definitions_and_those_with_a_setting_of_their_own_do_not_count() {
+    fn users_track_definitions_and_exclude_overriding_components() {
         let mut settings = settings(&["A", "api/A"]);
         let (api, web) = (
             component("api", json!(["A"])),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
-use crate::crdt::{Expect, Kind, Register, Write};
+use crate::crdt::{Kind, Register, Write, WritePrecondition};
 use crate::model::Source;
 use crate::model::cfg::CfgKey;
 use crate::model::component::Kind as ComponentKind;
@@ -16,7 +16,7 @@ use crate::model::source::{Http, Tcp, Trigger};
 use crate::observe::events::Subject;
 use crate::proxy::router::table::conflict;
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
-use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::registry::workers;
 
 /// Maximum number of TCP sources, so that all of a daemon's sockets fit in one handover message.
@@ -76,7 +76,10 @@ impl Rows for SourceRows {
 
     fn restore(definitions: &Definitions, name: SourceName) -> Option<(ComponentName, Edit)> {
         let source = Source::clone(&definitions.sources.get(&name)?.value);
-        Some((source.component.clone(), put(source, Expect::Absent)))
+        Some((
+            source.component.clone(),
+            put(source, WritePrecondition::Absent),
+        ))
     }
 }
 
@@ -126,14 +129,14 @@ impl SourceRows {
 }
 
 /// Creates or replaces an event source.
-pub(crate) fn put(source: Source, expect: Expect) -> Edit {
+pub(crate) fn put(source: Source, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, now| {
         let before = definitions.sources.get(&source.name);
         let created = before.is_none();
         let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(&source)));
         let text = format!("{}{}", verb(created), fields.unwrap_or_default());
         let edited = replaced(definitions, &source, expect, now)?;
-        Ok(Edited {
+        Ok(EditOutcome {
             created,
             ..edited.logged(audit(EventKind::Put, &source, &text))
         })
@@ -160,19 +163,20 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
         } else {
             (EventKind::Disabled, "switched off")
         };
-        Ok(replaced(definitions, &source, Expect::Any, now)?.logged(audit(what, &source, text)))
+        Ok(replaced(definitions, &source, WritePrecondition::Any, now)?
+            .logged(audit(what, &source, text)))
     })
 }
 
 /// Removes an event source with its recorded runs.
-pub(crate) fn remove(name: SourceName, expect: Expect) -> Edit {
+pub(crate) fn remove(name: SourceName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let entry = audit(
             EventKind::Removed,
             definitions.sources.require(&name)?,
             "removed",
         );
-        Ok(Edited::of(removed(definitions, &name, expect)?).logged(entry))
+        Ok(EditOutcome::of(removed(definitions, &name, expect)?).logged(entry))
     })
 }
 
@@ -180,7 +184,7 @@ pub(crate) fn remove(name: SourceName, expect: Expect) -> Edit {
 pub(super) fn removed(
     definitions: &Definitions,
     name: &SourceName,
-    expect: Expect,
+    expect: WritePrecondition,
 ) -> Result<Vec<Write>, EditError> {
     let source = SourceRows::write_if(name, None, expect)?;
     let runs = runs::removed(definitions, name)?;
@@ -190,20 +194,20 @@ pub(super) fn removed(
 fn replaced(
     definitions: &Definitions,
     source: &Source,
-    expect: Expect,
+    expect: WritePrecondition,
     now: Wall,
-) -> Result<Edited, EditError> {
-    workers::refuse_source(definitions.require_component(&source.component)?)?;
+) -> Result<EditOutcome, EditError> {
+    workers::check_accepts_events(definitions.require_component(&source.component)?)?;
     let all = definitions.sources.values().map(|entry| &*entry.value);
     if let Some(other) = conflict(source, all).cloned() {
-        return Err(EditError::Taken { other });
+        return Err(EditError::RouteInUse { other });
     }
     check_port(definitions, source)?;
     check_tcp(definitions, source)?;
     check_logins(definitions, source)?;
-    let begun = runs::begun(definitions, source, now)?;
+    let begun = runs::reset_catch_up(definitions, source, now)?;
     let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
-    Ok(Edited::of(begun.into_iter().chain([put])))
+    Ok(EditOutcome::of(begun.into_iter().chain([put])))
 }
 
 /// Rejects undeclared ports on the host network, where they could belong to any process.
@@ -223,7 +227,7 @@ fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditErro
         return Ok(());
     }
     let name = &component.name;
-    Err(EditError::Refused(format!(
+    Err(EditError::Rejected(format!(
         "port {port} of the node may belong to another program than {name}; if it is its own: \
          `maelctl comp set {name} --expose {port}`"
     )))
@@ -249,7 +253,7 @@ fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditEr
                 .iter()
                 .all(|key| definitions.settings.get(key).is_none())
         {
-            return Err(EditError::Refused(format!(
+            return Err(EditError::Rejected(format!(
                 "setting {name} does not exist; `maelctl cfg put {name}={form} --secret` creates it"
             )));
         }
@@ -264,17 +268,21 @@ fn check_tcp(definitions: &Definitions, source: &Source) -> Result<(), EditError
     let mut others = definitions.sources.tcp();
     others.retain(|_, other| other.name != source.name);
     let component = definitions.require_component(&source.component)?;
-    Err(EditError::Refused(if let Some(other) = others.get(&port) {
-        let other = &other.name;
-        format!("event source {other} already has port {port}; change or disable one of the two")
-    } else if others.len() >= TCP_SOURCES_MAX {
-        format!("the cluster has {TCP_SOURCES_MAX} event sources tcp, which is the limit")
-    } else if component.kind != ComponentKind::Service {
-        let name = &component.name;
-        format!("only a service accepts connections, and component {name} is none")
-    } else {
-        return Ok(());
-    }))
+    Err(EditError::Rejected(
+        if let Some(other) = others.get(&port) {
+            let other = &other.name;
+            format!(
+                "event source {other} already has port {port}; change or disable one of the two"
+            )
+        } else if others.len() >= TCP_SOURCES_MAX {
+            format!("the cluster has {TCP_SOURCES_MAX} event sources tcp, which is the limit")
+        } else if component.kind != ComponentKind::Service {
+            let name = &component.name;
+            format!("only a service accepts connections, and component {name} is none")
+        } else {
+            return Ok(());
+        },
+    ))
 }
 
 fn audit(what: EventKind, source: &Source, text: &str) -> AuditEntry {

@@ -10,7 +10,7 @@ use super::{Definitions, Rows};
 use crate::base::time::Wall;
 use crate::crdt::{Kind, Register, Row};
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
 pub(crate) struct TlsKeyRows(BTreeMap<String, Row>);
@@ -52,10 +52,10 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
         );
         let write = TlsKeyRows::key(&name).and_then(|place| {
             let row = catalog.cluster_key.encrypt(&place, &plain);
-            let row = row.map_err(|error| EditError::Refused(format!("the key {error}")))?;
+            let row = row.map_err(|error| EditError::Rejected(format!("the key {error}")))?;
             TlsKeyRows::write(&name, Some(row))
         });
-        Edit::new(move |_, _| Ok(Edited::of([write?])))
+        Edit::new(move |_, _| Ok(EditOutcome::of([write?])))
     }
 }
 

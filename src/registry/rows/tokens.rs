@@ -12,14 +12,14 @@ use crate::crdt::{Kind, Register};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditError, Edited, not_found};
+use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// Maximum number of tokens, since every request scans them.
 const TOKENS_MAX: usize = 1000;
 
 /// Permissions and metadata of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Grant {
+pub(crate) struct TokenGrant {
     /// SHA-256 of the secret part of the token.
     pub(crate) hash: Vec<u8>,
     pub(crate) role: Role,
@@ -34,18 +34,18 @@ pub(crate) struct Grant {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct TokenRows(pub(crate) BTreeMap<String, Arc<Grant>>);
+pub(crate) struct TokenRows(pub(crate) BTreeMap<String, Arc<TokenGrant>>);
 
 impl Rows for TokenRows {
     const KIND: Kind = Kind(23);
     type Name = String;
-    type Value = Arc<Grant>;
+    type Value = Arc<TokenGrant>;
 
-    fn read(_: &String, register: &Register) -> Option<Arc<Grant>> {
+    fn read(_: &String, register: &Register) -> Option<Arc<TokenGrant>> {
         super::decode_winner(register)
     }
 
-    fn set(definitions: &mut Definitions, name: String, grant: Option<Arc<Grant>>) {
+    fn set(definitions: &mut Definitions, name: String, grant: Option<Arc<TokenGrant>>) {
         super::set(&mut definitions.tokens.0, name, grant);
     }
 }
@@ -71,16 +71,16 @@ impl TokenRows {
 }
 
 /// Adds a token. It replaces one of the same name only if that has expired.
-pub(crate) fn create(name: String, grant: Grant) -> Edit {
+pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
     Edit::new(move |definitions, now| {
         let all = &definitions.tokens.0;
         if all.get(&name).is_some_and(|one| now < one.expires) {
-            return Err(EditError::Refused(format!(
+            return Err(EditError::Rejected(format!(
                 "token {name} exists; choose another name, or `maelctl token revoke {name}` first"
             )));
         }
         if all.len() >= TOKENS_MAX && !all.contains_key(&name) {
-            return Err(EditError::Refused(format!(
+            return Err(EditError::Rejected(format!(
                 "a cluster has at most {TOKENS_MAX} tokens; revoke one first"
             )));
         }
@@ -93,7 +93,7 @@ pub(crate) fn create(name: String, grant: Grant) -> Edit {
             grant.expires
         );
         let write = TokenRows::write(&name, Some(json_row(&grant)))?;
-        Ok(Edited::of([write]).logged(AuditEntry::new(
+        Ok(EditOutcome::of([write]).logged(AuditEntry::new(
             EventKind::Put,
             Subject::Token(name),
             None,
@@ -122,7 +122,7 @@ pub(crate) fn revoke(name: String) -> Edit {
             .iter()
             .chain([&name])
             .map(|name| TokenRows::write(name, None));
-        let edited = Edited::of(writes.collect::<Result<Vec<_>, _>>()?);
+        let edited = EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?);
         Ok(edited.logged(AuditEntry::new(
             EventKind::Removed,
             Subject::Token(name),

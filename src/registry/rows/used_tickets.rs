@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::{Definitions, Rows, json_row};
 use crate::base::time::Wall;
 use crate::crdt::{Kind, Register};
-use crate::registry::edit::{Edit, EditError, Edited};
-use crate::transport::join::Ticket;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::transport::join::JoinTicket;
 
 /// Row retention after token expiry, to tolerate clock skew.
-const KEPT: Duration = Duration::from_hours(48);
+const RETENTION: Duration = Duration::from_hours(48);
 
 /// Expiry times of redeemed tokens, by ticket ID.
 #[derive(Debug, Default)]
@@ -30,8 +30,8 @@ impl Rows for UsedTicketRows {
     }
 }
 
-/// Redeems a signed ticket. Fails with [`EditError::Refused`] if it is no longer valid.
-pub(crate) fn redeem(ticket: Ticket) -> Edit {
+/// Redeems a signed ticket. Fails with [`EditError::Rejected`] if it is no longer valid.
+pub(crate) fn redeem(ticket: JoinTicket) -> Edit {
     Edit::new(move |definitions, now| {
         let used = &definitions.used_tickets.0;
         let problem = if ticket.expires <= now {
@@ -41,13 +41,17 @@ pub(crate) fn redeem(ticket: Ticket) -> Edit {
         } else if used.contains_key(&ticket.id) {
             "the join token is for one machine, and was used".to_owned()
         } else {
-            let over = used.iter().filter(|(_, expires)| expires.after(KEPT) < now);
+            let over = used
+                .iter()
+                .filter(|(_, expires)| expires.after(RETENTION) < now);
             let over = over.map(|(id, _)| UsedTicketRows::write(id, None));
             let new = ticket
                 .is_single_use
                 .then(|| UsedTicketRows::write(&ticket.id, Some(json_row(&ticket.expires))));
-            return Ok(Edited::of(over.chain(new).collect::<Result<Vec<_>, _>>()?));
+            return Ok(EditOutcome::of(
+                over.chain(new).collect::<Result<Vec<_>, _>>()?,
+            ));
         };
-        Err(EditError::Refused(problem))
+        Err(EditError::Rejected(problem))
     })
 }

@@ -12,8 +12,8 @@ use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Write};
 use crate::model::Component;
-use crate::model::volume_move::Access;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::model::volume_move::VolumeAccess;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::runtime::VolumeState;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -113,12 +113,12 @@ pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edi
         for (volume, state) in &volumes {
             // A move or a removal may have finished since the caller saw the mount.
             let last_move = definitions.volume_moves.get(volume);
-            let has_moved = last_move.is_some_and(|last| last.access(node) == Access::Stale);
+            let has_moved = last_move.is_some_and(|last| last.access(node) == VolumeAccess::Stale);
             if !has_moved && !definitions.users(volume).is_empty() {
                 writes.push(write(node, volume, *state)?);
             }
         }
-        Ok(Edited::of(writes))
+        Ok(EditOutcome::of(writes))
     })
 }
 
@@ -127,20 +127,20 @@ pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edi
 pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
     Edit::new(move |definitions, _| {
         let Some(claim) = definitions.volume_claims.get(node, &volume) else {
-            return Err(EditError::Overtaken);
+            return Err(EditError::Conflict);
         };
         let accepted = Claim {
             expected: VolumeState::Absent,
             ..claim.clone()
         };
-        Ok(Edited::of([accepted.write()?]))
+        Ok(EditOutcome::of([accepted.write()?]))
     })
 }
 
 /// Releases a claim, which allows the node to create the volume again.
 pub(crate) fn release(node: NodeId, volume: String) -> Edit {
     Edit::new(move |definitions, _| {
-        Ok(Edited::of(
+        Ok(EditOutcome::of(
             definitions.volume_claims.without(node, &volume)?,
         ))
     })
@@ -156,7 +156,7 @@ pub(super) fn follow(
     component: &Component,
     to: NodeId,
 ) -> Result<Vec<Write>, EditError> {
-    let Some(home) = definitions.homes.of(component) else {
+    let Some(home) = definitions.node_bindings.of(component) else {
         return Ok(Vec::new());
     };
     let mounted = component.named_volumes().map(|volume| &volume.source);

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::homes::{self, Group};
+use super::node_bindings::{self, VolumeGroup};
 use super::{Definitions, Rows, json_row, values, volume_claims};
 use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Write};
 use crate::model::Component;
-use crate::model::component::Home;
-use crate::model::volume_move::{Access, Stage, VolumeMove};
+use crate::model::component::NodeBinding;
+use crate::model::volume_move::{Stage, VolumeAccess, VolumeMove};
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::runtime::VolumeState;
 
 /// The latest move of each volume, if one was ever attempted.
@@ -22,7 +22,7 @@ use crate::runtime::VolumeState;
 pub(crate) struct MoveRows(BTreeMap<String, Arc<VolumeMove>>);
 
 /// Move sequence numbers by volume, for one move.
-pub(crate) type Numbers = BTreeMap<String, u64>;
+pub(crate) type MoveSequenceNumbers = BTreeMap<String, u64>;
 
 impl Rows for MoveRows {
     const KIND: Kind = Kind::MOVE;
@@ -35,14 +35,14 @@ impl Rows for MoveRows {
 
     fn set(definitions: &mut Definitions, volume: String, last: Option<VolumeMove>) {
         for name in definitions.users(&volume) {
-            definitions.components.parse_again(&name);
-            definitions.homes.note_changed(name);
+            definitions.components.invalidate(&name);
+            definitions.node_bindings.note_changed(name);
         }
         super::set(&mut definitions.volume_moves.0, volume, last.map(Arc::new));
     }
 
     fn announce(catalog: &Catalog, _: String, changed: &mut Vec<ComponentName>) {
-        catalog.note(|definitions| changed.extend(definitions.homes.take_changed()));
+        catalog.note(|definitions| changed.extend(definitions.node_bindings.take_changed()));
     }
 }
 
@@ -59,7 +59,11 @@ impl MoveRows {
     }
 
     /// Whether `check` holds for all volumes of a move. It also gets the number that the row should have.
-    pub(crate) fn all(&self, numbers: &Numbers, check: impl Fn(&VolumeMove, u64) -> bool) -> bool {
+    pub(crate) fn all(
+        &self,
+        numbers: &MoveSequenceNumbers,
+        check: impl Fn(&VolumeMove, u64) -> bool,
+    ) -> bool {
         let mut all = numbers.iter();
         all.all(|(volume, number)| self.get(volume).is_some_and(|last| check(last, *number)))
     }
@@ -77,17 +81,17 @@ pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit
     Edit::new(move |definitions, _| {
         let writes = volumes.iter().map(|volume| {
             let first = VolumeMove::begin(definitions.volume_moves.get(volume), from, to);
-            let first = first.map_err(|why| EditError::Refused(format!("volume {volume} {why}")));
+            let first = first.map_err(|why| EditError::Rejected(format!("volume {volume} {why}")));
             write(volume, &first?)
         });
-        Ok(Edited::of(writes.collect::<Result<Vec<_>, _>>()?))
+        Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
     })
 }
 
 /// Advances a move past `stage`. The final step rebinds the components to the node named `target`.
-pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
+pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Edit {
     Edit::new(move |definitions, _| {
-        let refused = |why: &str| EditError::Refused(why.to_owned());
+        let refused = |why: &str| EditError::Rejected(why.to_owned());
         let moves = &definitions.volume_moves;
         let is_it = |last: &VolumeMove, number| (last.number, last.stage) == (number, stage);
         let last = numbers.keys().find_map(|volume| moves.get(volume));
@@ -100,7 +104,7 @@ pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
             ));
         }
         let mut writes = match stage {
-            Stage::Copying => rehomed(&group, last.to, &target)?,
+            Stage::Copying => rebind(&group, last.to, &target)?,
             Stage::Preparing | Stage::Failed | Stage::Done => Vec::new(),
         };
         for volume in numbers.keys() {
@@ -111,7 +115,7 @@ pub(crate) fn advance(numbers: Numbers, stage: Stage, target: String) -> Edit {
                 writes.push(volume_claims::write(last.to, volume, VolumeState::Marked)?);
             }
         }
-        Ok(Edited::of(writes))
+        Ok(EditOutcome::of(writes))
     })
 }
 
@@ -131,13 +135,15 @@ pub(crate) fn repair(
             let mut new = Vec::new();
             if last.is_moved_by(me) {
                 new.push(write(volume, &last.failed(&problem))?);
-            } else if last.is_under_way() && last.to == me && removed.contains(&last.from) {
+            } else if last.is_in_progress() && last.to == me && removed.contains(&last.from) {
                 new.push(write(volume, &last.failed("its node was removed"))?);
             } else {
-                let mut late = Group::default();
-                late.homes.extend(definitions.homes.having(volume));
-                late.homes.retain(|_, home| last.corrects(me, home.node));
-                new = rehomed(&late, me, &name)?;
+                let mut late = VolumeGroup::default();
+                late.node_bindings
+                    .extend(definitions.node_bindings.having(volume));
+                late.node_bindings
+                    .retain(|_, home| last.corrects(me, home.node));
+                new = rebind(&late, me, &name)?;
             }
             writes.extend(new.into_iter().map(|write| (write.key.clone(), write)));
         }
@@ -145,7 +151,7 @@ pub(crate) fn repair(
     };
     let is_needed = writes(definitions).is_ok_and(|writes| !writes.is_empty());
     let edit =
-        move |definitions: &Definitions, _| Ok(Edited::of(writes(definitions)?.into_values()));
+        move |definitions: &Definitions, _| Ok(EditOutcome::of(writes(definitions)?.into_values()));
     is_needed.then(|| Edit::new(edit))
 }
 
@@ -154,19 +160,19 @@ pub(crate) fn repair(
 pub(super) fn revived(
     definitions: &Definitions,
     component: &Component,
-    home: &Home,
+    home: &NodeBinding,
 ) -> Result<Vec<Write>, EditError> {
     let volumes = component.named_volumes().map(|volume| &volume.source);
     let mut writes = Vec::new();
     for volume in volumes.collect::<BTreeSet<_>>() {
         let last = definitions.volume_moves.get(volume);
-        let Some(last) = last.filter(|last| last.access(home.node) == Access::Stale) else {
+        let Some(last) = last.filter(|last| last.access(home.node) == VolumeAccess::Stale) else {
             continue;
         };
         let removed = definitions.nodes.removed();
-        let mut homes = definitions.homes.having(volume);
-        if let Some((_, other)) = homes.find(|(_, other)| !removed.contains(&other.node)) {
-            return Err(EditError::Refused(format!(
+        let mut node_bindings = definitions.node_bindings.having(volume);
+        if let Some((_, other)) = node_bindings.find(|(_, other)| !removed.contains(&other.node)) {
+            return Err(EditError::Rejected(format!(
                 "constraints: the data of volume {volume} are on node {}; `maelctl volume move \
                  {volume} {}` moves them",
                 other.name, home.name
@@ -181,14 +187,14 @@ pub(super) fn revived(
 }
 
 /// Builds the writes that rebind a volume group to another node.
-fn rehomed(group: &Group, node: NodeId, name: &str) -> Result<Vec<Write>, EditError> {
-    let writes = group.homes.iter().map(|(row, home)| {
-        let home = Home {
+fn rebind(group: &VolumeGroup, node: NodeId, name: &str) -> Result<Vec<Write>, EditError> {
+    let writes = group.node_bindings.iter().map(|(row, home)| {
+        let home = NodeBinding {
             node,
             name: name.to_owned(),
-            ..Home::clone(home)
+            ..NodeBinding::clone(home)
         };
-        homes::write(row, Some(&home))
+        node_bindings::write(row, Some(&home))
     });
     writes.collect()
 }

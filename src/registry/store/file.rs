@@ -14,7 +14,7 @@ use crate::crdt::row::{Key, Register};
 use crate::crdt::row::{KeyError, RowError};
 use crate::crdt::tree;
 use crate::registry::store::error::StoreError;
-use crate::registry::store::{FORMAT, Loaded, OLD_CHECKSUM_FORMAT, Quarantined, SYNCED};
+use crate::registry::store::{FORMAT, LoadedState, OLD_CHECKSUM_FORMAT, QuarantinedRow, SYNCED};
 
 type Bytes = &'static [u8];
 
@@ -140,8 +140,8 @@ pub(super) fn copy(
     {
         let mut new_meta = transaction.open_table(META)?;
         for name in notes {
-            let bytes = read_note(&meta, name)?;
-            write_note(&mut new_meta, name, bytes.as_deref())?;
+            let bytes = read_metadata(&meta, name)?;
+            write_metadata(&mut new_meta, name, bytes.as_deref())?;
         }
         let mut rows = transaction.open_table(ROWS)?;
         for entry in from.open_table(ROWS)?.iter()? {
@@ -171,7 +171,11 @@ fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Fa
 
 /// Reads everything, increases the epoch and quarantines damaged rows, in one transaction. It is
 /// only written if `is_durable`.
-pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<Loaded, Failure> {
+pub(super) fn load(
+    database: &Database,
+    now: Wall,
+    is_durable: bool,
+) -> Result<LoadedState, Failure> {
     let transaction = database.begin_write()?;
     let loaded = {
         let mut meta = transaction.open_table(META)?;
@@ -191,12 +195,12 @@ pub(super) fn load(database: &Database, now: Wall, is_durable: bool) -> Result<L
                 .and_then(|key| Key::from_bytes(key).ok());
             let key = key.map_or_else(|| format!("{table_key:02x?}"), |key| key.to_string());
             let why = why.to_string();
-            quarantined.push(Quarantined { key, why });
+            quarantined.push(QuarantinedRow { key, why });
         }
         if !quarantined.is_empty() {
-            write_note(&mut meta, SYNCED, None)?;
+            write_metadata(&mut meta, SYNCED, None)?;
         }
-        Loaded {
+        LoadedState {
             node: NodeId(number(&meta, "node")?),
             cluster: ClusterId(number(&meta, "cluster")?),
             epoch,
@@ -231,9 +235,9 @@ enum CorruptRow {
 }
 
 /// The intact rows; and for each damaged one its table key, its value and what is wrong with it.
-type ReadRows = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, CorruptRow)>);
+type RowScan = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, CorruptRow)>);
 
-fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<ReadRows, Failure> {
+fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<RowScan, Failure> {
     let (mut registers, mut damaged) = (Vec::new(), Vec::new());
     for entry in rows.iter()? {
         let (table_key, value) = entry?;
@@ -294,7 +298,7 @@ pub(super) fn commit(
         let mark = number(&meta, "hlc")?.max(hlc.0);
         set_number(&mut meta, "hlc", mark)?;
         if let Some((name, bytes)) = note {
-            write_note(&mut meta, name, Some(bytes))?;
+            write_metadata(&mut meta, name, Some(bytes))?;
         }
     }
     Ok(transaction.commit()?)
@@ -307,17 +311,17 @@ pub(super) fn set_cluster(database: &Database, cluster: ClusterId) -> Result<(),
 }
 
 /// Sets a metadata key, or removes it if `bytes` is `None`.
-pub(super) fn set_note(
+pub(super) fn set_metadata(
     database: &Database,
     name: &str,
     bytes: Option<&[u8]>,
 ) -> Result<(), Failure> {
     let transaction = database.begin_write()?;
-    write_note(&mut transaction.open_table(META)?, name, bytes)?;
+    write_metadata(&mut transaction.open_table(META)?, name, bytes)?;
     Ok(transaction.commit()?)
 }
 
-fn write_note(
+fn write_metadata(
     meta: &mut Table<'_, &'static str, Bytes>,
     name: &str,
     bytes: Option<&[u8]>,
@@ -330,11 +334,11 @@ fn write_note(
     Ok(())
 }
 
-pub(super) fn note(database: &Database, name: &str) -> Result<Option<Vec<u8>>, Failure> {
-    read_note(&freeze(database)?.open_table(META)?, name)
+pub(super) fn get_metadata(database: &Database, name: &str) -> Result<Option<Vec<u8>>, Failure> {
+    read_metadata(&freeze(database)?.open_table(META)?, name)
 }
 
-fn read_note(
+fn read_metadata(
     meta: &impl ReadableTable<&'static str, Bytes>,
     name: &str,
 ) -> Result<Option<Vec<u8>>, Failure> {

@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary};
 
-use super::client::{CallError, QUICK};
+use super::client::{CallError, SHORT_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
-use super::ending::{remove_with_retries, report};
 use super::events::{instance_of, is_running, list, list_labelled};
-use super::instance::{Frozen, Instance};
+use super::instance::{FreezeState, Instance};
+use super::termination::{remove_with_retries, report};
 use super::{Shared, capture, create};
 use crate::base::id::InstanceId;
 use crate::base::time::Wall;
-use crate::runtime::{Found, Started};
+use crate::runtime::{AdoptedInstance, RunningInstance};
 
-pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError> {
+pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, CallError> {
     let mut all = Vec::new();
     for listed in list(shared, &shared.owner).await? {
         let label = |name: &str| {
@@ -61,11 +61,11 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError>
         let Some(frozen) = take_over(shared, &id, &container, &inspected, port).await else {
             continue;
         };
-        let started = Started {
+        let started = RunningInstance {
             address: create::address(&inspected, port),
             handle: container,
         };
-        all.push(Found {
+        all.push(AdoptedInstance {
             id,
             version: label(LABEL_VERSION).unwrap_or_default(),
             started,
@@ -79,7 +79,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<Found>, CallError>
 
 /// Warns about containers of other clusters on this engine. A node that lost its data directory
 /// forms a new cluster, and its orphaned containers may share volumes with new ones.
-pub(super) async fn name_foreign(shared: &Shared) {
+pub(super) async fn warn_about_foreign(shared: &Shared) {
     let own = shared.owner.cluster.to_string();
     let Ok(listed) = list_labelled(shared, vec![LABEL_CLUSTER.to_owned()]).await else {
         return;
@@ -127,7 +127,7 @@ async fn take_over(
         let running =
             known.is_started() && !known.is_ended() && known.container() == Some(container);
         return if running {
-            Some(*known.frozen.lock().await != Frozen::No)
+            Some(*known.frozen.lock().await != FreezeState::No)
         } else {
             None
         };
@@ -161,13 +161,13 @@ async fn take_over(
 async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paused: bool) -> bool {
     let mut frozen = instance.frozen.lock().await;
     if paused {
-        *frozen = Frozen::Paused;
+        *frozen = FreezeState::Paused;
     } else if let Some(freezer) = shared.freezer(instance.pid(), container)
         && freezer.is_frozen()
     {
-        *frozen = Frozen::File(freezer);
+        *frozen = FreezeState::File(freezer);
     }
-    *frozen != Frozen::No
+    *frozen != FreezeState::No
 }
 
 /// Logs the final output of a container that exited while the daemon was down, then removes it.
@@ -175,7 +175,9 @@ fn clear(shared: &Arc<Shared>, id: InstanceId, container: String) {
     let shared = Arc::clone(shared);
     crate::base::telemetry::spawn("docker-clear", async move {
         // A log that cannot be read in time must not keep the container from being removed.
-        drop(tokio::time::timeout(QUICK, capture::copy_rest(&shared, &id, &container)).await);
+        drop(
+            tokio::time::timeout(SHORT_TIMEOUT, capture::copy_rest(&shared, &id, &container)).await,
+        );
         remove_with_retries(&shared, &container).await;
     });
 }

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 
 use super::Shared;
 use super::instance::Instance;
-use super::retry::Retry;
+use super::retry::RetryBackoff;
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::base::time::{Backoff, Wall};
@@ -35,22 +35,22 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reordering window. Docker reads stdout and stderr separately and may store their lines out of
 /// order under load.
-const DISORDER: Duration = Duration::from_secs(2);
+const REORDER_WINDOW: Duration = Duration::from_secs(2);
 
 /// Resume cursor for one stream: all lines before `at`, and the first `seen` lines at `at`, are
 /// stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Position {
+struct LogCursor {
     at: Wall,
     seen: usize,
 }
 
 /// The positions in stdout and in stderr.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Positions([Position; 2]);
+struct LogCursors([LogCursor; 2]);
 
-impl Positions {
-    async fn of_log_book(shared: &Shared, id: &InstanceId) -> Self {
+impl LogCursors {
+    async fn from_log_store(shared: &Shared, id: &InstanceId) -> Self {
         let (logs, id) = (Arc::clone(&shared.logs), id.clone());
         let lines = on_disk(move || logs.tail(&id.component(), LOOK_BACK, Some(&id))).await;
         let lines = lines.unwrap_or_default();
@@ -76,7 +76,7 @@ fn index(stream: Stream) -> usize {
     usize::from(stream == Stream::Stderr)
 }
 
-impl Position {
+impl LogCursor {
     fn advance(&mut self, at: Wall) {
         if at > self.at {
             *self = Self { at, seen: 1 };
@@ -88,12 +88,12 @@ impl Position {
 
 /// Filters out already stored lines when output is reread.
 #[derive(Debug)]
-struct Skip {
-    until: Positions,
+struct DuplicateFilter {
+    until: LogCursors,
     passed: [usize; 2],
 }
 
-impl Skip {
+impl DuplicateFilter {
     fn is_known(&mut self, stream: Stream, at: Wall) -> bool {
         let (until, passed) = (self.until.0[index(stream)], &mut self.passed[index(stream)]);
         if at == until.at && *passed < until.seen {
@@ -111,11 +111,11 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
         return;
     };
     let mut position = if new {
-        Positions::default()
+        LogCursors::default()
     } else {
-        Positions::of_log_book(shared, &instance.id).await
+        LogCursors::from_log_store(shared, &instance.id).await
     };
-    let mut retry = Retry::new(RETRY);
+    let mut retry = RetryBackoff::new(RETRY);
     loop {
         // Check for exit before reading, so that the final pass sees all output.
         let last = instance.is_ended();
@@ -123,13 +123,13 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
         let end = tokio::select! {
             biased;
             end = read(shared, &instance.id, container, !last, &mut position) => end,
-            () = is_overdue(instance), if !last => End::Closed,
+            () = is_overdue(instance), if !last => ReadOutcome::Closed,
         };
         match end {
-            End::Closed if last => break,
-            End::Closed => {}
-            End::Gone => break,
-            End::Impossible(reason) => {
+            ReadOutcome::Closed if last => break,
+            ReadOutcome::Closed => {}
+            ReadOutcome::Gone => break,
+            ReadOutcome::Impossible(reason) => {
                 shared.logs.system(at, &instance.id, impossible(&reason));
                 break;
             }
@@ -153,9 +153,9 @@ async fn is_overdue(instance: &Instance) {
 
 /// Copies the remaining output of an exited container.
 pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str) {
-    let mut position = Positions::of_log_book(shared, id).await;
+    let mut position = LogCursors::from_log_store(shared, id).await;
     // An error is ignored: the container is removed next, so there is no later attempt.
-    let _: End = read(shared, id, container, false, &mut position).await;
+    let _: ReadOutcome = read(shared, id, container, false, &mut position).await;
 }
 
 fn impossible(reason: &str) -> String {
@@ -165,7 +165,7 @@ fn impossible(reason: &str) -> String {
     )
 }
 
-enum End {
+enum ReadOutcome {
     /// The stream has ended or broke.
     Closed,
     /// The container no longer exists.
@@ -179,9 +179,9 @@ async fn read(
     id: &InstanceId,
     container: &str,
     follow: bool,
-    position: &mut Positions,
-) -> End {
-    let since = Duration::from_millis(position.latest().0).saturating_sub(DISORDER);
+    position: &mut LogCursors,
+) -> ReadOutcome {
+    let since = Duration::from_millis(position.latest().0).saturating_sub(REORDER_WINDOW);
     let since = i32::try_from(since.as_secs()).unwrap_or(i32::MAX);
     let options = LogsOptionsBuilder::new()
         .follow(follow)
@@ -193,7 +193,7 @@ async fn read(
     let docker = shared.client.docker();
     let mut chunks = docker.logs(container, Some(options)).ready_chunks(BATCH);
     let component = id.component();
-    let mut skip = Skip {
+    let mut skip = DuplicateFilter {
         until: *position,
         passed: [0; 2],
     };
@@ -206,12 +206,12 @@ async fn read(
                 Err(error) => {
                     let call = shared.client.explain("logs", &error);
                     end = Some(match call.status {
-                        Some(404) => End::Gone,
+                        Some(404) => ReadOutcome::Gone,
                         // Docker returns 409 while removing a container, and 5xx if the log driver
                         // cannot be read.
-                        Some(409) => End::Closed,
-                        Some(_) => End::Impossible(call.message),
-                        None => End::Closed,
+                        Some(409) => ReadOutcome::Closed,
+                        Some(_) => ReadOutcome::Impossible(call.message),
+                        None => ReadOutcome::Closed,
                     });
                     break;
                 }
@@ -235,7 +235,7 @@ async fn read(
             return end;
         }
     }
-    End::Closed
+    ReadOutcome::Closed
 }
 
 /// Parses a line's timestamp prefix, falling back to `last` because some drivers store none.
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_loses_its_time_and_nothing_else() {
+    fn parse_strips_only_the_timestamp() {
         let message = "2026-11-23T19:04:07.681030754Z hello  world\n".into();
         let output = LogOutput::StdErr { message };
         let (at, stream, text) = parse(&output, Wall(0));
@@ -295,8 +295,8 @@ mod tests {
         ];
         let all = all.map(|(stream, at)| (stream, Wall(at)));
         for known in 0..=all.len() {
-            let mut skip = Skip {
-                until: Positions::of(all[..known].iter().copied()),
+            let mut skip = DuplicateFilter {
+                until: LogCursors::of(all[..known].iter().copied()),
                 passed: [0; 2],
             };
             let new = all.into_iter();

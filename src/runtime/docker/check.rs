@@ -7,8 +7,8 @@ use bollard::exec::StartExecOptions;
 use bollard::models::ExecConfig;
 
 use super::Shared;
-use super::client::{CallError, QUICK};
-use super::retry::Retry;
+use super::client::{CallError, SHORT_TIMEOUT};
+use super::retry::RetryBackoff;
 use crate::base::time::Backoff;
 use crate::runtime::CheckError;
 
@@ -37,7 +37,7 @@ pub(super) async fn run(
 }
 
 async fn exit_code(shared: &Shared, container: &str, config: ExecConfig) -> Result<i64, CallError> {
-    let call = shared.client.call("exec", QUICK, async |docker| {
+    let call = shared.client.call("exec", SHORT_TIMEOUT, async |docker| {
         docker.create_exec(container, config).await
     });
     let id = call.await?.id;
@@ -47,16 +47,18 @@ async fn exit_code(shared: &Shared, container: &str, config: ExecConfig) -> Resu
     };
     shared
         .client
-        .call("exec", QUICK, async |docker| {
+        .call("exec", SHORT_TIMEOUT, async |docker| {
             docker.start_exec(&id, Some(options)).await
         })
         .await?;
-    let mut retry = Retry::new(POLL);
+    let mut retry = RetryBackoff::new(POLL);
     loop {
         retry.wait().await;
         let found = shared
             .client
-            .call("exec", QUICK, async |docker| docker.inspect_exec(&id).await)
+            .call("exec", SHORT_TIMEOUT, async |docker| {
+                docker.inspect_exec(&id).await
+            })
             .await?;
         if found.running != Some(true)
             && let Some(code) = found.exit_code

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::super::RuntimeError;
 use crate::model::failure::Phase;
-use crate::model::instance::Usage;
+use crate::model::instance::ResourceUsage;
 
 /// Docker's default socket on Linux.
 const SOCKET: &str = "/var/run/docker.sock";
@@ -34,12 +34,12 @@ const API: ClientVersion = ClientVersion {
 
 /// Timeout for calls that Docker serves from memory (ping, inspect, list). They take 1-20 ms, or 2
 /// s on an engine busy with a hundred starts.
-pub(super) const QUICK: Duration = Duration::from_secs(10);
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The deadline of calls that work on the disk or in the kernel (create, start, kill, pause,
 /// remove). They take 20-300 ms on an idle machine, and up to half a minute was reported for
 /// overloaded spinning disks.
-pub(super) const SLOW: Duration = Duration::from_secs(60);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between liveness pings.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -202,14 +202,14 @@ impl Client {
     }
 
     /// Returns a container's resource usage.
-    pub(super) async fn usage(&self, container: &str) -> Option<Usage> {
+    pub(super) async fn usage(&self, container: &str) -> Option<ResourceUsage> {
         let options = StatsOptionsBuilder::new()
             .stream(false)
             .one_shot(true)
             .build();
         let docker = self.docker();
         let mut stats = std::pin::pin!(docker.stats(container, Some(options)));
-        let stats = tokio::time::timeout(QUICK, stats.next())
+        let stats = tokio::time::timeout(SHORT_TIMEOUT, stats.next())
             .await
             .ok()??
             .ok()?;
@@ -219,7 +219,7 @@ impl Client {
         let names = ["inactive_file", "total_inactive_file"];
         let files = names.iter().find_map(|name| files.get(*name)).copied();
         let used = memory.usage.unwrap_or_default();
-        Some(Usage {
+        Some(ResourceUsage {
             processor: Duration::from_nanos(stats.cpu_stats?.cpu_usage?.total_usage?),
             memory: used.saturating_sub(files.unwrap_or_default()),
         })
@@ -230,7 +230,7 @@ impl Client {
         &self,
         container: &str,
     ) -> Result<ContainerInspectResponse, CallError> {
-        self.call("inspect", QUICK, async |docker| {
+        self.call("inspect", SHORT_TIMEOUT, async |docker| {
             docker.inspect_container(container, None).await
         })
         .await
@@ -267,12 +267,12 @@ async fn negotiate(host: &str) -> Result<Docker, CallError> {
 }
 
 async fn ping(host: &str, docker: &Docker) -> Result<(), CallError> {
-    match tokio::time::timeout(QUICK, docker.ping()).await {
+    match tokio::time::timeout(SHORT_TIMEOUT, docker.ping()).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(explain(host, "ping", &error)),
         Err(_) => Err(CallError {
             unavailable: true,
-            ..timeout_error("ping", QUICK)
+            ..timeout_error("ping", SHORT_TIMEOUT)
         }),
     }
 }
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_version_that_an_engine_accepts_is_read_from_its_refusal() {
+    fn minimum_api_version_is_parsed_from_error() {
         let text =
             "client version 1.41 is too old. Minimum supported API version is 1.44, please upgrade";
         let version = oldest_accepted(text).expect("a version");

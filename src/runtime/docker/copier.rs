@@ -2,7 +2,7 @@
 //! IO, so the daemon needs no access. The volumes are mounted in a helper container that has an
 //! empty image and never runs.
 //!
-//! While an import's helper exists, its volumes are incomplete and [`Copier::clear`] removes them.
+//! While an import's helper exists, its volumes are incomplete and [`VolumeCopier::clear`] removes them.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,12 +18,12 @@ use bollard::query_parameters::{
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _};
 
-use super::client::{CallError, QUICK, SLOW};
-use super::{Shared, events, marker, own_image, pull, volumes};
+use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
+use super::{Shared, events, local_image, marker, pull, volumes};
 use crate::base::disk::on_disk;
 use crate::model::blob::VOLUMES;
 use crate::model::component::{Image, PullPolicy};
-use crate::runtime::{OnProgress, RuntimeError};
+use crate::runtime::{ProgressCallback, RuntimeError};
 
 /// Empty image for helper containers.
 const EMPTY: &str = "maelstrom-empty:1";
@@ -58,23 +58,26 @@ impl From<CallError> for CopyError {
 
 /// Copies the volumes of one engine. Only one copy may be under way at a time.
 #[derive(Debug)]
-pub struct Copier(pub(super) Arc<Shared>);
+pub struct VolumeCopier(pub(super) Arc<Shared>);
 
 /// Volumes that were imported, and are not durable yet.
 #[derive(Debug)]
-pub struct Imported {
+pub struct PendingImport {
     helper: String,
 }
 
-impl Copier {
+impl VolumeCopier {
     /// Whether the volume exists.
     ///
     /// # Errors
     /// Docker is unreachable, or the volume is not a plain local directory.
     pub async fn has(&self, name: &str) -> Result<bool, CopyError> {
-        let call = self.0.client.call("inspect volume", SLOW, async |docker| {
-            docker.inspect_volume(name).await
-        });
+        let call = self
+            .0
+            .client
+            .call("inspect volume", LONG_TIMEOUT, async |docker| {
+                docker.inspect_volume(name).await
+            });
         match call.await {
             Ok(volume) if volume.driver == "local" && volume.options.is_empty() => Ok(true),
             Ok(_) => Err(CopyError::CustomDriver(name.to_owned())),
@@ -89,15 +92,15 @@ impl Copier {
     /// The image is unavailable, so an instance could not start.
     pub async fn fetch(&self, image: &Image) -> Result<(), CopyError> {
         let client = &self.0.client;
-        match self.0.images.facts(client, image).await {
+        match self.0.images.metadata(client, image).await {
             Ok(_) => Ok(()),
             Err(error) if !error.is_missing() => Err(error.into()),
             Err(_) if image.pull == PullPolicy::Never => {
                 Err(pull::missing_image_error(image).into())
             }
-            Err(_) if own_image::find(client, image).await.is_some() => Ok(()),
+            Err(_) if local_image::find(client, image).await.is_some() => Ok(()),
             Err(_) => {
-                let progress: OnProgress = Arc::new(|_| {});
+                let progress: ProgressCallback = Arc::new(|_| {});
                 Ok(self.0.pulls.pull(client, image, &progress).await?)
             }
         }
@@ -112,7 +115,7 @@ impl Copier {
         names: &[String],
     ) -> Result<impl Stream<Item = Result<Bytes, CopyError>> + use<>, CopyError> {
         let helper = self.create_helper(EXPORT, names).await?;
-        let folders = self.folders(&helper).await?;
+        let folders = self.mounted_dirs(&helper).await?;
         // Skip directories that require root to read.
         let walk = move || {
             folders
@@ -136,7 +139,7 @@ impl Copier {
         &self,
         names: &[String],
         archive: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<Imported, CopyError> {
+    ) -> Result<PendingImport, CopyError> {
         let client = &self.0.client;
         if !client.is_local() {
             return Err(CopyError::RemoteEngine);
@@ -149,15 +152,15 @@ impl Copier {
             (docker.upload_to_container(&helper, Some(options), archive)).await
         });
         call.await?;
-        Ok(Imported { helper })
+        Ok(PendingImport { helper })
     }
 
     /// Flushes and commits imported volumes.
     ///
     /// # Errors
     /// The data could not be persisted.
-    pub async fn keep(&self, Imported { helper }: Imported) -> Result<(), CopyError> {
-        flush(self.folders(&helper).await?).await?;
+    pub async fn keep(&self, PendingImport { helper }: PendingImport) -> Result<(), CopyError> {
+        flush(self.mounted_dirs(&helper).await?).await?;
         self.remove_helper(&helper).await?;
         // Sync the removal: a helper reappearing after power loss would cause the volumes to be
         // deleted.
@@ -166,7 +169,7 @@ impl Copier {
     }
 
     /// Returns the host directories that a helper mounts.
-    async fn folders(&self, helper: &str) -> Result<Vec<String>, CopyError> {
+    async fn mounted_dirs(&self, helper: &str) -> Result<Vec<String>, CopyError> {
         let mounts = self.0.client.inspect(helper).await?.mounts;
         let mounts = mounts.into_iter().flatten();
         Ok(mounts.filter_map(|mount| mount.source).collect())
@@ -214,7 +217,7 @@ impl Copier {
             ..ContainerCreateBody::default()
         };
         let options: Option<CreateContainerOptions> = None;
-        let call = self.0.client.call("create", SLOW, async |docker| {
+        let call = self.0.client.call("create", LONG_TIMEOUT, async |docker| {
             docker.create_container(options, body).await
         });
         Ok(call.await?.id)
@@ -224,14 +227,14 @@ impl Copier {
         /// A tar archive without files.
         const NOTHING: Bytes = Bytes::from_static(&[0; 1024]);
         let client = &self.0.client;
-        let found = client.call("inspect", QUICK, async |docker| {
+        let found = client.call("inspect", SHORT_TIMEOUT, async |docker| {
             docker.inspect_image(EMPTY).await
         });
         if found.await.is_ok() {
             return Ok(());
         }
         let options = CreateImageOptionsBuilder::new().from_src("-").repo(EMPTY);
-        let call = client.call("import", SLOW, async |docker| {
+        let call = client.call("import", LONG_TIMEOUT, async |docker| {
             let files = Some(bollard::body_full(NOTHING));
             let steps = docker.create_image(Some(options.build()), files, None);
             steps.try_collect::<Vec<_>>().await
@@ -241,7 +244,7 @@ impl Copier {
 
     async fn remove_helper(&self, helper: &str) -> Result<(), CallError> {
         let options: Option<RemoveContainerOptions> = None;
-        let call = self.0.client.call("remove", SLOW, async |docker| {
+        let call = self.0.client.call("remove", LONG_TIMEOUT, async |docker| {
             docker.remove_container(helper, options).await
         });
         call.await

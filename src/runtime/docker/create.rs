@@ -12,12 +12,14 @@ use bollard::models::{
 use serde_json::Value;
 
 use super::super::files::SettingsFiles;
-use super::super::{InstanceSpec, Owner, RuntimeError, supervisor};
+use super::super::{InstanceOwner, InstanceSpec, RuntimeError, supervisor};
 use super::image::ImageMetadata;
 use super::marker;
 use crate::base::id::InstanceId;
 use crate::model::cfg::DIRECTORY;
-use crate::model::component::{Component, Container, Image, Kind, Volume, VolumeKind, ulimit};
+use crate::model::component::{
+    Component, ContainerOptions, Image, Kind, Volume, VolumeKind, ulimit,
+};
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
 use crate::model::failure::Phase;
 
@@ -37,7 +39,7 @@ pub const LABEL_PORT: &str = "maelstrom.port";
 
 /// Placeholder address for a container that exited before getting one. Loopback port 1 (tcpmux) is
 /// unused, so connections fail fast until the exit event arrives.
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 /// The mount point for settings files without an explicit path. It is under `/run`, where images
 /// store nothing.
@@ -69,7 +71,7 @@ pub(super) fn container_name(id: &InstanceId) -> String {
 }
 
 /// The label filters that select the containers of this owner and nothing else.
-pub(super) fn owner_filter(owner: &Owner) -> Vec<String> {
+pub(super) fn owner_filter(owner: &InstanceOwner) -> Vec<String> {
     vec![
         format!("{LABEL_NODE}={}", owner.node),
         format!("{LABEL_CLUSTER}={}", owner.cluster),
@@ -106,7 +108,7 @@ fn network_mode(inspected: &ContainerInspectResponse) -> &str {
 pub(super) fn body(
     spec: &InstanceSpec,
     image: &Image,
-    owner: &Owner,
+    owner: &InstanceOwner,
     default_driver: &str,
     port: u16,
 ) -> Result<ContainerCreateBody, RuntimeError> {
@@ -142,7 +144,7 @@ pub(super) fn body(
         init: image.init.then_some(true),
         ..options(&image.container)
     };
-    for volume in (component.volumes.iter()).chain(component.kept_image_volumes()) {
+    for volume in (component.volumes.iter()).chain(component.persistent_image_volumes()) {
         mount(volume, &mut host_config);
     }
     let container = &image.container;
@@ -170,7 +172,7 @@ pub(super) fn body(
 
 /// Maps container options to a `HostConfig`. Unset options are omitted, except for the PID limit
 /// and dropped capabilities.
-fn options(container: &Container) -> HostConfig {
+fn options(container: &ContainerOptions) -> HostConfig {
     fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
         Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
     }
@@ -213,7 +215,7 @@ fn options(container: &Container) -> HostConfig {
 /// Drops `NET_RAW` unless the definition asks for it: raw sockets allow ARP spoofing on the shared
 /// bridge, which `enable_icc=false` does not filter. `ping` can use ICMP datagram sockets instead,
 /// which Docker enables since 20.10.
-fn dropped_capabilities(container: &Container) -> Vec<String> {
+fn dropped_capabilities(container: &ContainerOptions) -> Vec<String> {
     const NET_RAW: &str = "NET_RAW";
     let mut dropped = container.cap_drop.clone();
     let mut named = container.cap_add.iter().chain(&container.cap_drop);
@@ -287,7 +289,7 @@ pub(super) fn add_supervisor(
     let entrypoint = own_entrypoint.unwrap_or(facts.entrypoint);
     body.entrypoint = Some(vec![SUPERVISOR.to_owned()]);
     body.cmd = Some(entrypoint.into_iter().chain(command).collect());
-    let place = supervisor::Place {
+    let place = supervisor::LaunchOptions {
         listen: (Ipv4Addr::UNSPECIFIED, port).into(),
         is_listening: false,
         exit_file: None,
@@ -369,7 +371,7 @@ fn signed(bytes: u64) -> i64 {
 }
 
 /// Maelstrom's variables come last and override the user's, except for the port.
-fn env(spec: &InstanceSpec, owner: &Owner, port: u16) -> Vec<String> {
+fn env(spec: &InstanceSpec, owner: &InstanceOwner, port: u16) -> Vec<String> {
     let component = &*spec.component;
     let mut env: Vec<String> = spec
         .variables()
@@ -391,7 +393,7 @@ fn env(spec: &InstanceSpec, owner: &Owner, port: u16) -> Vec<String> {
 /// another node's.
 fn labels<'a>(
     spec: &'a InstanceSpec,
-    owner: &Owner,
+    owner: &InstanceOwner,
     port: u16,
 ) -> impl Iterator<Item = (String, String)> + 'a {
     let ours = [
@@ -480,12 +482,12 @@ pub(super) fn address(inspected: &ContainerInspectResponse, port: u16) -> Socket
         .as_ref()
         .and_then(|settings| settings.networks.as_ref())
     else {
-        return NOWHERE;
+        return UNREACHABLE_ADDRESS;
     };
     let first = networks.get(wanted).and_then(ip);
     first
         .or_else(|| networks.values().filter_map(ip).min())
-        .map_or(NOWHERE, |ip| (ip, port).into())
+        .map_or(UNREACHABLE_ADDRESS, |ip| (ip, port).into())
 }
 
 fn ip(endpoint: &EndpointSettings) -> Option<IpAddr> {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bollard::auth::DockerCredentials;
 
 use super::client::Client;
+use super::local_image;
 use super::login;
-use super::own_image;
 use super::pull::{Reference, is_denied, is_unreachable};
 use crate::model::component::Image;
 use crate::model::failure::Phase;
@@ -16,7 +16,7 @@ use crate::runtime::{ImageDigest, RuntimeError};
 
 /// Registry request timeout. Responses take about 100 ms; kept short because a component put blocks
 /// on it even when offline.
-const REGISTRY: Duration = Duration::from_secs(3);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The digest, or the reason why it is unknown.
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
@@ -25,7 +25,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     let ask = |login: Option<DockerCredentials>| {
         client.call(
             "inspect the image in its registry",
-            REGISTRY,
+            REGISTRY_TIMEOUT,
             async move |docker| docker.inspect_registry_image(name, login).await,
         )
     };
@@ -48,7 +48,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         }
         Err(error) => format!("registry {} gave no digest ({error})", reference.registry),
     };
-    let request = client.call("inspect", REGISTRY, async |docker| {
+    let request = client.call("inspect", REGISTRY_TIMEOUT, async |docker| {
         docker.inspect_image(name).await
     });
     let Ok(local) = request.await else {
@@ -62,7 +62,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         let reason = format!("{why}; this node uses its own image, and other nodes need it too");
         return Err(RuntimeError::new(Phase::Pull, reason));
     };
-    own_image::keep(client, image, &digest, &digest).await;
+    local_image::keep(client, image, &digest, &digest).await;
     Ok(ImageDigest {
         digest,
         is_local: true,

@@ -10,14 +10,14 @@ use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuild
 use futures_util::StreamExt as _;
 
 use super::Shared;
-use super::client::{CallError, SLOW};
+use super::client::{CallError, LONG_TIMEOUT};
 use super::create::{LABEL_INSTANCE, container_name, owner_filter};
-use super::ending::{remove_with_retries, report};
-use super::instance::{Frozen, Instance};
-use super::retry::Retry;
+use super::instance::{FreezeState, Instance};
+use super::retry::RetryBackoff;
+use super::termination::{remove_with_retries, report};
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
-use crate::runtime::{Owner, RuntimeEvent};
+use crate::runtime::{InstanceOwner, RuntimeEvent};
 
 /// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
 /// costs about 1 ms per ten containers.
@@ -32,7 +32,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_s
 /// Runs until the daemon stops.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut lost = false;
-    let mut retry = Retry::new(RETRY);
+    let mut retry = RetryBackoff::new(RETRY);
     loop {
         let (reason, is_hanging) = tokio::select! {
             () = shared.closed.cancelled() => return,
@@ -62,12 +62,12 @@ async fn report_lost(shared: &Shared, reason: &str, error: CallError) -> bool {
     for instance in shared.table.running() {
         thaw_to_end(instance).await;
     }
-    let lost = RuntimeEvent::Lost(error.message);
+    let lost = RuntimeEvent::Disconnected(error.message);
     shared.events.send(lost).await.is_ok()
 }
 
 /// Retries until Docker responds. Returns false if the daemon shuts down first.
-async fn reconnect(shared: &Shared, retry: &mut Retry) -> bool {
+async fn reconnect(shared: &Shared, retry: &mut RetryBackoff) -> bool {
     loop {
         tokio::select! {
             () = shared.closed.cancelled() => return false,
@@ -81,7 +81,7 @@ async fn reconnect(shared: &Shared, retry: &mut Retry) -> bool {
 
 /// Reads events until the stream ends. Longer work is done in other tasks, because Docker drops
 /// events if the reader waits.
-async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut Retry) -> String {
+async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff) -> String {
     let options = EventsOptionsBuilder::new()
         .filters(
             &[
@@ -123,7 +123,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut Retry) -> Str
             // Keep reading events in the meantime, because Docker drops unread ones.
             Ok(room) = shared.events.reserve(), if *lost && is_back => {
                 tracing::info!("connected to Docker again");
-                room.send(RuntimeEvent::Back);
+                room.send(RuntimeEvent::Reconnected);
                 *lost = false;
             }
             Some(result) = checked.recv() => {
@@ -182,9 +182,9 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
 /// shutdown). Docker is unaware of the freeze and would hang waiting for it.
 async fn thaw_to_end(instance: Arc<Instance>) {
     let mut frozen = instance.frozen.lock().await;
-    if let Frozen::File(freezer) = &*frozen {
+    if let FreezeState::File(freezer) = &*frozen {
         match freezer.thaw() {
-            Ok(()) => *frozen = Frozen::No,
+            Ok(()) => *frozen = FreezeState::No,
             Err(error) => {
                 tracing::debug!(instance = %instance.id, %error, "cannot thaw a container")
             }
@@ -206,8 +206,8 @@ fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
         };
         let paused = found.state.and_then(|state| state.paused).unwrap_or(false);
         match (&*frozen, paused) {
-            (Frozen::No, true) => *frozen = Frozen::Paused,
-            (Frozen::Paused, false) => *frozen = Frozen::No,
+            (FreezeState::No, true) => *frozen = FreezeState::Paused,
+            (FreezeState::Paused, false) => *frozen = FreezeState::No,
             _ => {}
         }
     });
@@ -216,7 +216,7 @@ fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
 /// All containers of an owner.
 pub(super) async fn list(
     shared: &Shared,
-    owner: &Owner,
+    owner: &InstanceOwner,
 ) -> Result<Vec<ContainerSummary>, CallError> {
     list_labelled(shared, owner_filter(owner)).await
 }
@@ -233,7 +233,7 @@ pub(super) async fn list_labelled(
         .build();
     shared
         .client
-        .call("list", SLOW, async |docker| {
+        .call("list", LONG_TIMEOUT, async |docker| {
             docker.list_containers(Some(options)).await
         })
         .await
@@ -328,12 +328,12 @@ mod tests {
     use tokio::sync::{Notify, mpsc};
 
     use super::super::client::engine::Engine;
-    use super::super::{DockerRuntime, LogBook};
+    use super::super::{DockerRuntime, LogStore};
     use super::*;
     use crate::base::id::{ClusterId, NodeId};
 
     #[tokio::test]
-    async fn an_engine_that_hangs_is_lost_although_its_connections_stay_open() {
+    async fn hung_engine_is_detected_despite_open_connections() {
         let pings = AtomicU32::new(0);
         let engine = Engine::start(move |line| {
             let is_first = line.contains("/_ping") && pings.fetch_add(1, Ordering::Relaxed) == 0;
@@ -346,8 +346,8 @@ mod tests {
             }
         });
         let dir = tempfile::tempdir().expect("a directory");
-        let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
-        let owner = Owner {
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
+        let owner = InstanceOwner {
             node: NodeId(1),
             cluster: ClusterId(2),
         };
@@ -355,11 +355,14 @@ mod tests {
         let runtime = DockerRuntime::connect(engine.host(), dir.path(), owner, logs, events).await;
         let _runtime = runtime.expect("it answers");
         let report = reports.recv().await;
-        assert!(matches!(report, Some(RuntimeEvent::Lost(_))), "{report:?}");
+        assert!(
+            matches!(report, Some(RuntimeEvent::Disconnected(_))),
+            "{report:?}"
+        );
     }
 
     #[tokio::test]
-    async fn events_are_read_although_nobody_takes_the_report_that_docker_is_back() {
+    async fn events_are_read_while_reconnect_report_is_blocked() {
         let all: Arc<(AtomicU32, AtomicU32, Notify, Notify)> = Arc::default();
         let shared = Arc::clone(&all);
         let engine = Engine::start(move |line| {
@@ -392,8 +395,8 @@ mod tests {
             }
         });
         let dir = tempfile::tempdir().expect("a directory");
-        let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
-        let owner = Owner {
+        let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
+        let owner = InstanceOwner {
             node: NodeId(1),
             cluster: ClusterId(2),
         };

@@ -14,7 +14,7 @@ use futures_util::TryStreamExt as _;
 use tokio_util::io::StreamReader;
 
 use super::Shared;
-use super::client::{QUICK, SLOW};
+use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::SUPERVISOR;
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
@@ -44,7 +44,7 @@ pub(super) async fn start(
         attach_stderr: Some(true),
         ..ExecConfig::default()
     };
-    let started = shared.client.call("exec", QUICK, async |docker| {
+    let started = shared.client.call("exec", SHORT_TIMEOUT, async |docker| {
         let created = docker.create_exec(container, config).await?;
         docker.start_exec(&created.id, None).await
     });
@@ -68,7 +68,7 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, Exe
     });
     let archive = archive(&read.await.ok_or(ExecError::Panicked)??)?;
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
-    let copied = shared.client.call("copy", SLOW, async |docker| {
+    let copied = shared.client.call("copy", LONG_TIMEOUT, async |docker| {
         let body = bollard::body_full(archive.into());
         (docker.upload_to_container(container, Some(options), body)).await
     });

@@ -7,7 +7,7 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::ListImagesOptions;
 use parking_lot::Mutex;
 
-use super::client::{CallError, Client, QUICK, SLOW};
+use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::model::component::Image;
 
 /// Image cache capacity, sized for nodes with many components. Only immutable digest references are
@@ -44,11 +44,11 @@ impl ImageMetadata {
 
 /// A cache of inspected images.
 #[derive(Debug, Default)]
-pub(super) struct Images(Mutex<BTreeMap<String, ImageMetadata>>);
+pub(super) struct ImageCache(Mutex<BTreeMap<String, ImageMetadata>>);
 
-impl Images {
+impl ImageCache {
     /// Inspects an image. If Docker does not have it, its error is returned as well.
-    pub(super) async fn facts(
+    pub(super) async fn metadata(
         &self,
         client: &Client,
         image: &Image,
@@ -61,7 +61,7 @@ impl Images {
             return Ok(facts);
         }
         let found = client
-            .call("inspect", QUICK, async |docker| {
+            .call("inspect", SHORT_TIMEOUT, async |docker| {
                 docker.inspect_image(&name).await
             })
             .await?;
@@ -81,7 +81,7 @@ impl Images {
 /// digest.
 pub(super) async fn list(client: &Client) -> Result<Vec<String>, CallError> {
     let options: Option<ListImagesOptions> = None;
-    let call = client.call("list images", SLOW, async |docker| {
+    let call = client.call("list images", LONG_TIMEOUT, async |docker| {
         docker.list_images(options).await
     });
     let names = call.await?.into_iter().flat_map(|image| {
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    fn facts(ports: &[&str], test: &[&str]) -> ImageMetadata {
+    fn image_metadata(ports: &[&str], test: &[&str]) -> ImageMetadata {
         let texts = |all: &[&str]| {
             all.iter()
                 .map(|text| (*text).to_owned())
@@ -163,13 +163,17 @@ mod tests {
             (&["80/tcp", "443/tcp"], None),
             (&[], None),
         ] {
-            assert_eq!(facts(ports, &[]).port(), port, "{ports:?}");
+            assert_eq!(image_metadata(ports, &[]).port(), port, "{ports:?}");
         }
     }
 
     #[test]
     fn a_health_check_is_read_in_both_of_its_forms() {
-        let command = |test: &[&str]| facts(&[], test).check.map(|(command, _)| command.join(" "));
+        let command = |test: &[&str]| {
+            image_metadata(&[], test)
+                .check
+                .map(|(command, _)| command.join(" "))
+        };
         assert_eq!(
             command(&["CMD", "pg_isready", "-q"]).as_deref(),
             Some("pg_isready -q")

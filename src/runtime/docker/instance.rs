@@ -8,13 +8,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::super::Exit;
+use super::super::InstanceExit;
 use super::super::freezer::Freezer;
 use crate::base::id::InstanceId;
 
 /// The mechanism that froze an instance, which must also be used to thaw it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) enum Frozen {
+pub(super) enum FreezeState {
     #[default]
     No,
     /// Frozen directly through the cgroup, bypassing Docker.
@@ -46,7 +46,7 @@ pub(super) struct Instance {
     /// Cancelled once all output is in the log store.
     pub(super) captured: CancellationToken,
     /// Locked during a freeze, thaw or stop.
-    pub(super) frozen: tokio::sync::Mutex<Frozen>,
+    pub(super) frozen: tokio::sync::Mutex<FreezeState>,
 }
 
 #[derive(Debug, Default)]
@@ -139,10 +139,10 @@ impl Instance {
 
     /// Returns the exit status. An OOM kill counts only with the SIGKILL exit code; any other code
     /// means that the victim was not the main process.
-    pub(super) fn exit(&self) -> Exit {
+    pub(super) fn exit(&self) -> InstanceExit {
         let state = self.state.lock();
         let killed = matches!(state.code, Some(137) | None);
-        Exit {
+        InstanceExit {
             code: state.code,
             out_of_memory: state.out_of_memory && killed && !state.stopping,
             is_machine_full: false,
@@ -161,9 +161,9 @@ impl State {
 
 /// Tracked containers: starting, running, or with a pending exit report.
 #[derive(Debug, Default)]
-pub(super) struct Table(Mutex<BTreeMap<InstanceId, Arc<Instance>>>);
+pub(super) struct ContainerTable(Mutex<BTreeMap<InstanceId, Arc<Instance>>>);
 
-impl Table {
+impl ContainerTable {
     /// Adds an entry. `None` if there is already one with this id.
     pub(super) fn insert(&self, id: &InstanceId) -> Option<Arc<Instance>> {
         let mut table = self.0.lock();
@@ -230,22 +230,22 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_reported_exactly_once_however_often_it_is_seen() {
+    fn exit_is_reported_exactly_once() {
         let instance = instance();
         assert!(!instance.set_started());
         assert!(instance.set_ended(Some(3)));
         assert!(!instance.set_ended(None));
         assert_eq!(
             instance.exit(),
-            Exit {
+            InstanceExit {
                 code: Some(3),
-                ..Exit::default()
+                ..InstanceExit::default()
             }
         );
     }
 
     #[test]
-    fn an_end_before_the_start_has_completed_is_reported_by_the_start() {
+    fn exit_during_start_is_reported_by_start() {
         let instance = instance();
         assert!(!instance.set_ended(Some(1)));
         assert!(instance.set_started());
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_killed_process_that_nobody_stopped_ran_out_of_memory() {
+    fn oom_requires_unrequested_sigkill() {
         let one = instance();
         one.set_out_of_memory();
         assert!(!one.set_ended(Some(1)));
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn removing_an_old_entry_leaves_a_new_one_with_the_same_id() {
-        let table = Table::default();
+        let table = ContainerTable::default();
         let id = "api-00000001".parse().expect("an id");
         let old = table.insert(&id).expect("free");
         assert!(table.insert(&id).is_none());

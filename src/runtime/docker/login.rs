@@ -21,7 +21,7 @@ const HUB: &str = "https://index.docker.io/v1/";
 
 /// Timeout for a credential helper. Fetching a new password from a cloud provider takes about a
 /// second.
-const HELPER: Duration = Duration::from_secs(5);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds the threads that a hung credential helper can hold: the library cannot cancel a lookup.
 const LOOKUPS_MAX: usize = 32;
@@ -31,14 +31,14 @@ static LOOKUPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::n
 
 /// Registry credentials and their origin.
 #[derive(Clone)]
-pub(super) struct Login {
+pub(super) struct RegistryAuth {
     pub(super) credentials: DockerCredentials,
     /// Whether the credentials come from the node rather than the component.
     pub(super) is_of_node: bool,
 }
 
 /// Finds the login for the registry of an image.
-pub(super) async fn find(image: &Image, reference: &Reference<'_>) -> Option<Login> {
+pub(super) async fn find(image: &Image, reference: &Reference<'_>) -> Option<RegistryAuth> {
     let (credentials, is_of_node) = match &image.credentials {
         Some(own) => (login(&own.username, &own.password), false),
         None => (of_node(&config_dir()?, reference.registry).await?, true),
@@ -47,7 +47,7 @@ pub(super) async fn find(image: &Image, reference: &Reference<'_>) -> Option<Log
         serveraddress: Some(reference.registry.to_owned()),
         ..credentials
     };
-    Some(Login {
+    Some(RegistryAuth {
         credentials,
         is_of_node,
     })
@@ -96,7 +96,7 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
         thread.ok()?;
         response.await.ok()?
     };
-    let found = tokio::time::timeout(HELPER, lookup).await;
+    let found = tokio::time::timeout(HELPER_TIMEOUT, lookup).await;
     found
         .inspect_err(|_| tracing::warn!(registry, "the credential helper timed out"))
         .ok()?
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_login_is_found_as_the_docker_command_finds_it() {
+    async fn credential_lookup_matches_docker_cli() {
         let config = json!({"auths": {
             HUB: {"auth": "aHViOnB3"},
             "r.example:5000": {"auth": "bWU6YTpi", "identitytoken": ""},

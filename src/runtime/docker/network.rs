@@ -9,7 +9,7 @@ use std::time::Duration;
 use bollard::models::NetworkCreateRequest;
 use tokio::sync::Mutex;
 
-use super::client::{CallError, Client, QUICK, SLOW};
+use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::base::time::Backoff;
 
 const NAME: &str = "maelstrom";
@@ -22,7 +22,7 @@ const ICC: &str = "com.docker.network.bridge.enable_icc";
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "br-maelstrom");
 
 /// Attempts and backoff when polling for a network that another node is creating.
-const LOOKS: (u32, Backoff) = (
+const POLL_POLICY: (u32, Backoff) = (
     6,
     Backoff::new(Duration::from_millis(200), Duration::from_secs(2)),
 );
@@ -42,7 +42,7 @@ impl PrivateNetwork {
     /// The engine is unreachable.
     pub(super) async fn name(&self, client: &Client) -> Result<Option<String>, CallError> {
         let find = || {
-            client.call("inspect network", QUICK, async |docker| {
+            client.call("inspect network", SHORT_TIMEOUT, async |docker| {
                 docker.inspect_network(NAME, None).await
             })
         };
@@ -57,9 +57,9 @@ impl PrivateNetwork {
                 let is_taken = made
                     .as_ref()
                     .is_err_and(|error| error.message.contains("conflicts with network"));
-                for looks in 1..=LOOKS.0 {
+                for looks in 1..=POLL_POLICY.0 {
                     if is_taken && found.is_err() {
-                        tokio::time::sleep(LOOKS.1.pause(looks, fastrand::u64(..))).await;
+                        tokio::time::sleep(POLL_POLICY.1.pause(looks, fastrand::u64(..))).await;
                         found = find().await;
                     }
                 }
@@ -95,7 +95,7 @@ async fn make(client: &Client) -> Result<(), CallError> {
         ),
         ..NetworkCreateRequest::default()
     };
-    let call = client.call("create network", SLOW, async |docker| {
+    let call = client.call("create network", LONG_TIMEOUT, async |docker| {
         docker.create_network(request).await
     });
     call.await.map(drop)

@@ -13,9 +13,9 @@ const HIERARCHIES: &str = "/sys/fs/cgroup";
 
 /// The parent cgroup, by its name at the root of each hierarchy.
 #[derive(Debug)]
-pub(super) struct Parent(String);
+pub(super) struct ParentCgroup(String);
 
-impl Parent {
+impl ParentCgroup {
     /// `has_systemd` selects the systemd cgroup driver. The name avoids `-`, which systemd treats
     /// as nesting.
     pub(super) fn new(node: NodeId, has_systemd: bool) -> Self {

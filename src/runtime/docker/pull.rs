@@ -12,21 +12,21 @@ use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::super::{Blobs, OnProgress, Progress, RuntimeError};
+use super::super::{BlobFetcher, Progress, ProgressCallback, RuntimeError};
 use super::client::Client;
-use super::login::{self, Login};
-use super::own_image;
-use super::stored;
+use super::image_load;
+use super::local_image;
+use super::login::{self, RegistryAuth};
 use crate::model::component::{Image, PullPolicy};
 use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 
 /// Inactivity timeout for pulls. Docker reports progress several times a second, but can be silent
 /// for 30 s while connecting or unpacking a large layer.
-const SILENCE: Duration = Duration::from_secs(120);
+const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Image reference and credentials. Pulls with different credentials must not be coalesced.
-type Key = (String, Option<(String, String)>);
+type PullKey = (String, Option<(String, String)>);
 
 #[derive(Debug, Clone, Default)]
 struct State {
@@ -37,19 +37,19 @@ struct State {
 
 /// The pulls in progress.
 #[derive(Debug, Default)]
-pub(super) struct Pulls {
-    running: Arc<Mutex<BTreeMap<Key, watch::Receiver<State>>>>,
-    pub(super) blobs: OnceLock<Weak<dyn Blobs>>,
+pub(super) struct ImagePuller {
+    running: Arc<Mutex<BTreeMap<PullKey, watch::Receiver<State>>>>,
+    pub(super) blobs: OnceLock<Weak<dyn BlobFetcher>>,
 }
 
-impl Pulls {
+impl ImagePuller {
     /// Pulls an image, or joins a pull in progress. If the caller goes away, the pull continues,
     /// because the next start will need it.
     pub(super) async fn pull(
         &self,
         client: &Arc<Client>,
         image: &Image,
-        progress: &OnProgress,
+        progress: &ProgressCallback,
     ) -> Result<(), RuntimeError> {
         let login = image
             .credentials
@@ -73,12 +73,12 @@ impl Pulls {
 
     /// # Errors
     /// The daemon has given this runtime no blob store, or is stopping.
-    pub(super) fn blobs(&self) -> Result<Arc<dyn Blobs>, RuntimeError> {
+    pub(super) fn blobs(&self) -> Result<Arc<dyn BlobFetcher>, RuntimeError> {
         let missing = || RuntimeError::new(Phase::Pull, "this node has no blob store".to_owned());
         self.blobs.get().and_then(Weak::upgrade).ok_or_else(missing)
     }
 
-    fn join(&self, client: &Arc<Client>, image: &Image, key: Key) -> watch::Receiver<State> {
+    fn join(&self, client: &Arc<Client>, image: &Image, key: PullKey) -> watch::Receiver<State> {
         let mut pulls = self.running.lock();
         // A pull whose task died without a result is not joined.
         if let Some(state) = pulls.get(&key)
@@ -100,7 +100,7 @@ impl Pulls {
                             state.send_modify(|state| state.done = done);
                         }
                     };
-                    stored::load(&client, &*blobs, &image, Arc::new(progress)).await
+                    image_load::load(&client, &*blobs, &image, Arc::new(progress)).await
                 }
                 (PullPolicy::Cluster, Err(error)) => Err(error),
                 _ => fetch(&client, &image, &sender).await,
@@ -135,7 +135,7 @@ async fn fetch(
 async fn fetch_with(
     client: &Client,
     image: &Image,
-    login: Option<&Login>,
+    login: Option<&RegistryAuth>,
     state: &watch::Sender<State>,
 ) -> Result<(), RuntimeError> {
     let exact = image.resolved_reference();
@@ -147,11 +147,11 @@ async fn fetch_with(
     let credentials = login.map(|login| login.credentials.clone());
     let docker = client.docker();
     let mut lines = docker.create_image(Some(options), None, credentials);
-    let mut layers = Layers::default();
+    let mut layers = LayerProgress::default();
     let mut lost = std::pin::pin!(client.lost());
     loop {
         let line = tokio::select! {
-            line = tokio::time::timeout(SILENCE, lines.next()) => line,
+            line = tokio::time::timeout(INACTIVITY_TIMEOUT, lines.next()) => line,
             lost = &mut lost => return Err(lost.at(Phase::Pull)),
         };
         match line {
@@ -168,7 +168,7 @@ async fn fetch_with(
             Ok(None) => {
                 let digest = ImageRef::parse(&exact).ok().and_then(|image| image.digest);
                 if let Some(digest) = digest {
-                    own_image::keep(client, image, &digest, &exact).await;
+                    local_image::keep(client, image, &digest, &exact).await;
                 }
                 return Ok(());
             }
@@ -178,7 +178,7 @@ async fn fetch_with(
                     "cannot pull image {}: registry {registry} sent no data for {} s; check the \
                      network, or load the image on this node with `docker load`",
                     image.reference,
-                    SILENCE.as_secs()
+                    INACTIVITY_TIMEOUT.as_secs()
                 )));
             }
         }
@@ -202,7 +202,7 @@ fn explain(
     client: &Client,
     image: &Image,
     reference: &Reference<'_>,
-    login: Option<&Login>,
+    login: Option<&RegistryAuth>,
     error: &Error,
 ) -> RuntimeError {
     let call = client.explain("pull", error);
@@ -215,14 +215,14 @@ fn explain(
         &call.message
     };
     RuntimeError {
-        unavailable: is_away(text),
+        unavailable: is_transient_outage(text),
         ..failed(advice(&image.reference, reference.registry, login, text))
     }
 }
 
 /// Converts Docker's error into an actionable message. Wording varies across registries and Docker
 /// releases, so unrecognized errors pass through unchanged.
-fn advice(image: &str, registry: &str, login: Option<&Login>, text: &str) -> String {
+fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str) -> String {
     let low = text.to_lowercase();
     let has = |words: &[&str]| words.iter().any(|word| low.contains(word));
     if is_unreachable(text) {
@@ -279,7 +279,7 @@ pub(super) fn is_denied(text: &str) -> bool {
 }
 
 /// Whether the error is a transient registry outage. An unknown host is more likely a typo.
-fn is_away(text: &str) -> bool {
+fn is_transient_outage(text: &str) -> bool {
     is_unreachable(text) && !text.contains("no such host")
 }
 
@@ -343,9 +343,9 @@ fn split_tag(text: &str) -> (&str, &str) {
 
 /// The downloaded bytes and the size of each layer, as far as Docker has reported them.
 #[derive(Debug, Default)]
-struct Layers(BTreeMap<String, (u64, Option<u64>)>);
+struct LayerProgress(BTreeMap<String, (u64, Option<u64>)>);
 
-impl Layers {
+impl LayerProgress {
     fn update(&mut self, line: &CreateImageInfo) {
         let (Some(layer), Some(status)) = (&line.id, &line.status) else {
             return;
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_is_cut_where_docker_would_cut_it() {
+    fn reference_is_parsed_like_docker() {
         for (text, name, tag, registry) in [
             ("nginx", "nginx", "latest", "docker.io"),
             ("team/app:1.2", "team/app", "1.2", "docker.io"),
@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn progress_is_the_sum_over_all_layers() {
-        let mut layers = Layers::default();
+        let mut layers = LayerProgress::default();
         layers.update(&line("a", "Pulling fs layer", 0, 0));
         assert_eq!(layers.sum(), (0, None));
         layers.update(&line("a", "Downloading", 10, 100));
@@ -441,12 +441,14 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_that_is_away_does_not_count_against_a_definition() {
-        assert!(is_away(
+    fn registry_outage_is_not_a_definition_error() {
+        assert!(is_transient_outage(
             "dial tcp 10.0.0.1:5000: connect: connection refused"
         ));
-        assert!(!is_away("dial tcp: lookup typo.example: no such host"));
-        assert!(!is_away("manifest unknown"));
+        assert!(!is_transient_outage(
+            "dial tcp: lookup typo.example: no such host"
+        ));
+        assert!(!is_transient_outage("manifest unknown"));
     }
 
     #[test]

@@ -4,12 +4,12 @@ use crate::base::time::Backoff;
 
 /// Backoff state tracking consecutive failures.
 #[derive(Debug)]
-pub(super) struct Retry {
+pub(super) struct RetryBackoff {
     backoff: Backoff,
     failures: u32,
 }
 
-impl Retry {
+impl RetryBackoff {
     pub(super) fn new(backoff: Backoff) -> Self {
         Self {
             backoff,

@@ -19,7 +19,7 @@ const PROCESSES_MAX: usize = 1000;
 const POLL: Duration = Duration::from_millis(20);
 
 /// Syscall numbers of `rt_sigtimedwait`, native and 32-bit.
-const WAITS: [&str; 3] = [
+const SIGWAIT_SYSCALLS: [&str; 3] = [
     if cfg!(target_arch = "x86_64") {
         "128"
     } else {
@@ -31,7 +31,7 @@ const WAITS: [&str; 3] = [
 
 /// The processes that would handle a signal.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Listeners {
+pub(super) enum SignalTargets {
     /// PID 1. Also assumed for a remote engine.
     First,
     /// These descendants of PID 1, but not PID 1 itself.
@@ -41,19 +41,19 @@ pub(super) enum Listeners {
 
 /// Finds the processes in a container that would handle `signal`. `first` is the host PID of its
 /// PID 1.
-pub(super) async fn listeners(first: i64, signal: &str) -> Listeners {
+pub(super) async fn listeners(first: i64, signal: &str) -> SignalTargets {
     let signal = signal.to_owned();
     let found = tokio::task::spawn_blocking(move || find_listeners(first, &signal));
-    found.await.unwrap_or(Listeners::First)
+    found.await.unwrap_or(SignalTargets::First)
 }
 
-fn find_listeners(first: i64, signal: &str) -> Listeners {
+fn find_listeners(first: i64, signal: &str) -> SignalTargets {
     let (Ok(first), Some(signal)) = (i32::try_from(first), tree::signal(signal)) else {
-        return Listeners::First;
+        return SignalTargets::First;
     };
     let is_deaf = |process: Process| process.is_first && !process.notices;
     if !Process::read(first, signal).is_some_and(is_deaf) {
-        return Listeners::First;
+        return SignalTargets::First;
     }
     let (mut found, mut next) = (Vec::new(), tree::children(first));
     for _ in 0..PROCESSES_MAX {
@@ -66,9 +66,9 @@ fn find_listeners(first: i64, signal: &str) -> Listeners {
         }
     }
     if found.is_empty() {
-        Listeners::Nobody
+        SignalTargets::Nobody
     } else {
-        Listeners::Others(found)
+        SignalTargets::Others(found)
     }
 }
 
@@ -115,7 +115,7 @@ fn waits_for_signals(pid: i32) -> bool {
     let call = fs::read_to_string(format!("/proc/{pid}/syscall"));
     let waits = |call: String| {
         let number = call.split(' ').next().unwrap_or_default();
-        WAITS.contains(&number)
+        SIGWAIT_SYSCALLS.contains(&number)
     };
     call.map_or(true, waits)
 }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_process_of_a_container_is_told_from_all_others() {
+    fn detects_container_pid_1() {
         let is = |ids: &str| is_first(&status_of(ids, 0, 0, 0));
         assert_eq!(
             [

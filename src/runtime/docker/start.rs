@@ -10,26 +10,28 @@ use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use tokio::sync::oneshot;
 
-use super::client::{CallError, SLOW};
-use super::ending::{find_own, remove, remove_with_retries, report};
+use super::client::{CallError, LONG_TIMEOUT};
 use super::instance::Instance;
-use super::{Shared, capture, create, own_image, pull, volumes};
+use super::termination::{find_own, remove, remove_with_retries, report};
+use super::{Shared, capture, create, local_image, pull, volumes};
 use crate::base::disk::on_disk;
 use crate::base::time::Wall;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
 use crate::model::failure::Phase;
-use crate::runtime::files::{Reader, SettingsFiles};
-use crate::runtime::names::CALL_PORT;
-use crate::runtime::{InstanceSpec, OnProgress, Progress, RuntimeError, Started, supervisor};
+use crate::runtime::files::{FileAccess, SettingsFiles};
+use crate::runtime::mesh_names::CALL_PORT;
+use crate::runtime::{
+    InstanceSpec, Progress, ProgressCallback, RunningInstance, RuntimeError, supervisor,
+};
 
 /// Starts an instance and sends the result to `reply`. If nobody waits for the result any more, the
 /// instance is removed again.
 pub(super) async fn start(
     shared: Arc<Shared>,
     spec: InstanceSpec,
-    progress: OnProgress,
-    mut reply: oneshot::Sender<Result<Started, RuntimeError>>,
+    progress: ProgressCallback,
+    mut reply: oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) {
     let Some(instance) = shared.table.insert(&spec.id) else {
         let reason = format!("instance {} exists already", spec.id);
@@ -45,7 +47,7 @@ pub(super) async fn start(
             }
             let address = create::address(&inspected, port);
             let handle = instance.container().unwrap_or_default().to_owned();
-            if reply.send(Ok(Started { address, handle })).is_ok() {
+            if reply.send(Ok(RunningInstance { address, handle })).is_ok() {
                 if instance.set_started() {
                     report(&shared, instance);
                 }
@@ -87,7 +89,7 @@ fn place(
     spec: &InstanceSpec,
     ports: &[u16],
 ) -> Result<SettingsFiles, RuntimeError> {
-    let placed = shared.files.write_files(spec, Reader::Anyone, ports)?;
+    let placed = shared.files.write_files(spec, FileAccess::Anyone, ports)?;
     let has_files = placed.dir.is_some() || !placed.files.is_empty();
     if has_files && !shared.client.is_local() {
         let reason = format!(
@@ -140,8 +142,8 @@ async fn fetch(
     shared: &Arc<Shared>,
     spec: &InstanceSpec,
     image: &Image,
-    progress: &OnProgress,
-    reply: &mut oneshot::Sender<Result<Started, RuntimeError>>,
+    progress: &ProgressCallback,
+    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<(), RuntimeError> {
     tokio::select! {
         result = shared.pulls.pull(&shared.client, image, progress) => result,
@@ -155,15 +157,15 @@ async fn find_or_fetch(
     shared: &Arc<Shared>,
     spec: &InstanceSpec,
     image: &Image,
-    progress: &OnProgress,
-    reply: &mut oneshot::Sender<Result<Started, RuntimeError>>,
+    progress: &ProgressCallback,
+    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<Image, RuntimeError> {
-    if let Some(own) = own_image::find(&shared.client, image).await {
+    if let Some(own) = local_image::find(&shared.client, image).await {
         return Ok(own);
     }
     fetch(shared, spec, image, progress, reply).await?;
     let own = match image.pull {
-        PullPolicy::Cluster => own_image::find(&shared.client, image).await,
+        PullPolicy::Cluster => local_image::find(&shared.client, image).await,
         PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never => None,
     };
     Ok(own.unwrap_or_else(|| image.clone()))
@@ -174,7 +176,7 @@ async fn add_files(
     shared: &Shared,
     spec: &InstanceSpec,
     body: &mut ContainerCreateBody,
-    progress: &OnProgress,
+    progress: &ProgressCallback,
 ) -> Result<(), RuntimeError> {
     let volumes = spec.component.volumes.iter();
     for volume in volumes.filter(|volume| volume.kind == VolumeKind::Files) {
@@ -210,8 +212,8 @@ async fn run(
     shared: &Arc<Shared>,
     spec: &InstanceSpec,
     instance: &Arc<Instance>,
-    progress: &OnProgress,
-    reply: &mut oneshot::Sender<Result<Started, RuntimeError>>,
+    progress: &ProgressCallback,
+    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) -> Result<(ContainerInspectResponse, u16), RuntimeError> {
     let Workload::Image(image) = &spec.component.workload else {
         let reason = format!(
@@ -226,7 +228,7 @@ async fn run(
         fetch(shared, spec, &image, progress, reply).await?;
     }
     let facts = loop {
-        match shared.images.facts(&shared.client, &image).await {
+        match shared.images.metadata(&shared.client, &image).await {
             Ok(facts) => break facts,
             Err(error) if error.is_missing() && image.pull == PullPolicy::Never => {
                 return Err(pull::missing_image_error(&image));
@@ -235,7 +237,7 @@ async fn run(
                 image = find_or_fetch(shared, spec, &image, progress, reply).await?;
                 fetched = true;
             }
-            Err(error) => return Err(refused(&image, error)),
+            Err(error) => return Err(to_runtime_error(&image, error)),
         }
     };
     let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &facts.volumes);
@@ -317,7 +319,7 @@ async fn run(
                 fetched = true;
                 progress(Progress::Creating);
             }
-            Err(error) => return Err(refused(&image, error)),
+            Err(error) => return Err(to_runtime_error(&image, error)),
         }
     };
     _ = instance.container.set(container.clone());
@@ -333,7 +335,7 @@ async fn start_container(
     instance: &Arc<Instance>,
     container: &str,
 ) -> Result<ContainerInspectResponse, RuntimeError> {
-    let call = shared.client.call("start", SLOW, async |docker| {
+    let call = shared.client.call("start", LONG_TIMEOUT, async |docker| {
         docker.start_container(container, None).await
     });
     call.await.map_err(|error| error.at(Phase::Start))?;
@@ -375,7 +377,7 @@ async fn create_container(
     loop {
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
         let body = body.clone();
-        let call = shared.client.call("create", SLOW, async |docker| {
+        let call = shared.client.call("create", LONG_TIMEOUT, async |docker| {
             docker.create_container(Some(options), body).await
         });
         match call.await {
@@ -406,7 +408,7 @@ fn is_no_image(error: &CallError) -> bool {
     error.is_missing() && error.message.to_lowercase().contains("no such image")
 }
 
-fn refused(image: &Image, error: CallError) -> RuntimeError {
+fn to_runtime_error(image: &Image, error: CallError) -> RuntimeError {
     if is_no_image(&error) {
         // Someone removed the image right after it was pulled.
         let reason = format!(

@@ -7,7 +7,7 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions,
 };
 
-use super::client::{CallError, Client, SLOW};
+use super::client::{CallError, Client, LONG_TIMEOUT};
 use super::create::LABEL_CLUSTER;
 use super::events::instance_of;
 use crate::base::hash::hash64;
@@ -29,7 +29,7 @@ pub(super) async fn list(client: &Client) -> Result<BTreeSet<String>, CallError>
 
 async fn all(client: &Client) -> Result<Vec<String>, CallError> {
     let options: Option<ListVolumesOptions> = None;
-    let call = client.call("list volumes", SLOW, async |docker| {
+    let call = client.call("list volumes", LONG_TIMEOUT, async |docker| {
         docker.list_volumes(options).await
     });
     let volumes = call.await?.volumes.into_iter().flatten();
@@ -40,7 +40,7 @@ async fn all(client: &Client) -> Result<Vec<String>, CallError> {
 pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, CallError> {
     let names = all(client).await?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
-    let call = client.call("list", SLOW, async |docker| {
+    let call = client.call("list", LONG_TIMEOUT, async |docker| {
         docker.list_containers(Some(options)).await
     });
     let containers = call.await?;
@@ -70,7 +70,7 @@ pub(super) async fn writers(
     let options = ListContainersOptionsBuilder::new()
         .filters(&filters)
         .build();
-    let call = client.call("list", SLOW, async |docker| {
+    let call = client.call("list", LONG_TIMEOUT, async |docker| {
         docker.list_containers(Some(options)).await
     });
     let cluster = cluster.to_string();
@@ -106,7 +106,7 @@ pub(super) async fn writers(
 /// Removes an unused volume. Idempotent.
 pub(super) async fn remove(client: &Client, name: &str) -> Result<(), CallError> {
     let options: Option<RemoveVolumeOptions> = None;
-    let call = client.call("remove volume", SLOW, async |docker| {
+    let call = client.call("remove volume", LONG_TIMEOUT, async |docker| {
         docker.remove_volume(name, options).await
     });
     match call.await {
@@ -162,13 +162,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_docker_made_up_is_none() {
+    fn detects_anonymous_volume_names() {
         assert!(is_anonymous(&"0af".repeat(22)[..ANONYMOUS]));
         assert!(!is_anonymous("shop_pgdata") && !is_anonymous(&"z".repeat(ANONYMOUS)));
     }
 
     #[test]
-    fn the_data_of_an_image_get_a_volume_unless_they_are_passing_or_have_one() {
+    fn image_paths_get_volumes_unless_ephemeral_or_mounted() {
         let doc = |more: serde_json::Value| {
             let mut doc = serde_json::json!({"image": "postgres:16"});
             let fields = doc.as_object_mut().expect("an object");

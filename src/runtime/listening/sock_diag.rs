@@ -27,12 +27,12 @@ const LOOPBACK: u32 = 1;
 /// # Errors
 /// The kernel does not support `sock_diag`, as in some sandboxes.
 pub(super) fn listeners() -> io::Result<Vec<Listener>> {
-    let mut found = ask(AF_INET, SocketId::new_v4())?;
-    found.extend(ask(AF_INET6, SocketId::new_v6())?);
+    let mut found = query(AF_INET, SocketId::new_v4())?;
+    found.extend(query(AF_INET6, SocketId::new_v6())?);
     Ok(found)
 }
 
-fn ask(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
+fn query(family: u8, socket_id: SocketId) -> io::Result<Vec<Listener>> {
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | NLM_F_DUMP;
     let request = SockDiagMessage::InetRequest(InetRequest {

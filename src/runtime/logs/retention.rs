@@ -10,8 +10,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use super::segments::{self, Sealed};
-use super::{LogBook, LogKind};
+use super::segments::{self, SealedSegment};
+use super::{LogKind, LogStore};
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 
@@ -56,14 +56,14 @@ impl Retention {
 
 /// Total and free disk space in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskSpace {
     pub total: u64,
     pub free: u64,
 }
 
-impl Room {
+impl DiskSpace {
     /// Returns the shortfall from the free-space target, in bytes.
-    pub fn lack(&self) -> u64 {
+    pub fn shortfall(&self) -> u64 {
         let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_ENOUGH);
         wanted.saturating_sub(self.free)
     }
@@ -71,7 +71,7 @@ impl Room {
 
 /// Summary of logs pruned early due to disk pressure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pruned {
+pub struct PruneSummary {
     pub bytes: u64,
     /// From this time on all logs are complete.
     pub complete_since: Wall,
@@ -83,13 +83,13 @@ pub(super) fn stored_running_time(dir: &Path) -> Duration {
     Duration::from_millis(text.trim().parse().unwrap_or(0))
 }
 
-impl LogBook {
+impl LogStore {
     /// Returns the size and free space of the log file system, if available.
-    pub fn room(&self) -> Option<Room> {
+    pub fn disk_space(&self) -> Option<DiskSpace> {
         let disk = rustix::fs::statvfs(&self.shared.dir).ok()?;
         let total = disk.f_blocks.saturating_mul(disk.f_frsize);
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        (total > 0).then_some(Room { total, free })
+        (total > 0).then_some(DiskSpace { total, free })
     }
 
     /// Removes old lines, and the empty logs of components that are not `known`. `passed` is the running
@@ -100,9 +100,9 @@ impl LogBook {
     pub fn sweep(
         &self,
         passed: Duration,
-        room: Option<Room>,
+        room: Option<DiskSpace>,
         known: &BTreeSet<ComponentName>,
-    ) -> io::Result<Option<Pruned>> {
+    ) -> io::Result<Option<PruneSummary>> {
         let (shared, retention) = (&self.shared, self.shared.retention);
         let before = *shared.running.lock();
         let running = before.saturating_add(passed);
@@ -117,7 +117,8 @@ impl LogBook {
         let part = |time: Duration| time.as_millis() / retention.period().as_millis();
         // A segment is stamped with the uptime of the preceding sweep, which is up to one period
         // too early.
-        let is_old = |sealed: &Sealed| before.saturating_sub(sealed.sealed_at) >= retention.age;
+        let is_old =
+            |sealed: &SealedSegment| before.saturating_sub(sealed.sealed_at) >= retention.age;
         let (mut logs, mut current) = (Vec::new(), 0);
         for name in segments::list(&shared.dir)? {
             let log = self.log(&name);
@@ -141,8 +142,8 @@ impl LogBook {
             ));
         }
         let all = current + logs.iter().map(|(bytes, _)| *bytes).sum::<u64>();
-        let excess = |room: Room| {
-            room.lack()
+        let excess = |room: DiskSpace| {
+            room.shortfall()
                 .max(all.saturating_sub(room.total / 100 * LOGS_PERCENT))
         };
         Ok(prune(logs, room.map_or(0, excess)))
@@ -151,8 +152,8 @@ impl LogBook {
 
 /// Frees `wanted` bytes by repeatedly deleting the oldest segment of the largest log, so a noisy
 /// component cannot evict others' logs. Each log keeps its newest segment.
-fn prune(mut logs: Vec<(u64, VecDeque<Sealed>)>, wanted: u64) -> Option<Pruned> {
-    let mut pruned = Pruned {
+fn prune(mut logs: Vec<(u64, VecDeque<SealedSegment>)>, wanted: u64) -> Option<PruneSummary> {
+    let mut pruned = PruneSummary {
         bytes: 0,
         complete_since: Wall(0),
     };

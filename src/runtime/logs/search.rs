@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use super::segments::{self, RawLine};
-use super::{Line, LogBook, LogKind, LogName, Stream};
+use super::{Line, LogKind, LogName, LogStore, Stream};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Wall;
 
@@ -24,7 +24,7 @@ const OVERHEAD: u64 = 200;
 
 /// Selects lines. All conditions that are set must be met.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Selection {
+pub struct LogFilter {
     pub kind: LogKind,
     /// Logs to search; empty means all.
     pub names: BTreeSet<ComponentName>,
@@ -36,7 +36,7 @@ pub struct Selection {
     /// A regular expression. It selects a stack trace as a whole.
     pub grep: Option<String>,
     /// If non-empty, lines must fall within one of these spans.
-    pub spans: Vec<Span>,
+    pub spans: Vec<LogTimeRange>,
     /// The maximum number of lines; the newest ones are taken.
     pub tail: usize,
     /// Maximum total size of the result in bytes.
@@ -45,7 +45,7 @@ pub struct Selection {
 
 /// A time range, optionally restricted to one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct LogTimeRange {
     pub instance: Option<InstanceId>,
     pub since: Wall,
     pub until: Wall,
@@ -54,7 +54,7 @@ pub struct Span {
 /// A compiled log query.
 #[derive(Debug, Clone)]
 pub struct Search {
-    selection: Selection,
+    selection: LogFilter,
     /// Substring prefilter for quickly skipping segments with no match.
     needle: Option<Finder<'static>>,
     /// `None` if `grep` is a literal, in which case a substring search suffices.
@@ -63,7 +63,7 @@ pub struct Search {
 
 /// The result of a search.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct SearchResult {
     /// Oldest first.
     pub lines: Vec<Line>,
     /// If retention truncated the requested range: the earliest available time and the log. With
@@ -81,15 +81,15 @@ pub struct Found {
 
 /// An item in a live log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Followed {
+pub enum FollowEvent {
     Line(Arc<Line>),
     /// The follower was too slow and missed this many lines. They are still in the log.
     Gap(u64),
 }
 
-/// A subscription to new lines. The buffer is bounded, so a lagging reader gets [`Followed::Gap`].
+/// A subscription to new lines. The buffer is bounded, so a lagging reader gets [`FollowEvent::Gap`].
 #[derive(Debug)]
-pub struct Follow {
+pub struct LogSubscription {
     lines: broadcast::Receiver<(u64, Arc<Line>)>,
     search: Search,
     seen: BTreeMap<ComponentName, u64>,
@@ -97,10 +97,10 @@ pub struct Follow {
     previous: Option<Arc<Line>>,
 }
 
-/// Sending half of a [`Follow`].
+/// Sending half of a [`LogSubscription`].
 #[derive(Debug)]
 pub(super) struct Follower {
-    selection: Selection,
+    selection: LogFilter,
     lines: broadcast::Sender<(u64, Arc<Line>)>,
 }
 
@@ -116,14 +116,14 @@ impl Follower {
     }
 }
 
-impl Follow {
+impl LogSubscription {
     /// Waits for the next line. `None` once the log store is dropped. Cancel safe.
-    pub async fn next(&mut self) -> Option<Followed> {
+    pub async fn next(&mut self) -> Option<FollowEvent> {
         loop {
             let (write, line) = match self.lines.recv().await {
                 Ok(next) => next,
                 Err(broadcast::error::RecvError::Lagged(count)) => {
-                    return Some(Followed::Gap(count));
+                    return Some(FollowEvent::Gap(count));
                 }
                 Err(broadcast::error::RecvError::Closed) => return None,
             };
@@ -133,20 +133,20 @@ impl Follow {
             if seen.is_none_or(|seen| write > *seen) && (goes_on || self.search.matches(&line.text))
             {
                 self.previous = Some(Arc::clone(&line));
-                return Some(Followed::Line(line));
+                return Some(FollowEvent::Line(line));
             }
         }
     }
 }
 
-impl Selection {
+impl LogFilter {
     fn takes_log(&self, log: &LogName) -> bool {
         log.kind == self.kind && (self.names.is_empty() || self.names.contains(&log.name))
     }
 
     /// Whether a line between these times can be selected.
     fn overlaps(&self, (first, last): (Wall, Wall)) -> bool {
-        let overlaps = |span: &Span| span.since <= last && first <= span.until;
+        let overlaps = |span: &LogTimeRange| span.since <= last && first <= span.until;
         self.since.is_none_or(|since| since <= last)
             && self.until.is_none_or(|until| first <= until)
             && (self.spans.is_empty() || self.spans.iter().any(overlaps))
@@ -156,8 +156,9 @@ impl Selection {
     fn takes(&self, line: &RawLine<'_>) -> bool {
         let is_of =
             |one: &Option<InstanceId>| one.as_ref().is_none_or(|one| one.as_str() == line.instance);
-        let is_in =
-            |span: &Span| is_of(&span.instance) && (span.since..=span.until).contains(&line.at);
+        let is_in = |span: &LogTimeRange| {
+            is_of(&span.instance) && (span.since..=span.until).contains(&line.at)
+        };
         is_of(&self.instance)
             && self.stream.is_none_or(|stream| stream == line.stream)
             && self.overlaps((line.at, line.at))
@@ -168,7 +169,7 @@ impl Selection {
 impl Search {
     /// # Errors
     /// `grep` is not a valid regular expression.
-    pub fn new(selection: Selection) -> Result<Self, regex_lite::Error> {
+    pub fn new(selection: LogFilter) -> Result<Self, regex_lite::Error> {
         let is_plain = |grep: &&str| !grep.contains(|sign| r"\.+*?()|[]{}^$".contains(sign));
         let grep = selection.grep.as_deref();
         let regex = grep
@@ -196,11 +197,11 @@ impl Search {
         tail: usize,
         instance: Option<&InstanceId>,
     ) -> Self {
-        let selection = Selection {
+        let selection = LogFilter {
             names: [component.clone()].into(),
             instance: instance.cloned(),
             tail,
-            ..Selection::default()
+            ..LogFilter::default()
         };
         Self {
             selection,
@@ -251,11 +252,11 @@ impl Search {
     }
 }
 
-impl LogBook {
+impl LogStore {
     /// Returns the newest matching lines. Calls `go_on` before each sealed segment to allow
     /// cancellation.
-    pub fn search(&self, search: &Search, mut go_on: impl FnMut() -> bool) -> Found {
-        let (selection, mut found) = (&search.selection, Found::default());
+    pub fn search(&self, search: &Search, mut go_on: impl FnMut() -> bool) -> SearchResult {
+        let (selection, mut found) = (&search.selection, SearchResult::default());
         let kind = selection.kind;
         let mut logs: Vec<LogName> = if selection.names.is_empty() {
             segments::list(&self.shared.dir).unwrap_or_default()
@@ -295,13 +296,13 @@ impl LogBook {
         search: &Search,
         floor: Wall,
         go_on: &mut impl FnMut() -> bool,
-        found: &mut Found,
+        found: &mut SearchResult,
     ) -> Vec<Line> {
         let (selection, open) = (&search.selection, self.log(log));
         // Block writers only for this snapshot. Sealed segments are immutable.
         let stored = open.stored();
         let (current, sealed) = (stored.segments.current(), stored.segments.sealed());
-        let is_cut = stored.segments.has_lost_its_beginning(&sealed);
+        let is_cut = stored.segments.is_truncated(&sealed);
         (found.seen).insert(log.name.clone(), self.shared.writes.load(Ordering::SeqCst));
         drop(stored);
 
@@ -336,12 +337,12 @@ impl LogBook {
         lines
     }
 
-    /// As [`LogBook::search`], with a receiver for all later lines, without gap or duplicate.
+    /// As [`LogStore::search`], with a receiver for all later lines, without gap or duplicate.
     pub fn search_and_follow(
         &self,
         search: &Search,
         go_on: impl FnMut() -> bool,
-    ) -> (Found, Follow) {
+    ) -> (SearchResult, LogSubscription) {
         let (sender, lines) = broadcast::channel(FOLLOW_LAG);
         let mut followers = self.shared.followers.lock();
         followers.retain(|follower| follower.lines.receiver_count() > 0);
@@ -354,7 +355,7 @@ impl LogBook {
         let (search, seen) = (search.clone(), std::mem::take(&mut found.seen));
         (
             found,
-            Follow {
+            LogSubscription {
                 lines,
                 search,
                 seen,

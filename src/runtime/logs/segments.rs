@@ -33,7 +33,7 @@ pub(super) struct Segments {
 
 /// An immutable, compressed log segment.
 #[derive(Debug, Clone)]
-pub(super) struct Sealed {
+pub(super) struct SealedSegment {
     pub(super) path: PathBuf,
     /// Sequence number, starting at 1.
     number: u64,
@@ -171,21 +171,27 @@ impl Segments {
     }
 
     /// The sealed files, oldest first.
-    pub(super) fn sealed(&self) -> Vec<Sealed> {
+    pub(super) fn sealed(&self) -> Vec<SealedSegment> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        let mut all: Vec<Sealed> = entries.filter_map(|entry| Sealed::of(&entry)).collect();
+        let mut all: Vec<SealedSegment> = entries
+            .filter_map(|entry| SealedSegment::of(&entry))
+            .collect();
         all.sort_by_key(|sealed| sealed.number);
         all
     }
 
     /// Whether older segments than `sealed` were deleted.
-    pub(super) fn has_lost_its_beginning(&self, sealed: &[Sealed]) -> bool {
+    pub(super) fn is_truncated(&self, sealed: &[SealedSegment]) -> bool {
         (sealed.first()).map_or_else(|| self.folder.exists(), |oldest| oldest.number > 1)
     }
 
     /// Removes the oldest segments until none is expired and a full active segment fits within
     /// `max_bytes`. Returns the remaining ones.
-    pub(super) fn trim(&self, max_bytes: u64, is_old: impl Fn(&Sealed) -> bool) -> Vec<Sealed> {
+    pub(super) fn trim(
+        &self,
+        max_bytes: u64,
+        is_old: impl Fn(&SealedSegment) -> bool,
+    ) -> Vec<SealedSegment> {
         let mut all = self.sealed();
         let mut bytes = SEGMENT_MAX + all.iter().map(|sealed| sealed.bytes).sum::<u64>();
         all.retain(|sealed| {
@@ -205,7 +211,7 @@ impl Segments {
     }
 }
 
-impl Sealed {
+impl SealedSegment {
     fn of(entry: &fs::DirEntry) -> Option<Self> {
         let name = entry.file_name();
         let mut parts = name.to_str()?.strip_suffix(".zst")?.split('-');

@@ -9,10 +9,10 @@ use super::*;
 #[test]
 fn the_last_lines_come_back_in_order_after_a_restart() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(&component, (0..10).map(|n| line(1, n, "out")));
     drop(logs);
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     assert_eq!(
         texts(&logs.tail(&component, 3, None)),
         ["out 7", "out 8", "out 9"]
@@ -24,7 +24,7 @@ fn the_last_lines_come_back_in_order_after_a_restart() {
 #[test]
 fn lines_of_one_instance_are_found_among_those_of_others() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(
         &component,
         (0..5000).map(|n| line(n % 3, n, "a line that makes the file longer than one block")),
@@ -39,12 +39,12 @@ fn lines_of_one_instance_are_found_among_those_of_others() {
 fn a_torn_last_line_is_dropped_and_the_next_one_is_whole() {
     let (dir, component) = bench();
     let path = dir.path().join("logs/api.log");
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(&component, [line(1, 1, "whole"), line(1, 2, "torn")]);
     drop(logs);
     let bytes = std::fs::read(&path).expect("the file");
     std::fs::write(&path, &bytes[..bytes.len() - 3]).expect("torn");
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     assert_eq!(texts(&logs.tail(&component, 9, None)), ["whole 1"]);
     logs.append(&component, [line(1, 3, "next")]);
     assert_eq!(
@@ -54,18 +54,18 @@ fn a_torn_last_line_is_dropped_and_the_next_one_is_whole() {
 }
 
 #[test]
-fn a_log_stays_within_its_size_and_a_range_before_its_beginning_is_told() {
+fn size_limit_is_enforced_and_truncation_is_reported() {
     let (dir, component) = bench();
     let retention = Retention {
         bytes: 2 << 20,
         ..Retention::default()
     };
-    let logs = LogBook::open_with(dir.path(), retention).expect("a log book");
+    let logs = LogStore::open_with(dir.path(), retention).expect("a log book");
     flood(&logs, &component, 0..100);
-    let all = Selection {
+    let all = LogFilter {
         since: Some(Wall(0)),
         tail: usize::MAX,
-        ..Selection::default()
+        ..LogFilter::default()
     };
     let found = find(&logs, all.clone());
     assert_eq!((found.lines.len(), found.begins), (100, None));
@@ -78,7 +78,7 @@ fn a_log_stays_within_its_size_and_a_range_before_its_beginning_is_told() {
     assert_eq!(found.begins, Some((Wall(times[0]), component)));
     let found = find(
         &logs,
-        Selection {
+        LogFilter {
             bytes: Some(40_000),
             ..all
         },
@@ -87,10 +87,10 @@ fn a_log_stays_within_its_size_and_a_range_before_its_beginning_is_told() {
 }
 
 #[test]
-fn a_search_selects_by_time_and_text_over_components_and_takes_a_stack_trace_whole() {
+fn search_filters_by_time_and_text_and_groups_stack_traces() {
     let (dir, api) = bench();
     let db: ComponentName = "db".parse().expect("a name");
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(
         &api,
         [
@@ -110,10 +110,10 @@ fn a_search_selects_by_time_and_text_over_components_and_takes_a_stack_trace_who
     logs.sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
     // The clock was set back.
     logs.append(&api, [line(2, 15, "late")]);
-    let check = |change: &dyn Fn(&mut Selection), expected: &[&str]| {
-        let mut selection = Selection {
+    let check = |change: &dyn Fn(&mut LogFilter), expected: &[&str]| {
+        let mut selection = LogFilter {
             tail: 9,
-            ..Selection::default()
+            ..LogFilter::default()
         };
         change(&mut selection);
         assert_eq!(texts(&find(&logs, selection).lines), expected);
@@ -133,7 +133,7 @@ fn a_search_selects_by_time_and_text_over_components_and_takes_a_stack_trace_who
     check(&|s| (s.until, s.tail) = (Some(Wall(29)), 1), &["error 20"]);
     check(&|s| s.names = [db.clone()].into(), &["error 20"]);
     check(&|s| s.kind = LogKind::Access, &["GET /error"]);
-    let span = Span {
+    let span = LogTimeRange {
         instance: Some(instance(1)),
         since: Wall(0),
         until: Wall(29),
@@ -142,14 +142,14 @@ fn a_search_selects_by_time_and_text_over_components_and_takes_a_stack_trace_who
 }
 
 #[test]
-fn a_full_disk_takes_the_oldest_lines_of_the_largest_log() {
+fn disk_pressure_prunes_largest_log_first() {
     let (dir, loud) = bench();
     let quiet: ComponentName = "quiet".parse().expect("a name");
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     flood(&logs, &quiet, 0..140);
     flood(&logs, &loud, 1000..1330);
     let sweep = |free| {
-        let room = Room {
+        let room = DiskSpace {
             total: 1 << 40,
             free,
         };
@@ -171,7 +171,7 @@ fn a_full_disk_takes_the_oldest_lines_of_the_largest_log() {
 #[test]
 fn a_long_line_is_split_on_a_character_and_line_feeds_end_lines() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     let text = "é".repeat(LINE_MAX);
     logs.append(
         &component,
@@ -197,7 +197,7 @@ fn a_long_line_is_split_on_a_character_and_line_feeds_end_lines() {
 #[test]
 fn control_characters_are_kept() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(
         &component,
         [Line {
@@ -212,7 +212,7 @@ fn control_characters_are_kept() {
 #[test]
 fn files_are_readable_by_their_owner_alone() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(&component, [line(1, 0, "secret")]);
     let mode = |path: &str| {
         std::fs::metadata(dir.path().join(path))
@@ -227,42 +227,42 @@ fn files_are_readable_by_their_owner_alone() {
 #[tokio::test]
 async fn a_follower_gets_old_and_new_lines_and_sees_a_gap() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(&component, [line(1, 0, "before")]);
     let (lines, mut follow) = logs.follow(&component, 10, None);
     assert_eq!(texts(&lines), ["before 0"]);
     logs.append(&component, [line(1, 1, "after")]);
     assert_eq!(
         follow.next().await,
-        Some(Followed::Line(Arc::new(line(1, 1, "after"))))
+        Some(FollowEvent::Line(Arc::new(line(1, 1, "after"))))
     );
     logs.append(
         &component,
         (0..FOLLOW_LAG as u64 + 5).map(|n| line(1, n, "flood")),
     );
-    assert_eq!(follow.next().await, Some(Followed::Gap(5)));
+    assert_eq!(follow.next().await, Some(FollowEvent::Gap(5)));
     assert_eq!(
         follow.next().await,
-        Some(Followed::Line(Arc::new(line(1, 5, "flood"))))
+        Some(FollowEvent::Line(Arc::new(line(1, 5, "flood"))))
     );
 }
 
 #[tokio::test]
 async fn a_follower_of_one_instance_gets_no_lines_of_others() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     let (_, mut follow) = logs.follow(&component, 0, Some(&instance(2)));
     logs.append(&component, [line(1, 0, "theirs"), line(2, 1, "ours")]);
     assert_eq!(
         follow.next().await,
-        Some(Followed::Line(Arc::new(line(2, 1, "ours"))))
+        Some(FollowEvent::Line(Arc::new(line(2, 1, "ours"))))
     );
 }
 
 #[test]
-fn more_logs_than_may_be_open_keep_their_lines() {
+fn logs_survive_lru_close() {
     let (dir, _) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     let names: Vec<ComponentName> = (0..OPEN_MAX + 10)
         .map(|n| format!("c{n}").parse().expect("a name"))
         .collect();
@@ -283,9 +283,9 @@ fn more_logs_than_may_be_open_keep_their_lines() {
 }
 
 #[test]
-fn lines_go_after_a_week_of_running_time_whatever_the_clock_says() {
+fn retention_uses_uptime_not_wall_clock() {
     let (dir, component) = bench();
-    let open = || LogBook::open(dir.path()).expect("a log book");
+    let open = || LogStore::open(dir.path()).expect("a log book");
     // One line is dated 1970 and one in the far future.
     open().append(&component, [line(1, 0, "old"), line(1, 1 << 46, "old")]);
     let a_day_passes = || open().sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
@@ -308,12 +308,12 @@ fn lines_go_after_a_week_of_running_time_whatever_the_clock_says() {
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn find(logs: &LogBook, selection: Selection) -> Found {
+fn find(logs: &LogStore, selection: LogFilter) -> SearchResult {
     logs.search(&Search::new(selection).expect("a search"), || true)
 }
 
 /// Writes maximum-length lines that zstd can only compress by half.
-fn flood(logs: &LogBook, component: &ComponentName, times: std::ops::Range<u64>) {
+fn flood(logs: &LogStore, component: &ComponentName, times: std::ops::Range<u64>) {
     for n in times {
         let mut rng = crate::base::rng::Rng::from_seed(n);
         let parts = (0..LINE_MAX / 16).map(|_| format!("{:016x}", rng.next_u64()));
@@ -360,9 +360,9 @@ fn texts(lines: &[Line]) -> Vec<&str> {
 }
 
 #[test]
-fn a_message_about_an_instance_does_not_wait_for_a_disk_that_hangs_and_lost_ones_are_counted() {
+fn system_messages_do_not_block_on_disk_stall_and_drops_are_counted() {
     let (dir, component) = bench();
-    let logs = LogBook::open(dir.path()).expect("a log book");
+    let logs = LogStore::open(dir.path()).expect("a log book");
     logs.append(&component, [line(1, 0, "before")]);
     let log = logs.log(&LogName::output(&component));
     // Simulate a stalled write. A blocking `system` call would deadlock.

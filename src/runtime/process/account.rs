@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::base::hash::hash64;
 use crate::base::id::ComponentName;
 use crate::model::component::{Command, User};
-use crate::supervisor::user::{Account, first_closed, may_change};
+use crate::supervisor::user::{Account, can_switch_user, first_inaccessible};
 
 /// Parent of the home directories. Outside the data directory, which only the daemon can access.
 const HOMES: &str = "/var/lib/maelstrom-users";
@@ -36,7 +36,7 @@ const ENTER: u32 = 1;
 
 /// The account and home directory that a process runs with.
 #[derive(Debug, Clone)]
-pub(super) struct Login {
+pub(super) struct ProcessUser {
     pub(super) account: Account,
     pub(super) home: PathBuf,
 }
@@ -66,7 +66,7 @@ pub(super) fn choose(
     command: &Command,
     has_users: bool,
     may_create: bool,
-) -> Result<Option<Login>, AccountError> {
+) -> Result<Option<ProcessUser>, AccountError> {
     let owner = || sole_owner(Path::new(command.cwd.as_ref()?));
     let me = rustix::process::geteuid().as_raw();
     let login = match &command.user {
@@ -79,7 +79,7 @@ pub(super) fn choose(
     };
     match login {
         Some(login) if login.account.uid == me => Ok(None),
-        _ if !may_change() => Err(AccountError::Unprivileged(name.clone())),
+        _ if !can_switch_user() => Err(AccountError::Unprivileged(name.clone())),
         Some(login) => Ok(Some(login)),
         None => own(name, may_create)
             .map(Some)
@@ -136,7 +136,7 @@ fn entry(database: &str, key: &str) -> Option<Vec<String>> {
 }
 
 /// Looks up a user. A numeric UID needs no passwd entry.
-fn find(user: &str) -> Option<Login> {
+fn find(user: &str) -> Option<ProcessUser> {
     let (name, uid, gid, home) = match entry("passwd", user).as_deref() {
         Some([name, _, uid, gid, _, home, ..]) => (
             name.clone(),
@@ -152,7 +152,7 @@ fn find(user: &str) -> Option<Login> {
         ),
     };
     // The kernel treats UID -1 as "no change".
-    (uid != u32::MAX).then(|| Login {
+    (uid != u32::MAX).then(|| ProcessUser {
         account: Account {
             name,
             uid,
@@ -163,7 +163,7 @@ fn find(user: &str) -> Option<Login> {
     })
 }
 
-fn named(user: &str, group: Option<&str>) -> Result<Login, AccountError> {
+fn named(user: &str, group: Option<&str>) -> Result<ProcessUser, AccountError> {
     let mut login = find(user).ok_or_else(|| AccountError::NoUser(user.to_owned()))?;
     if let Some(group) = group {
         let id = group
@@ -189,7 +189,7 @@ fn named(user: &str, group: Option<&str>) -> Result<Login, AccountError> {
 }
 
 /// Returns the component's dynamic user.
-fn own(component: &ComponentName, may_create: bool) -> io::Result<Login> {
+fn own(component: &ComponentName, may_create: bool) -> io::Result<ProcessUser> {
     let (home, hash) = (
         Path::new(HOMES).join(component.as_str()),
         hash64(component.as_str().as_bytes()),
@@ -204,7 +204,7 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<Login> {
         None if !may_create => IDS.end,
         None => {
             // Lock against other threads and other nodes on this host.
-            let homes = File::open(folder(Path::new(HOMES), 0o711)?)?;
+            let homes = File::open(ensure_dir(Path::new(HOMES), 0o711)?)?;
             homes.lock()?;
             known().map_or_else(|| make_home(&home, hash), Ok)?
         }
@@ -218,7 +218,7 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<Login> {
     if may_create && let Err(error) = publish(&account, &home) {
         tracing::warn!(%error, user = account.name, "cannot give a user its name in {USER_RECORDS}");
     }
-    Ok(Login { account, home })
+    Ok(ProcessUser { account, home })
 }
 
 /// Allocates a UID and creates its home directory. A component gets the same UID on every node
@@ -237,13 +237,13 @@ fn make_home(home: &Path, hash: u64) -> io::Result<u32> {
     let uid = uid.ok_or_else(|| {
         io::Error::other("all IDs are in use; remove the folders of former components")
     })?;
-    chown(folder(home, 0o700)?, Some(uid), Some(uid))?;
+    chown(ensure_dir(home, 0o700)?, Some(uid), Some(uid))?;
     Ok(uid)
 }
 
 /// Writes userdb records for a user and its group. They do not survive a reboot.
 fn publish(Account { name, uid, .. }: &Account, home: &Path) -> io::Result<()> {
-    let records = folder(Path::new(USER_RECORDS), 0o755)?;
+    let records = ensure_dir(Path::new(USER_RECORDS), 0o755)?;
     let user = json!({
         "userName": name, "uid": uid, "gid": uid, "homeDirectory": home, "shell": "/usr/sbin/nologin",
         "disposition": "dynamic", "locked": true,
@@ -275,7 +275,7 @@ fn publish(Account { name, uid, .. }: &Account, home: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory if missing and sets `mode` regardless of umask.
-fn folder(path: &Path, mode: u32) -> io::Result<&Path> {
+fn ensure_dir(path: &Path, mode: u32) -> io::Result<&Path> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     Ok(path)
@@ -283,8 +283,8 @@ fn folder(path: &Path, mode: u32) -> io::Result<&Path> {
 
 /// Returns the parent of the writable directories of instances running as other users.
 pub(super) fn instances() -> io::Result<PathBuf> {
-    let path = folder(Path::new(HOMES), 0o711)?.join(".instances");
-    folder(&path, 0o711).map(Path::to_owned)
+    let path = ensure_dir(Path::new(HOMES), 0o711)?.join(".instances");
+    ensure_dir(&path, 0o711).map(Path::to_owned)
 }
 
 /// The bits of a mode that apply to a user. Access control lists are not read.
@@ -307,12 +307,12 @@ pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
 }
 
 /// Returns the path component whose mode denies `account` read access. ACLs are ignored.
-pub(super) fn closed_part(account: &Account, path: &Path) -> Option<PathBuf> {
+pub(super) fn inaccessible_ancestor(account: &Account, path: &Path) -> Option<PathBuf> {
     let is_closed = |part: &Path| {
         let needed = |found: &fs::Metadata| if found.is_dir() { ENTER } else { READ };
         part.metadata()
             .is_ok_and(|found| rights(account, &found) & needed(&found) == 0)
     };
-    let closed = |path: &Path| first_closed(path, is_closed).map(Path::to_owned);
+    let closed = |path: &Path| first_inaccessible(path, is_closed).map(Path::to_owned);
     closed(path).or_else(|| closed(&path.canonicalize().ok()?))
 }

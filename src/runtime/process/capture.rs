@@ -14,7 +14,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::record::InstanceDir;
 use crate::base::id::{ComponentName, InstanceId};
-use crate::runtime::logs::{LINE_MAX, Line, LogBook, Stream};
+use crate::runtime::logs::{LINE_MAX, Line, LogStore, Stream};
 
 /// Bytes read at once: less than a millisecond of work.
 const CHUNK: usize = 64 * 1024;
@@ -52,7 +52,7 @@ struct Output {
 pub(super) struct Capture {
     component: ComponentName,
     instance: InstanceId,
-    logs: Arc<LogBook>,
+    logs: Arc<LogStore>,
     outputs: [Output; 2],
     /// The file that stores the positions, so that a restarted daemon repeats no line.
     positions: File,
@@ -75,7 +75,7 @@ impl Capture {
     pub(super) fn open(
         home: &InstanceDir,
         instance: &InstanceId,
-        logs: Arc<LogBook>,
+        logs: Arc<LogStore>,
     ) -> io::Result<Self> {
         let positions = OpenOptions::new()
             .read(true)
@@ -122,7 +122,7 @@ impl Capture {
         let before = [self.outputs[0].position, self.outputs[1].position];
         for output in &mut self.outputs {
             let read = output.drain(last, &mut |stream, texts| {
-                let at = LogBook::stamp();
+                let at = LogStore::stamp();
                 let line = |text| Line {
                     at,
                     instance: self.instance.clone(),
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_line_is_copied_once_complete_and_a_partial_last_one_at_the_end() {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         bench.write(b"one\ntw");
         assert_eq!(bench.drain(false), ["one"]);
         bench.write(b"o\nthree");
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_restarted_reader_repeats_no_line() {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         bench.write(b"one\ntwo\nthr");
         bench.drain(false);
         bench.capture = Capture::open(&bench.home, &bench.instance, Arc::clone(&bench.logs))
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn the_disk_space_of_output_that_was_read_is_released() {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         for _ in 0..40 {
             bench.write(
                 "some line of forty characters, no more.\n"
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn a_skipped_backlog_is_reported_in_the_log() {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         bench.write("0123456789abcde\n".repeat(2 * 1024 * 1024).as_bytes());
         while bench.capture.drain(false) {}
         let lines = bench
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn an_endless_line_is_split() {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         bench.write(&vec![b'x'; LINE_MAX + 10]);
         assert_eq!(bench.drain(false).len(), 1);
         assert_eq!(
@@ -327,23 +327,23 @@ mod tests {
         );
     }
 
-    struct Bench {
+    struct Fixture {
         _dir: tempfile::TempDir,
         home: InstanceDir,
         instance: InstanceId,
-        logs: Arc<LogBook>,
+        logs: Arc<LogStore>,
         out: File,
         capture: Capture,
     }
 
-    impl Bench {
+    impl Fixture {
         fn new() -> Self {
             let dir = tempfile::tempdir().expect("a directory");
             let instance: InstanceId = "api-1".parse().expect("an id");
             let home = InstanceDir(dir.path().join("api-1"));
             home.create(false, None).expect("a home");
             let (out, _) = create(&home).expect("files");
-            let logs = Arc::new(LogBook::open(dir.path()).expect("a log book"));
+            let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
             let capture = Capture::open(&home, &instance, Arc::clone(&logs)).expect("a capture");
             Self {
                 _dir: dir,

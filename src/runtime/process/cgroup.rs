@@ -27,14 +27,14 @@ const REMOVE_TRIES: u64 = 10;
 
 /// Version and controllers of a cgroup hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum HierarchyKind {
     V2 { memory: bool, cpu: bool },
     V1Freezer,
     V1Memory,
     V1Cpu,
 }
 
-impl Kind {
+impl HierarchyKind {
     fn freezes(self) -> bool {
         matches!(self, Self::V2 { .. } | Self::V1Freezer)
     }
@@ -51,7 +51,7 @@ impl Kind {
 #[derive(Debug, Default)]
 pub(super) struct Hierarchies {
     /// Each hierarchy with its `…/maelstrom/<node>` directory.
-    all: Vec<(Kind, PathBuf)>,
+    all: Vec<(HierarchyKind, PathBuf)>,
 }
 
 /// Limits of one instance.
@@ -67,8 +67,8 @@ pub(super) struct Limits {
 
 /// An instance's cgroups, one per hierarchy.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Group {
-    dirs: Vec<(Kind, PathBuf)>,
+pub(super) struct Cgroup {
+    dirs: Vec<(HierarchyKind, PathBuf)>,
 }
 
 impl Hierarchies {
@@ -85,7 +85,7 @@ impl Hierarchies {
 
     /// Creates the groups of an instance, without members. Groups that cannot be created are left
     /// out.
-    pub(super) fn create(&self, id: &InstanceId, limits: Limits) -> Group {
+    pub(super) fn create(&self, id: &InstanceId, limits: Limits) -> Cgroup {
         let mut dirs = Vec::new();
         let mut frozen = false;
         for (kind, base) in &self.all {
@@ -108,16 +108,16 @@ impl Hierarchies {
             frozen |= freeze;
             dirs.push((*kind, dir));
         }
-        Group { dirs }
+        Cgroup { dirs }
     }
 
     /// The existing groups of an instance.
-    pub(super) fn find(&self, id: &InstanceId) -> Group {
+    pub(super) fn find(&self, id: &InstanceId) -> Cgroup {
         let dirs = self
             .all
             .iter()
             .map(|(kind, base)| (*kind, base.join(id.as_str())));
-        Group {
+        Cgroup {
             dirs: dirs.filter(|(_, dir)| dir.is_dir()).collect(),
         }
     }
@@ -145,7 +145,7 @@ impl Drop for Hierarchies {
     }
 }
 
-impl Group {
+impl Cgroup {
     /// Moves a process into the cgroups. Future children inherit them.
     ///
     /// The first move after an idle period waits for an RCU grace period (13 ms observed).
@@ -167,10 +167,10 @@ impl Group {
 
     /// Whether the memory and CPU limits are enforced; true for an unset limit.
     pub(super) fn holds(&self, limits: Limits) -> (bool, bool) {
-        let any = |can: fn(Kind) -> bool| self.dirs.iter().any(|(kind, _)| can(*kind));
+        let any = |can: fn(HierarchyKind) -> bool| self.dirs.iter().any(|(kind, _)| can(*kind));
         (
-            limits.memory.is_none() || any(Kind::limits_memory),
-            limits.cpu.is_none() || any(Kind::limits_cpu),
+            limits.memory.is_none() || any(HierarchyKind::limits_memory),
+            limits.cpu.is_none() || any(HierarchyKind::limits_cpu),
         )
     }
 
@@ -200,13 +200,13 @@ impl Group {
 
     fn freezer(&self) -> Option<Freezer> {
         let (kind, dir) = self.dirs.iter().find(|(kind, _)| kind.freezes())?;
-        Some(Freezer::of(dir, matches!(kind, Kind::V2 { .. })))
+        Some(Freezer::of(dir, matches!(kind, HierarchyKind::V2 { .. })))
     }
 
     /// Whether a process was OOM-killed for exceeding the memory limit.
     pub(super) fn was_out_of_memory(&self) -> bool {
         self.dirs.iter().any(|(kind, dir)| {
-            let file = if *kind == Kind::V1Memory {
+            let file = if *kind == HierarchyKind::V1Memory {
                 "memory.oom_control"
             } else {
                 "memory.events"
@@ -239,9 +239,9 @@ fn make(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn limit(kind: Kind, dir: &Path, limits: Limits) -> io::Result<()> {
+fn limit(kind: HierarchyKind, dir: &Path, limits: Limits) -> io::Result<()> {
     if let Some(bytes) = limits.memory_of_all.filter(|_| kind.limits_memory()) {
-        let file = if kind == Kind::V1Memory {
+        let file = if kind == HierarchyKind::V1Memory {
             "memory.limit_in_bytes"
         } else {
             "memory.max"
@@ -251,7 +251,7 @@ fn limit(kind: Kind, dir: &Path, limits: Limits) -> io::Result<()> {
     }
     if let Some(bytes) = limits.memory.filter(|_| kind.limits_memory()) {
         let bytes = bytes.to_string();
-        if kind == Kind::V1Memory {
+        if kind == HierarchyKind::V1Memory {
             write(&dir.join("memory.limit_in_bytes"), &bytes)?;
             // The file is missing without swap accounting.
             _ = write(&dir.join("memory.memsw.limit_in_bytes"), &bytes);
@@ -264,7 +264,7 @@ fn limit(kind: Kind, dir: &Path, limits: Limits) -> io::Result<()> {
     }
     if let Some(thousandths) = limits.cpu.filter(|_| kind.limits_cpu()) {
         let quota = (u64::from(thousandths) * CPU_PERIOD / 1000).max(CPU_QUOTA_MIN);
-        if kind == Kind::V1Cpu {
+        if kind == HierarchyKind::V1Cpu {
             write(&dir.join("cpu.cfs_period_us"), &CPU_PERIOD.to_string())?;
             write(&dir.join("cpu.cfs_quota_us"), &quota.to_string())?;
         } else {
@@ -314,12 +314,12 @@ fn mounts(mountinfo: &str, own: &str) -> Vec<Mount> {
 /// Picks a location for `maelstrom/<node>`. Prefers our own cgroup, so that the daemon's limits
 /// cover its instances. Falls back to the root, because v2's no-internal-processes rule can prevent
 /// delegating controllers.
-fn usable(mount: &Mount, node: NodeId) -> Option<(Kind, PathBuf)> {
+fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
     let has = |name: &str| mount.controllers.iter().any(|one| one == name);
     let v1_kind = [
-        ("freezer", Kind::V1Freezer),
-        ("memory", Kind::V1Memory),
-        ("cpu", Kind::V1Cpu),
+        ("freezer", HierarchyKind::V1Freezer),
+        ("memory", HierarchyKind::V1Memory),
+        ("cpu", HierarchyKind::V1Cpu),
     ];
     let v1_kind = v1_kind
         .iter()
@@ -346,14 +346,14 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(Kind, PathBuf)> {
         }
         let can = |name: &str| passed.iter().any(|one| one == name);
         let found = (
-            Kind::V2 {
+            HierarchyKind::V2 {
                 memory: can("memory"),
                 cpu: can("cpu"),
             },
             base,
         );
         if found.0
-            == (Kind::V2 {
+            == (HierarchyKind::V2 {
                 memory: true,
                 cpu: true,
             })

@@ -13,15 +13,15 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use serde_json::json;
 
-use super::account::{Login, closed_part, is_read_only};
+use super::account::{ProcessUser, inaccessible_ancestor, is_read_only};
 use super::record::InstanceDir;
 use super::{failed, user};
 use crate::model::Component;
 use crate::model::cfg::DIRECTORY;
 use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, User, Workload};
 use crate::runtime::files::SettingsFiles;
-use crate::runtime::names::HOSTS;
-use crate::runtime::{CheckError, InstanceSpec, Owner, RuntimeError, supervisor};
+use crate::runtime::mesh_names::HOSTS;
+use crate::runtime::{CheckError, InstanceOwner, InstanceSpec, RuntimeError, supervisor};
 use crate::supervisor::user::{Account, PREFIX};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
@@ -95,16 +95,16 @@ pub(super) enum Role {
     /// The instance's main process.
     Instance,
     /// An auxiliary command sharing the instance's mesh names and sockets.
-    Beside,
+    Auxiliary,
 }
 
 /// Builds the command, except for its output redirection. `login` is the user to run as, if not the
 /// daemon's.
 pub(super) fn build(
     spec: &InstanceSpec,
-    owner: &Owner,
+    owner: &InstanceOwner,
     address: SocketAddr,
-    (home, login): (&InstanceDir, Option<&Login>),
+    (home, login): (&InstanceDir, Option<&ProcessUser>),
     placed: &SettingsFiles,
     role: Role,
 ) -> Result<Command, RuntimeError> {
@@ -162,7 +162,7 @@ pub(super) fn build(
         // `TMPDIR` may be absent from a private `/tmp`, or accessible only to the daemon.
         command.env_remove("TMPDIR");
     }
-    if let Some(Login { account, home }) = login {
+    if let Some(ProcessUser { account, home }) = login {
         command
             .env("HOME", home)
             .env("USER", &account.name)
@@ -173,7 +173,7 @@ pub(super) fn build(
     command.envs(spec.variables());
     // Set these after the component's variables, because they identify our processes.
     if is_supervised {
-        let place = supervisor::Place {
+        let place = supervisor::LaunchOptions {
             listen: address,
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
@@ -200,7 +200,7 @@ pub(super) fn build(
         .env("MAELSTROM_VERSION", &spec.version)
         .env("MAELSTROM_NODE_ID", owner.node.to_string())
         .env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
-    let Some(Login { account, .. }) = login else {
+    let Some(ProcessUser { account, .. }) = login else {
         return Ok(command);
     };
     let arg0 = if has_supervisor {
@@ -231,14 +231,14 @@ fn working_directory(
 }
 
 /// The supervisor binary for a command that [`build`] starts as this user.
-pub(super) fn supervisor_for(login: Option<&Login>) -> PathBuf {
-    login.map_or_else(supervisor::of_this_machine, |_| supervisor::ITSELF.into())
+pub(super) fn supervisor_for(login: Option<&ProcessUser>) -> PathBuf {
+    login.map_or_else(supervisor::host_binary, |_| supervisor::SELF_EXE.into())
 }
 
 /// Wraps a command in a supervisor with `config`. Only the variables that identify our processes
 /// apply to the supervisor itself.
 fn behind_supervisor(inner: &Command, config: &str) -> Command {
-    let mut outer = Command::new(supervisor::of_this_machine());
+    let mut outer = Command::new(supervisor::host_binary());
     outer
         .arg0("maelstrom-supervisor")
         .arg(inner.get_program())
@@ -281,8 +281,8 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
     let arguments = wanted.argv.iter().skip(1).map(|word| cwd.join(word));
     let mut files = [cwd.to_owned()].into_iter().chain(program).chain(arguments);
     let closed = files
-        .find_map(|file| closed_part(account, &file))
-        .map(|part| account.refusal(&part));
+        .find_map(|file| inaccessible_ancestor(account, &file))
+        .map(|part| account.permission_error(&part));
     let read_only = (wanted.cwd.is_some() && is_read_only(account, cwd)).then(|| {
         format!(
             "that user may not write in {}; if the program writes there, give the folder to an ordinary user with chown -R",
@@ -361,7 +361,9 @@ fn program(
         Vec::from_iter(std::env::split_paths(path).map(|directory| directory.join(name)));
     if let Some(user) = user {
         // Root's `PATH` may start with directories under `/root`.
-        files.sort_by_cached_key(|file| !file.is_file() || closed_part(user, file).is_some());
+        files.sort_by_cached_key(|file| {
+            !file.is_file() || inaccessible_ancestor(user, file).is_some()
+        });
     }
     let mut refused = None;
     for file in files {
@@ -421,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_in_the_folder_of_its_application_is_named() {
+    fn error_suggests_application_local_executable() {
         let dir = tempfile::tempdir().expect("a folder");
         let refused = || program("flask", &"/nowhere".into(), dir.path(), None);
         let reason = refused().expect_err("not found").reason;

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_that_start_side_by_side_have_the_old_limit_from_their_first_moment() {
+    fn concurrent_spawns_inherit_original_limit() {
         const OLD_LIMIT: u64 = 3_000;
         let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, soft(maximum)).expect("as the daemon does");

@@ -18,16 +18,16 @@ use serde::{Deserialize, Serialize};
 use super::{account, tree};
 use crate::base::atomic_file::{self, Durability};
 use crate::base::id::InstanceId;
-use crate::runtime::Owner;
+use crate::runtime::InstanceOwner;
 use crate::supervisor::user::Account;
 
 /// Identifies the process of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct ProcessRecord {
     pub(super) id: InstanceId,
     pub(super) version: String,
     #[serde(flatten)]
-    pub(super) owner: Owner,
+    pub(super) owner: InstanceOwner,
     pub(super) address: SocketAddr,
     pub(super) pid: i32,
     /// Clock ticks from boot to the start of the process.
@@ -36,7 +36,7 @@ pub(super) struct Record {
     pub(super) boot: String,
 }
 
-impl Record {
+impl ProcessRecord {
     /// Whether the process still runs and is the one that was started: same boot, pid, start time
     /// and process group, and no variables of another instance in its environment. Missing
     /// variables are accepted, because a program may overwrite its environment to change its title.
@@ -120,13 +120,13 @@ impl InstanceDir {
     }
 
     /// Writes the record atomically.
-    pub(super) fn write(&self, record: &Record) -> io::Result<()> {
+    pub(super) fn write(&self, record: &ProcessRecord) -> io::Result<()> {
         let bytes = serde_json::to_vec(record)?;
         atomic_file::write(&self.0.join("record"), &bytes, Durability::Buffered)
     }
 
     /// The record, if there is a complete one.
-    pub(super) fn read(&self) -> Option<Record> {
+    pub(super) fn read(&self) -> Option<ProcessRecord> {
         serde_json::from_slice(&fs::read(self.0.join("record")).ok()?).ok()
     }
 

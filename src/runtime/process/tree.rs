@@ -12,11 +12,11 @@ use procfs::FromRead as _;
 use procfs::process::{LimitValue, Process, Stat};
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions};
 
-use super::cgroup::Group;
+use super::cgroup::Cgroup;
 use crate::base::hash::hash64;
 use crate::base::id::InstanceId;
-use crate::model::instance::Usage;
-use crate::runtime::Owner;
+use crate::model::instance::ResourceUsage;
+use crate::runtime::InstanceOwner;
 
 /// Maximum number of kill rounds. The linear backoff (1 ms steps) totals 210 ms. A tree that keeps
 /// forking is gone after two or three rounds; anything left after twenty is stuck in the kernel.
@@ -29,13 +29,13 @@ pub(in crate::runtime) fn stat(pid: i32) -> Option<Stat> {
 }
 
 /// Returns the resource usage of `pids`, counting shared memory once.
-pub(super) fn usage(pids: &[i32]) -> Usage {
+pub(super) fn usage(pids: &[i32]) -> ResourceUsage {
     let ticks = pids.iter().filter_map(|pid| stat(*pid));
     let total =
         |stat: Stat| (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime);
     let ticks: u64 = ticks.map(total).sum();
     let memory = pids.iter().filter_map(|pid| proportional_memory(*pid));
-    Usage {
+    ResourceUsage {
         // `USER_HZ` is 100 on all supported systems.
         processor: Duration::from_millis(ticks * 10),
         memory: memory.sum(),
@@ -82,7 +82,7 @@ pub(super) fn boot_id() -> String {
 
 /// The instance and owner that the environment of a process names. `None` if the variables are
 /// missing or we may not read them.
-pub(in crate::runtime) fn instance_env(pid: i32) -> Option<(InstanceId, Owner)> {
+pub(in crate::runtime) fn instance_env(pid: i32) -> Option<(InstanceId, InstanceOwner)> {
     let environ = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let get = |name: &[u8]| {
         let value = environ
@@ -90,7 +90,7 @@ pub(in crate::runtime) fn instance_env(pid: i32) -> Option<(InstanceId, Owner)> 
             .find_map(|entry| entry.strip_prefix(name))?;
         std::str::from_utf8(value).ok()
     };
-    let owner = Owner {
+    let owner = InstanceOwner {
         node: get(b"MAELSTROM_NODE_ID=")?.parse().ok()?,
         cluster: get(b"MAELSTROM_CLUSTER_ID=")?.parse().ok()?,
     };
@@ -111,7 +111,7 @@ pub(super) fn all() -> Vec<i32> {
 
 /// The instances of `owner` that have a process. Reads a file for each process of the machine: about
 /// 10 µs each.
-pub(super) fn of_owner(owner: &Owner) -> BTreeSet<InstanceId> {
+pub(super) fn of_owner(owner: &InstanceOwner) -> BTreeSet<InstanceId> {
     let found = all().into_iter().filter_map(instance_env);
     found
         .filter(|(_, of)| of == owner)
@@ -144,18 +144,18 @@ fn has_mark(pid: i32, id: &InstanceId) -> bool {
 
 /// Criteria identifying an instance's processes.
 #[derive(Debug)]
-pub(super) struct Tree<'a> {
+pub(super) struct ProcessTree<'a> {
     pub(super) id: &'a InstanceId,
-    pub(super) owner: &'a Owner,
+    pub(super) owner: &'a InstanceOwner,
     /// The leader's process group. Valid only until the leader is reaped, after which the ID may be
     /// reused.
     pub(super) group: Option<Pid>,
     /// The leader's start time in clock ticks since boot, or zero. Older processes are skipped.
     pub(super) since: u64,
-    pub(super) cgroup: &'a Group,
+    pub(super) cgroup: &'a Cgroup,
 }
 
-impl Tree<'_> {
+impl ProcessTree<'_> {
     /// All live processes in the tree. Blocks for about 10 µs per process on the host.
     pub(super) fn members(&self) -> Vec<Pid> {
         let own = rustix::process::getpid();
@@ -252,10 +252,9 @@ mod tests {
     }
 
     #[test]
-    fn without_cgroups_a_helper_without_environment_and_in_a_session_of_its_own_is_found_and_killed()
-     {
+    fn daemonized_child_without_environment_is_killed_without_cgroups() {
         let id: InstanceId = "api-abcdefgh".parse().expect("an id");
-        let owner = Owner {
+        let owner = InstanceOwner {
             node: crate::base::id::NodeId(1),
             cluster: crate::base::id::ClusterId(1),
         };
@@ -264,12 +263,12 @@ mod tests {
         let mut child = child.args(["-c", script]).spawn().expect("a shell");
         let pid = Pid::from_raw(child.id() as i32).expect("an id");
         set_mark(pid, &id);
-        let tree = Tree {
+        let tree = ProcessTree {
             id: &id,
             owner: &owner,
             group: None,
             since: 0,
-            cgroup: &Group::default(),
+            cgroup: &Cgroup::default(),
         };
         let is_helper = |pid: &Pid| {
             let name = fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero()));

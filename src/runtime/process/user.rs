@@ -52,7 +52,7 @@ mod tests {
                          app:x:998:998::/srv/app:/usr/sbin/nologin\n";
 
     #[test]
-    fn a_program_learns_for_whom_it_runs_also_if_the_daemon_was_not_told() {
+    fn user_variables_are_set_even_if_daemon_has_none() {
         let check = |id, inherited: &[(&str, &str)], expected: [&str; 4]| {
             let given = |name: &str| {
                 let found = inherited.iter().find(|(given, _)| *given == name);

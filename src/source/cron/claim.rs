@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use super::history::Ledger;
+use super::history::RunHistory;
 use crate::base::id::NodeId;
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::time::Wall;
 
 /// Maximum assumed clock skew; NTP keeps it within milliseconds. Timestamps further in the future
@@ -22,13 +22,13 @@ pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// Whether to grant `planned` at `now`, given the latest time already `granted`. Times beyond the
 /// skew tolerance are never granted, so such a past grant is ignored as a clock error.
-pub fn may_grant(ledger: &Ledger, granted: Option<Wall>, planned: Wall, now: Wall) -> bool {
+pub fn may_grant(ledger: &RunHistory, granted: Option<Wall>, planned: Wall, now: Wall) -> bool {
     let latest = now.after(CLOCK_TOLERANCE);
     let granted = granted.filter(|granted| *granted <= latest);
     if planned > latest || planned <= ledger.since {
         return false;
     }
-    if mutants::is(Bug::GrantedTwice) {
+    if mutants::is(Mutant::GrantedTwice) {
         return true;
     }
     granted.is_none_or(|granted| planned > granted)
@@ -50,10 +50,10 @@ impl Ballot {
     /// `known` is the cluster size; `others` are the reachable peers.
     pub(super) fn new(known: usize, others: Vec<NodeId>) -> Self {
         let mut needed = known / 2 + 1;
-        if mutants::is(Bug::HalfIsEnough) {
+        if mutants::is(Mutant::HalfIsEnough) {
             needed = known / 2;
         }
-        if mutants::is(Bug::MajorityOfReachable) {
+        if mutants::is(Mutant::MajorityOfReachable) {
             needed = others.len().div_ceil(2) + 1;
         }
         Self {
@@ -94,9 +94,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_ahead_is_granted_to_nobody_and_blocks_nobody() {
+    fn future_times_are_not_granted_and_do_not_block() {
         let at = |second: u64| Wall(second * 1000);
-        let ledger = Ledger::starting_at(at(30));
+        let ledger = RunHistory::starting_at(at(30));
         let may_grant = |granted, planned| may_grant(&ledger, granted, planned, at(120));
         assert!(may_grant(Some(at(60)), at(120)));
         assert!(!may_grant(Some(at(120)), at(120)));

@@ -21,13 +21,13 @@ use crate::base::time::Mono;
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
-use crate::model::source::{Cron, Delivery, Request, Trigger};
+use crate::model::source::{Cron, DeliveryGuarantee, Request, Trigger};
 use crate::proxy::RUN_ID;
-use crate::source::cron::history::{Holder, OUTPUT_MAX, Outcome, Run, RunKey, Status};
-use crate::source::cron::worker::{Call, Facts, Input, Output};
-use crate::source::cron::{Runs, Worker};
-use crate::source::dead_letter::{GivenUp, last_answer};
-use crate::source::event_sender::{AT_MOST_ONCE, Answer, Event, EventSender};
+use crate::source::cron::history::{NodeIncarnation, OUTPUT_MAX, Outcome, Run, RunKey, Status};
+use crate::source::cron::worker::{AsyncOperation, Input, Output, WorkerContext};
+use crate::source::cron::{SchedulePolicy, Worker};
+use crate::source::dead_letter::{DeadLetter, last_response};
+use crate::source::event_sender::{AT_MOST_ONCE, Event, EventResponse, EventSender};
 use crate::source::worker::{Partition, Reporter, SourceWorker};
 
 /// Maximum response bytes to read. Only the tail is recorded.
@@ -43,7 +43,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// Access to run history and peers; implemented by the daemon.
 pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
     /// Returns this node's current view of the source and cluster.
-    fn facts(&self, source: &Source) -> Facts;
+    fn worker_context(&self, source: &Source) -> WorkerContext;
 
     /// Subscribes to changes of a schedule's run history.
     fn changes(&self, source: &SourceName) -> watch::Receiver<u64>;
@@ -57,14 +57,18 @@ pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
     ) -> BoxFuture<'a, ()>;
 
     /// Executes a call and returns its result within a timeout.
-    fn call(self: Arc<Self>, source: Arc<Source>, call: Call) -> BoxFuture<'static, Input>;
+    fn call(
+        self: Arc<Self>,
+        source: Arc<Source>,
+        call: AsyncOperation,
+    ) -> BoxFuture<'static, Input>;
 }
 
 /// Source worker for cron schedules.
 #[derive(Debug)]
-pub struct Schedules {
+pub struct CronDriver {
     /// Identity of this daemon process.
-    me: Holder,
+    me: NodeIncarnation,
     event_sender: EventSender,
     records: Arc<dyn CronRecords>,
     /// Handed-over schedules that still have local runs in flight. Cancelling the token makes the
@@ -72,8 +76,12 @@ pub struct Schedules {
     unfinished: Mutex<BTreeMap<SourceName, (CancellationToken, JoinHandle<Schedule>)>>,
 }
 
-impl Schedules {
-    pub fn new(me: Holder, event_sender: EventSender, records: Arc<dyn CronRecords>) -> Self {
+impl CronDriver {
+    pub fn new(
+        me: NodeIncarnation,
+        event_sender: EventSender,
+        records: Arc<dyn CronRecords>,
+    ) -> Self {
         Self {
             me,
             event_sender,
@@ -113,7 +121,7 @@ impl Schedules {
     }
 }
 
-impl SourceWorker for Schedules {
+impl SourceWorker for CronDriver {
     fn takes(&self, source: &Source) -> bool {
         matches!(source.trigger, Trigger::Cron(_))
     }
@@ -140,7 +148,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn new(schedules: &Schedules, partition: &Partition) -> Self {
+    fn new(schedules: &CronDriver, partition: &Partition) -> Self {
         let source = Arc::clone(&partition.source.borrow());
         let rng = Rng::from_seed(schedules.event_sender.random());
         Self {
@@ -182,7 +190,7 @@ impl Schedule {
         let (name, Trigger::Cron(cron)) = (&self.source.name, &self.source.trigger) else {
             return Input::Define(None);
         };
-        let rules = Runs::new(name, cron).inspect_err(|refusal| {
+        let rules = SchedulePolicy::new(name, cron).inspect_err(|refusal| {
             tracing::warn!(source = %name, %refusal, "this version cannot run this schedule");
         });
         Input::Define(rules.ok())
@@ -225,7 +233,7 @@ impl Schedule {
             self.requests.remove(key);
         }
         let name = self.source.name.clone();
-        let mut facts = self.records.facts(&self.source);
+        let mut facts = self.records.worker_context(&self.source);
         // After a stall, another node may own the partition. The stop token is cancelled before the
         // view is marked current, so check it last.
         if (self.stop.as_ref()).is_some_and(CancellationToken::is_cancelled) {
@@ -262,7 +270,7 @@ impl Schedule {
         };
         let (key, event) = (run.key(), event(&self.source, cron, run));
         let event_sender = self.event_sender.clone();
-        let is_last = !self.worker.is_tried_again(run, kind);
+        let is_last = !self.worker.will_retry(run, kind);
         let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
         let (run, sent) = (run.clone(), cron.request.body.clone());
         let request = self.tasks.spawn(async move {
@@ -272,7 +280,7 @@ impl Schedule {
                 Err(failure) => unanswered(failure),
             };
             // A failure during shutdown may be caused by it; the run is retried on another node.
-            let facts = records.facts(&source);
+            let facts = records.worker_context(&source);
             let is_given_up = (is_last || outcome.is_stopped)
                 && outcome.status == Status::Failed
                 && (result.is_ok() || !facts.is_stopping);
@@ -280,11 +288,11 @@ impl Schedule {
             let to = component.and_then(|component| component.dead_letter.clone());
             if let Some(to) = to.filter(|_| is_given_up) {
                 let id = identity(&source, &run);
-                let given_up = GivenUp {
+                let given_up = DeadLetter {
                     id: &id,
                     component: &source.component,
                     body: sent.as_deref(),
-                    answer: last_answer(&result, outcome.problem.as_deref().unwrap_or_default()),
+                    answer: last_response(&result, outcome.problem.as_deref().unwrap_or_default()),
                     attempts: run.attempt,
                 };
                 // Store the dead letter before the outcome, or a crash in between would lose it.
@@ -355,7 +363,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
     add(RUN_ID, identity.clone());
     add(ATTEMPT, run.attempt.to_string());
     add(CAUSE, run.cause.to_string());
-    if cron.delivery == Delivery::AtMostOnce {
+    if cron.delivery == DeliveryGuarantee::AtMostOnce {
         let (name, value) = AT_MOST_ONCE;
         event_headers.insert(name, value);
     }
@@ -382,7 +390,7 @@ fn unanswered(failure: &Failure) -> Outcome {
 }
 
 /// The outcome of a run that got a response.
-fn outcome(answer: &Answer) -> Outcome {
+fn outcome(answer: &EventResponse) -> Outcome {
     let problem = answer.problem();
     let text = String::from_utf8_lossy(&answer.body);
     let mut from = text.len().saturating_sub(OUTPUT_MAX);

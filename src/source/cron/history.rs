@@ -16,7 +16,7 @@ use crate::base::time::Wall;
 
 /// Finished attempts retained, separately for successes and other outcomes: nearly a day of an
 /// hourly job, yet small enough to replicate on every run.
-pub const KEPT: usize = 20;
+pub const HISTORY_LIMIT: usize = 20;
 
 /// Total output retained across all runs, in bytes, preferring the newest. Keeps a row below 20
 /// KiB.
@@ -59,7 +59,7 @@ impl fmt::Display for RunId {
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = RunCause))]
-pub enum Cause {
+pub enum RunTrigger {
     /// The scheduled time arrived.
     Schedule,
     /// Triggered manually.
@@ -90,7 +90,7 @@ pub enum Status {
 
 /// One incarnation of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Holder {
+pub struct NodeIncarnation {
     pub node: NodeId,
     /// The process start time, which increases with every restart.
     pub incarnation: u64,
@@ -105,12 +105,12 @@ pub struct Run {
     /// Attempt number, starting at 1.
     pub attempt: u32,
     /// The trigger of this attempt.
-    pub cause: Cause,
+    pub cause: RunTrigger,
     /// Earliest start time.
     pub due: Wall,
     /// Executing node and start time; `None` while pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub held: Option<(Holder, Wall)>,
+    pub held: Option<(NodeIncarnation, Wall)>,
     /// Whether another node sent its request, and this one only waits for the result.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_taken_over: bool,
@@ -123,7 +123,7 @@ impl Run {
     }
 
     /// A run that waits until `due`.
-    pub fn new(id: RunId, cause: Cause, due: Wall) -> Self {
+    pub fn new(id: RunId, cause: RunTrigger, due: Wall) -> Self {
         let RunId { planned, is_manual } = id;
         Self {
             planned,
@@ -150,7 +150,7 @@ impl Run {
 
     /// Merge precedence; the greater rank wins. Of two holders the later wins, since the earlier
     /// one probably stalled before replicating its record or sending.
-    fn rank(&self) -> (u32, bool, Option<(Wall, Holder)>, Wall, Cause) {
+    fn rank(&self) -> (u32, bool, Option<(Wall, NodeIncarnation)>, Wall, RunTrigger) {
         (
             self.attempt,
             self.is_taken_over,
@@ -233,24 +233,24 @@ pub enum RunState {
 
 /// A finished attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct FinishedAttempt {
     planned: Wall,
     #[serde(default, skip_serializing_if = "is_false")]
     is_manual: bool,
     /// Attempt number, starting at 1.
     pub attempt: u32,
     /// The trigger of this attempt.
-    pub cause: Cause,
+    pub cause: RunTrigger,
     /// Executing node and start time; `None` if never started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub held: Option<(Holder, Wall)>,
+    pub held: Option<(NodeIncarnation, Wall)>,
     /// Time at which the outcome was recorded.
     pub at: Wall,
     #[serde(flatten)]
     pub outcome: Outcome,
 }
 
-impl Ended {
+impl FinishedAttempt {
     pub fn new(run: &Run, at: Wall, outcome: Outcome) -> Self {
         let Run {
             planned,
@@ -293,7 +293,7 @@ fn is_false(flag: &bool) -> bool {
 /// Invariant: there is at most one open run for an id, and open runs are sorted by id; ended
 /// attempts are sorted by (id, attempt).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Ledger {
+pub struct RunHistory {
     /// Time the schedule was created, changed or resumed. Scheduled times up to it are ignored.
     #[serde(default)]
     pub since: Wall,
@@ -303,10 +303,10 @@ pub struct Ledger {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     open: Vec<Run>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    ended: Vec<Ended>,
+    ended: Vec<FinishedAttempt>,
 }
 
-impl Ledger {
+impl RunHistory {
     /// Creates the history of a schedule created at `since`.
     pub fn starting_at(since: Wall) -> Self {
         Self {
@@ -350,7 +350,7 @@ impl Ledger {
     }
 
     /// Discards state written by a fast clock: runs and decisions beyond `horizon`, and retry
-    /// delays beyond `latest`. If `may_repeat`, the watermark rewinds to the last known run so that
+    /// delays beyond `latest`. If `is_replayable`, the watermark rewinds to the last known run so that
     /// missed runs are caught up. Otherwise it covers everything a correct clock may have fired.
     pub(super) fn forget_beyond(
         &mut self,
@@ -411,7 +411,7 @@ impl Ledger {
     }
 
     /// Finished attempts, ordered by scheduled time.
-    pub fn ended(&self) -> &[Ended] {
+    pub fn ended(&self) -> &[FinishedAttempt] {
         &self.ended
     }
 
@@ -432,7 +432,7 @@ impl Ledger {
     /// have been cut off for a moment, and will record the real result. Nor is it enough that another
     /// node waits for the same result.
     pub fn is_superseded(&self, run: &Run) -> bool {
-        let replaced = |ended: &Ended| {
+        let replaced = |ended: &FinishedAttempt| {
             (ended.id(), ended.attempt, ended.outcome.status)
                 == (run.id(), run.attempt, Status::Replaced)
         };
@@ -460,7 +460,7 @@ impl Ledger {
     /// Records an attempt's outcome. The run stays open if it has another unfinished attempt.
     pub fn end(&mut self, run: &Run, at: Wall, outcome: Outcome) {
         self.open.retain(|open| open.key() != run.key());
-        self.ended.push(Ended::new(run, at, outcome));
+        self.ended.push(FinishedAttempt::new(run, at, outcome));
         self.prune();
     }
 
@@ -496,7 +496,7 @@ impl Ledger {
                 None => drop(runs.insert(run.id(), run)),
             }
         }
-        let ended: Vec<Ended> = self.ended.into_iter().chain(other.ended).collect();
+        let ended: Vec<FinishedAttempt> = self.ended.into_iter().chain(other.ended).collect();
         // Collect these before pruning, because the oldest results also close runs.
         let closed: BTreeSet<RunKey> = ended.iter().map(|one| (one.id(), one.attempt)).collect();
         let is_closed = |run: &Run| {
@@ -531,7 +531,7 @@ impl Ledger {
                 .iter()
                 .filter(|ended| ended.is_ok() == is_ok && !ended.is_manual);
             let oldest = kept.next().map(|ended| ended.planned);
-            kept.count() + 1 < KEPT || oldest.is_none_or(|oldest| planned >= oldest)
+            kept.count() + 1 < HISTORY_LIMIT || oldest.is_none_or(|oldest| planned >= oldest)
         })
     }
 
@@ -553,7 +553,7 @@ impl Ledger {
         for mut ended in std::mem::take(&mut self.ended).into_iter().rev() {
             let count = counts.entry((ended.is_ok(), ended.is_manual)).or_default();
             *count += 1;
-            if *count > KEPT {
+            if *count > HISTORY_LIMIT {
                 continue;
             }
             output += ended.outcome.output.as_ref().map_or(0, String::len);
@@ -573,7 +573,7 @@ mod tests {
 
     use super::*;
 
-    const A: Holder = Holder {
+    const A: NodeIncarnation = NodeIncarnation {
         node: NodeId(1),
         incarnation: 1,
     };
@@ -597,11 +597,11 @@ mod tests {
     }
 
     /// Schedules, starts and completes one run per second in the range.
-    fn ran(ledger: &mut Ledger, seconds: std::ops::Range<u64>, status: Status) {
+    fn ran(ledger: &mut RunHistory, seconds: std::ops::Range<u64>, status: Status) {
         for second in seconds {
             let run = Run {
                 held: Some((A, Wall(0))),
-                ..Run::new(id(second), Cause::Schedule, Wall(0))
+                ..Run::new(id(second), RunTrigger::Schedule, Wall(0))
             };
             ledger.decided = Wall(second * 1000);
             ledger.set(run.clone());
@@ -610,13 +610,13 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_a_wrong_clock_started_and_ended_does_not_come_back_as_open() {
+    fn future_dated_finished_run_is_not_reopened() {
         let (now, future) = (Wall(1_000_000), Wall(900_000_000));
         let of = |second: u64| Run {
             held: Some((A, future)),
-            ..Run::new(id(second), Cause::CatchUp, future)
+            ..Run::new(id(second), RunTrigger::CatchUp, future)
         };
-        let mut begun = Ledger::starting_at(Wall(5));
+        let mut begun = RunHistory::starting_at(Wall(5));
         begun.decided = future;
         begun.set(of(899_000));
         begun.set(of(900));
@@ -626,30 +626,30 @@ mod tests {
         for ledger in [&mut begun, &mut ended] {
             ledger.forget_beyond(now, now, now, true);
         }
-        let merged = Ledger::merge([begun, ended]);
+        let merged = RunHistory::merge([begun, ended]);
         assert_eq!(merged.open(), [], "one is forgotten, one has a result");
         assert_eq!(merged.ended().len(), 1);
         assert_eq!(merged.ended()[0].at, now);
     }
 
     #[test]
-    fn a_run_that_one_side_finished_is_closed_even_if_its_result_is_the_first_to_be_dropped() {
-        let mut there = Ledger::starting_at(Wall(5));
+    fn merge_closes_run_before_pruning_its_result() {
+        let mut there = RunHistory::starting_at(Wall(5));
         ran(&mut there, 2..22, Status::Ok);
-        there.set(Run::new(id(1), Cause::Schedule, Wall(0)));
-        let mut here = Ledger::starting_at(Wall(5));
+        there.set(Run::new(id(1), RunTrigger::Schedule, Wall(0)));
+        let mut here = RunHistory::starting_at(Wall(5));
         ran(&mut here, 1..2, Status::Ok);
         for copies in [[there.clone(), here.clone()], [here, there]] {
-            assert_eq!(Ledger::merge(copies).open(), []);
+            assert_eq!(RunHistory::merge(copies).open(), []);
         }
     }
 
     #[test]
     fn the_last_twenty_of_each_kind_are_kept_and_a_row_stays_small() {
-        let mut ledger = Ledger::starting_at(Wall(5));
+        let mut ledger = RunHistory::starting_at(Wall(5));
         ran(&mut ledger, 0..100, Status::Ok);
         ran(&mut ledger, 100..125, Status::Failed);
-        assert_eq!(ledger.ended().len(), 2 * KEPT);
+        assert_eq!(ledger.ended().len(), 2 * HISTORY_LIMIT);
         assert_eq!(ledger.ended()[0].id(), id(80));
         let text = "x".repeat(OUTPUT_MAX);
         for ended in &mut ledger.ended {
@@ -667,7 +667,7 @@ mod tests {
         );
         let bytes = ledger.encode();
         assert!(bytes.len() <= BYTES_MAX, "{}", bytes.len());
-        let read = Ledger::parse(&bytes).expect("a ledger");
+        let read = RunHistory::parse(&bytes).expect("a ledger");
         assert_eq!(
             (read.since, read.decided, read.ended().last()),
             (Wall(5), Wall(124_000), ledger.ended().last())
@@ -675,37 +675,40 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_one_copy_knows_closes_the_run_of_the_other_also_when_it_is_forgotten() {
-        let mut stale = Ledger::starting_at(Wall(0));
+    fn merge_closes_run_whose_result_was_pruned() {
+        let mut stale = RunHistory::starting_at(Wall(0));
         stale.decided = Wall(1000);
         stale.set(Run {
             held: Some((A, Wall(0))),
-            ..Run::new(id(1), Cause::Schedule, Wall(1000))
+            ..Run::new(id(1), RunTrigger::Schedule, Wall(1000))
         });
         let mut fresh = stale.clone();
         let run = fresh.run(id(1)).cloned().expect("open");
         fresh.end(&run, Wall(2000), outcome(Status::Ok));
-        assert_eq!(Ledger::merge([stale.clone(), fresh.clone()]).open(), []);
+        assert_eq!(RunHistory::merge([stale.clone(), fresh.clone()]).open(), []);
         ran(&mut fresh, 2..60, Status::Ok);
         assert!(!fresh.is_done(id(1)));
-        assert_eq!(Ledger::merge([stale.clone(), fresh]).open(), []);
+        assert_eq!(RunHistory::merge([stale.clone(), fresh]).open(), []);
         // A replica that never saw the run does not close it.
         assert_eq!(
-            Ledger::merge([stale.clone(), Ledger::starting_at(Wall(0))]).open(),
+            RunHistory::merge([stale.clone(), RunHistory::starting_at(Wall(0))]).open(),
             stale.open()
         );
         // Nor does one with a later watermark that would still retain the run's outcome.
-        let mut other = Ledger::starting_at(Wall(0));
+        let mut other = RunHistory::starting_at(Wall(0));
         ran(&mut other, 2..4, Status::Ok);
-        assert_eq!(Ledger::merge([stale.clone(), other]).open(), stale.open());
+        assert_eq!(
+            RunHistory::merge([stale.clone(), other]).open(),
+            stale.open()
+        );
     }
 
     #[test]
-    fn of_two_ends_of_one_attempt_the_better_holds_and_a_later_attempt_stays_open() {
-        let mut a = Ledger::starting_at(Wall(0));
+    fn better_outcome_wins_and_later_attempt_stays_open() {
+        let mut a = RunHistory::starting_at(Wall(0));
         let run = Run {
             held: Some((A, Wall(0))),
-            ..Run::new(id(1), Cause::Schedule, Wall(1000))
+            ..Run::new(id(1), RunTrigger::Schedule, Wall(1000))
         };
         a.decided = Wall(1000);
         a.set(run.clone());
@@ -713,10 +716,10 @@ mod tests {
         a.end(&run, Wall(3000), outcome(Status::Lost));
         a.set(Run {
             attempt: 2,
-            ..Run::new(id(1), Cause::Retry, Wall(3000))
+            ..Run::new(id(1), RunTrigger::Retry, Wall(3000))
         });
         b.end(&run, Wall(2000), outcome(Status::Ok));
-        let both = Ledger::merge([a, b]);
+        let both = RunHistory::merge([a, b]);
         assert!(both.is_done(id(1)));
         assert_eq!(both.ended().len(), 1);
         assert_eq!(
@@ -729,11 +732,11 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_that_was_taken_for_lost_goes_on_until_something_takes_its_place() {
-        let mut ledger = Ledger::starting_at(Wall(0));
+    fn attempt_marked_lost_continues_until_superseded() {
+        let mut ledger = RunHistory::starting_at(Wall(0));
         let run = Run {
             held: Some((A, Wall(0))),
-            ..Run::new(id(1), Cause::Schedule, Wall(1000))
+            ..Run::new(id(1), RunTrigger::Schedule, Wall(1000))
         };
         ledger.set(run.clone());
         assert!(!ledger.is_superseded(&run));
@@ -744,7 +747,7 @@ mod tests {
         again.end(&run, Wall(2000), outcome(Status::Lost));
         again.set(Run {
             attempt: 2,
-            ..Run::new(id(1), Cause::Retry, Wall(2000))
+            ..Run::new(id(1), RunTrigger::Retry, Wall(2000))
         });
         done.end(
             &Run {
@@ -759,7 +762,7 @@ mod tests {
         }
     }
 
-    fn any_ledger() -> impl Strategy<Value = Ledger> {
+    fn any_history() -> impl Strategy<Value = RunHistory> {
         let status = prop::sample::select(vec![
             Status::Lost,
             Status::Skipped,
@@ -775,14 +778,14 @@ mod tests {
             0u64..9,
         );
         (prop::collection::vec(step, 0..60), 0u64..9).prop_map(|(steps, since)| {
-            let mut ledger = Ledger::starting_at(Wall(since));
+            let mut ledger = RunHistory::starting_at(Wall(since));
             for (second, attempt, is_manual, is_held, status, at) in steps {
                 let id = RunId {
                     planned: Wall(second * 1000),
                     is_manual,
                 };
                 let held = is_held.then_some((
-                    Holder {
+                    NodeIncarnation {
                         node: NodeId(at % 3),
                         incarnation: at,
                     },
@@ -791,7 +794,7 @@ mod tests {
                 let run = Run {
                     attempt,
                     held,
-                    ..Run::new(id, Cause::Schedule, Wall(at))
+                    ..Run::new(id, RunTrigger::Schedule, Wall(at))
                 };
                 ledger.decided = ledger.decided.max(Wall(second * 1000));
                 match status {
@@ -799,17 +802,17 @@ mod tests {
                     None => ledger.set(run),
                 }
             }
-            Ledger::merge([ledger])
+            RunHistory::merge([ledger])
         })
     }
 
     proptest! {
         #[test]
-        fn copies_merge_in_either_order_and_twice_is_once(a in any_ledger(), b in any_ledger()) {
-            let both = Ledger::merge([a.clone(), b.clone()]);
-            prop_assert_eq!(&both, &Ledger::merge([b.clone(), a.clone()]));
-            prop_assert_eq!(&Ledger::merge([both.clone(), both.clone()]), &both);
-            prop_assert_eq!(Ledger::parse(&both.encode()), Some(both.clone()));
+        fn merge_is_commutative_and_idempotent(a in any_history(), b in any_history()) {
+            let both = RunHistory::merge([a.clone(), b.clone()]);
+            prop_assert_eq!(&both, &RunHistory::merge([b.clone(), a.clone()]));
+            prop_assert_eq!(&RunHistory::merge([both.clone(), both.clone()]), &both);
+            prop_assert_eq!(RunHistory::parse(&both.encode()), Some(both.clone()));
             prop_assert!(both.decided >= a.decided.max(b.decided));
         }
     }

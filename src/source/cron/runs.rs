@@ -1,6 +1,6 @@
 //! Scheduling policy: due and missed times, overlap, retries and lost runs.
 //!
-//! All state is in the [`Ledger`], so any node can take over. Each tick updates it from the current
+//! All state is in the [`RunHistory`], so any node can take over. Each tick updates it from the current
 //! time and peer liveness, and returns the runs to fire once the update is durable. Nodes that have
 //! seen the history decide each scheduled time exactly once, regardless of their clocks.
 
@@ -8,14 +8,16 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::claim::CLOCK_TOLERANCE;
-use super::history::{Cause, Holder, KEPT, Ledger, OPEN_MAX, Outcome, Run, RunId, Status};
-use super::times::Times;
+use super::history::{
+    HISTORY_LIMIT, NodeIncarnation, OPEN_MAX, Outcome, Run, RunHistory, RunId, RunTrigger, Status,
+};
+use super::times::FireTimes;
 use crate::base::hash::hash64;
 use crate::base::id::SourceName;
 use crate::base::time::{Backoff, Wall};
 use crate::model::component::Kind;
-use crate::model::invalid::Refusal;
-use crate::model::source::{Cron, Delivery, Missed, Overlap};
+use crate::model::source::{CatchUpPolicy, Cron, DeliveryGuarantee, OverlapPolicy};
+use crate::model::validation::ValueError;
 
 /// Maximum delay for a run to count as on time. Covers a failover: 1-2 s of failure detection plus
 /// a vote.
@@ -36,19 +38,19 @@ const SEARCH_STEP: u64 = 60_000;
 
 /// Scheduling policy of one cron source.
 #[derive(Debug, Clone)]
-pub struct Runs {
-    times: Times,
-    overlap: Overlap,
-    missed: Missed,
+pub struct SchedulePolicy {
+    times: FireTimes,
+    overlap: OverlapPolicy,
+    missed: CatchUpPolicy,
     start_deadline: Duration,
     shift: Duration,
     retries: Option<u32>,
-    delivery: Delivery,
+    delivery: DeliveryGuarantee,
 }
 
 /// Result of a scheduler tick.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Turn {
+pub struct TickResult {
     /// Runs to start, in order, once the history is durable.
     pub fire: Vec<Run>,
     /// Message describing newly lost runs, if any.
@@ -57,16 +59,16 @@ pub struct Turn {
     pub next: Option<Wall>,
 }
 
-impl Runs {
+impl SchedulePolicy {
     /// Reads the rules from a definition.
     ///
     /// # Errors
     /// The expression or the time zone is unknown to this release.
-    pub fn new(source: &SourceName, cron: &Cron) -> Result<Self, Refusal> {
+    pub fn new(source: &SourceName, cron: &Cron) -> Result<Self, ValueError> {
         let spread = u64::try_from(cron.jitter.as_millis()).unwrap_or(u64::MAX);
         let shift = (u128::from(hash64(source.as_str().as_bytes())) * u128::from(spread)) >> 64;
         Ok(Self {
-            times: Times::new(cron)?,
+            times: FireTimes::new(cron)?,
             overlap: cron.overlap,
             missed: cron.missed,
             start_deadline: cron.start_deadline,
@@ -78,16 +80,16 @@ impl Runs {
 
     /// Whether a run must not start twice.
     pub(super) fn is_at_most_once(&self) -> bool {
-        self.delivery == Delivery::AtMostOnce
+        self.delivery == DeliveryGuarantee::AtMostOnce
     }
 
     /// Whether a failure of this attempt is retried. `kind` is the component's kind.
-    pub fn is_tried_again(&self, run: &Run, kind: Kind) -> bool {
-        let usual = kind.usual_retries();
+    pub fn will_retry(&self, run: &Run, kind: Kind) -> bool {
+        let usual = kind.default_retries();
         !self.is_at_most_once() && run.attempt <= self.retries.unwrap_or(usual)
     }
 
-    pub fn times(&self) -> &Times {
+    pub fn times(&self) -> &FireTimes {
         &self.times
     }
 
@@ -97,7 +99,7 @@ impl Runs {
     }
 
     /// Returns the decision watermark, ignoring one more than a period ahead as a clock error.
-    pub fn floor(&self, ledger: &Ledger, now: Wall) -> Wall {
+    pub fn floor(&self, ledger: &RunHistory, now: Wall) -> Wall {
         let floor = ledger.floor();
         if floor <= now.after(CLOCK_TOLERANCE) || floor <= self.horizon(now) {
             floor
@@ -117,7 +119,7 @@ impl Runs {
     }
 
     /// Discards state written while a clock was ahead.
-    fn undo_clock_error(&self, ledger: &mut Ledger, now: Wall) {
+    fn undo_clock_error(&self, ledger: &mut RunHistory, now: Wall) {
         if ledger.newest() > now.after(CLOCK_TOLERANCE) {
             ledger.forget_beyond(
                 self.horizon(now),
@@ -129,7 +131,7 @@ impl Runs {
     }
 
     /// Returns the next expected fire time.
-    pub fn next_fire(&self, ledger: &Ledger, now: Wall) -> Option<Wall> {
+    pub fn next_fire(&self, ledger: &RunHistory, now: Wall) -> Option<Wall> {
         let from = self.floor(ledger, now).max(earlier(now, self.shift));
         self.times
             .after(from)
@@ -138,21 +140,21 @@ impl Runs {
 
     /// Advances the schedule to `now`. Persist `ledger` before firing; if it is unchanged, there is
     /// nothing to fire. `is_lost` reports whether a run's holder is gone.
-    pub fn turn(
+    pub fn tick(
         &self,
-        ledger: &mut Ledger,
+        ledger: &mut RunHistory,
         now: Wall,
-        me: Holder,
+        me: NodeIncarnation,
         is_lost: &dyn Fn(&Run) -> bool,
-    ) -> Turn {
+    ) -> TickResult {
         self.undo_clock_error(ledger, now);
         let lost = self.end_lost_runs(ledger, now, is_lost);
         self.decide(ledger, now);
         let fire = self.start_runs(ledger, now, me);
-        Turn {
+        TickResult {
             fire,
             lost,
-            next: self.next_turn(ledger, now, me),
+            next: self.next_tick(ledger, now, me),
         }
     }
 
@@ -160,7 +162,7 @@ impl Runs {
     /// `kind` is the component's kind; `random` is the backoff jitter as a fraction of 2^64.
     pub fn end(
         &self,
-        ledger: &mut Ledger,
+        ledger: &mut RunHistory,
         run: &Run,
         now: Wall,
         outcome: Outcome,
@@ -174,7 +176,7 @@ impl Runs {
         let may_repeat = is_open && !self.is_at_most_once();
         let (status, is_stopped) = (outcome.status, outcome.is_stopped);
         ledger.end(run, now, outcome);
-        let is_tried_again = !is_stopped && self.is_tried_again(run, kind);
+        let is_tried_again = !is_stopped && self.will_retry(run, kind);
         if may_repeat && status == Status::Failed && is_tried_again {
             let pause = BACKOFF.pause(run.attempt, random);
             ledger.set(next_attempt(run, now.after(pause)));
@@ -187,8 +189,8 @@ impl Runs {
     /// their results.
     pub(super) fn take_over(
         &self,
-        ledger: &mut Ledger,
-        me: Holder,
+        ledger: &mut RunHistory,
+        me: NodeIncarnation,
         is_lost: &dyn Fn(&Run) -> bool,
     ) -> Vec<Run> {
         let is_elsewhere = |run: &&Run| run.held.is_some_and(|(holder, _)| holder != me);
@@ -205,7 +207,7 @@ impl Runs {
     /// Marks runs whose sender is gone as lost. Returns a message to report.
     fn end_lost_runs(
         &self,
-        ledger: &mut Ledger,
+        ledger: &mut RunHistory,
         now: Wall,
         is_lost: &dyn Fn(&Run) -> bool,
     ) -> Option<String> {
@@ -228,21 +230,21 @@ impl Runs {
     }
 
     /// Retries a lost run regardless of the retry limit, unless its start deadline has passed.
-    fn repeat_lost(&self, ledger: &mut Ledger, run: &Run, now: Wall) {
+    fn repeat_lost(&self, ledger: &mut RunHistory, run: &Run, now: Wall) {
         let latest = self.shift.saturating_add(self.start_deadline);
         if now > run.id().planned.after(latest) || ledger.is_done(run.id()) {
             return;
         }
         let pause = match self.overlap {
-            Overlap::Allow | Overlap::Replace => Duration::ZERO,
+            OverlapPolicy::Allow | OverlapPolicy::Replace => Duration::ZERO,
             // Wait out the old job's termination grace period to avoid overlap.
-            Overlap::Forbid | Overlap::Queue => Kind::Job.end_grace(),
+            OverlapPolicy::Forbid | OverlapPolicy::Queue => Kind::Job.end_grace(),
         };
         ledger.set(next_attempt(run, now.after(pause)));
     }
 
     /// Opens or skips a run for each due scheduled time.
-    fn decide(&self, ledger: &mut Ledger, now: Wall) {
+    fn decide(&self, ledger: &mut RunHistory, now: Wall) {
         let (floor, last) = (ledger.floor(), earlier(now, self.shift));
         let due = |from: Wall| {
             self.times
@@ -253,10 +255,10 @@ impl Runs {
             return;
         }
         let most = match self.missed {
-            Missed::None | Missed::Latest => 1,
-            Missed::All(most) => usize::try_from(most).unwrap_or(usize::MAX),
+            CatchUpPolicy::None | CatchUpPolicy::Latest => 1,
+            CatchUpPolicy::All(most) => usize::try_from(most).unwrap_or(usize::MAX),
         };
-        let late = if self.missed == Missed::None {
+        let late = if self.missed == CatchUpPolicy::None {
             ON_TIME
         } else {
             self.start_deadline
@@ -290,16 +292,16 @@ impl Runs {
                 is_manual: false,
             };
             let problem = format!("planned times from {skipped} to {until} were missed");
-            let run = Run::new(id, Cause::CatchUp, skipped);
+            let run = Run::new(id, RunTrigger::CatchUp, skipped);
             ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
         }
         let newest = chosen.back().copied();
         for planned in chosen {
             let is_on_time = Some(planned) == newest && now <= planned.after(self.shift + ON_TIME);
             let cause = if is_on_time {
-                Cause::Schedule
+                RunTrigger::Schedule
             } else {
-                Cause::CatchUp
+                RunTrigger::CatchUp
             };
             let run = Run::new(
                 RunId {
@@ -325,7 +327,7 @@ impl Runs {
     }
 
     /// Starts eligible pending runs.
-    fn start_runs(&self, ledger: &mut Ledger, now: Wall, me: Holder) -> Vec<Run> {
+    fn start_runs(&self, ledger: &mut RunHistory, now: Wall, me: NodeIncarnation) -> Vec<Run> {
         // Another attempt of these runs succeeded on the other side of a network partition. A node
         // that still has an attempt gives it up without recording an end.
         let done: Vec<RunId> = ledger
@@ -359,7 +361,7 @@ impl Runs {
                 continue;
             }
             // The schedule was paused, or all nodes were down.
-            if run.cause == Cause::Retry && now > run.due.after(self.start_deadline) {
+            if run.cause == RunTrigger::Retry && now > run.due.after(self.start_deadline) {
                 let problem = "no node retried it in time";
                 ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                 continue;
@@ -372,13 +374,13 @@ impl Runs {
                 .collect();
             if let Some(other) = others.first() {
                 match self.overlap {
-                    Overlap::Allow => {}
-                    Overlap::Forbid => {
+                    OverlapPolicy::Allow => {}
+                    OverlapPolicy::Forbid => {
                         let problem = format!("the run of {} has not finished", other.id());
                         ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                         continue;
                     }
-                    Overlap::Replace
+                    OverlapPolicy::Replace
                         if others.iter().any(|other| other.id().planned > id.planned) =>
                     {
                         ledger.end(
@@ -388,7 +390,7 @@ impl Runs {
                         );
                         continue;
                     }
-                    Overlap::Replace => {
+                    OverlapPolicy::Replace => {
                         for other in &others {
                             fire.retain(|run: &Run| run.id() != other.id());
                             let problem = format!("replaced by the run of {id}");
@@ -399,7 +401,7 @@ impl Runs {
                             );
                         }
                     }
-                    Overlap::Queue if waits => {
+                    OverlapPolicy::Queue if waits => {
                         let problem = format!(
                             "the run of {} has not finished, and another one is waiting",
                             other.id()
@@ -407,7 +409,7 @@ impl Runs {
                         ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                         continue;
                     }
-                    Overlap::Queue => {
+                    OverlapPolicy::Queue => {
                         waits = true;
                         continue;
                     }
@@ -421,8 +423,8 @@ impl Runs {
     }
 
     /// Returns the time at which queued runs became unblocked.
-    fn free_since(&self, ledger: &Ledger, now: Wall) -> Wall {
-        if self.overlap != Overlap::Queue {
+    fn free_since(&self, ledger: &RunHistory, now: Wall) -> Wall {
+        if self.overlap != OverlapPolicy::Queue {
             return Wall(0);
         }
         if ledger.open().iter().any(|run| run.held.is_some()) {
@@ -437,7 +439,7 @@ impl Runs {
             .unwrap_or_default()
     }
 
-    fn next_turn(&self, ledger: &Ledger, now: Wall, me: Holder) -> Option<Wall> {
+    fn next_tick(&self, ledger: &RunHistory, now: Wall, me: NodeIncarnation) -> Option<Wall> {
         let planned = self
             .times
             .after(ledger.floor())
@@ -458,18 +460,23 @@ impl Runs {
 
 /// Rate-limits manual runs to half the history retention, so that none is pruned while it could
 /// still start twice.
-pub fn may_request_run(ledger: &Ledger, now: Wall) -> bool {
+pub fn may_request_run(ledger: &RunHistory, now: Wall) -> bool {
     let since = earlier(now, MANUAL_WAIT);
     let open = ledger.open().iter().map(Run::id);
-    let recent = open.chain(ledger.ended().iter().map(super::history::Ended::id));
+    let recent = open.chain(
+        ledger
+            .ended()
+            .iter()
+            .map(super::history::FinishedAttempt::id),
+    );
     recent
         .filter(|id| id.is_manual && id.planned >= since)
         .count()
-        < KEPT / 2
+        < HISTORY_LIMIT / 2
 }
 
 fn next_attempt(run: &Run, due: Wall) -> Run {
-    let mut next = Run::new(run.id(), Cause::Retry, due);
+    let mut next = Run::new(run.id(), RunTrigger::Retry, due);
     next.attempt = run.attempt.saturating_add(1);
     next
 }

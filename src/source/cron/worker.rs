@@ -1,8 +1,8 @@
 //! Per-schedule worker, active from partition assignment until its last run finishes.
 //!
-//! A sans-IO state machine: [`Worker::handle`] takes an [`Input`] and the current [`Facts`],
+//! A sans-IO state machine: [`Worker::handle`] takes an [`Input`] and the current [`WorkerContext`],
 //! [`Worker::poll_output`] returns actions, and [`Worker::poll_timeout`] the next deadline.
-//! [`Runs`] decides which runs are due.
+//! [`SchedulePolicy`] decides which runs are due.
 //!
 //! Invariants: a run is sent after it is recorded and, if at-most-once, granted by a majority.
 //! Every run recorded as held by this node is in progress here.
@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::claim::Ballot;
-use super::early_start::EarlyStart;
-use super::history::{Holder, Ledger, Outcome, Run, RunId, RunKey, Status};
-use super::runs::{Runs, Turn};
+use super::history::{NodeIncarnation, Outcome, Run, RunHistory, RunId, RunKey, Status};
+use super::prewarm::Prewarmer;
+use super::runs::{SchedulePolicy, TickResult};
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
@@ -24,10 +24,10 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lead time for deciding and recording a run, so that its request is sent on schedule. A disk
 /// write takes a few milliseconds; a quorum claim adds a round trip and another write.
-const EARLY: Duration = Duration::from_millis(100);
+const LEAD_TIME: Duration = Duration::from_millis(100);
 
 /// Poll interval while the cluster view is stale.
-const CURRENT_CHECK: Duration = Duration::from_millis(100);
+const STALE_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Delay before retrying a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -46,14 +46,14 @@ const GONE_AFTER: Duration = Duration::from_secs(30);
 
 /// Window in which consecutive failures produce one event log entry, so frequent schedules cannot
 /// flood it.
-const REPORT_AGAIN: Duration = Duration::from_secs(60);
+const REPORT_DEBOUNCE: Duration = Duration::from_secs(60);
 
 /// Snapshot of node and cluster state passed with each input.
 #[derive(Debug)]
-pub struct Facts {
+pub struct WorkerContext {
     pub now: Now,
     /// The recorded runs; `None` if the schedule was removed, or is not known here yet.
-    pub ledger: Option<Ledger>,
+    pub ledger: Option<RunHistory>,
     /// The other members, and when the process of each one started; `None` if it is down or has
     /// left.
     pub members: BTreeMap<NodeId, Option<u64>>,
@@ -72,22 +72,22 @@ pub struct Facts {
 #[derive(Debug)]
 pub enum Input {
     /// New scheduling policy; `None` if this release cannot parse it.
-    Define(Option<Runs>),
+    Define(Option<SchedulePolicy>),
     /// The partition was assigned to this node.
     Start,
     /// The partition must be released; see [`Output::Release`].
     Stop,
     /// The context changed, or the [`Worker::poll_timeout`] deadline passed.
     Tick,
-    /// The result of [`Call::FetchRuns`]; `None` if there was no response.
-    Fetched(Option<Ledger>),
-    /// Result of [`Call::Record`]: `true` if durable, `false` on a compare-and-swap conflict.
+    /// The result of [`AsyncOperation::FetchRuns`]; `None` if there was no response.
+    Fetched(Option<RunHistory>),
+    /// Result of [`AsyncOperation::Record`]: `true` if durable, `false` on a compare-and-swap conflict.
     Recorded(bool),
-    /// [`Call::Record`] failed.
+    /// [`AsyncOperation::Record`] failed.
     NotRecorded,
-    /// The result of [`Call::Grant`] or [`Call::RequestGrant`].
+    /// The result of [`AsyncOperation::Grant`] or [`AsyncOperation::RequestGrant`].
     Vote(RunId, bool),
-    /// The result of [`Call::StartInstance`]: whether there is a ready instance.
+    /// The result of [`AsyncOperation::StartInstance`]: whether there is a ready instance.
     InstanceReady(bool),
     /// An attempt has ended; see [`Output::Send`] and [`Output::Await`].
     Ended(RunKey, Outcome),
@@ -95,11 +95,11 @@ pub enum Input {
 
 /// An asynchronous operation whose result arrives as an [`Input`].
 #[derive(Debug)]
-pub enum Call {
+pub enum AsyncOperation {
     /// Fetch a peer's run history.
     FetchRuns(NodeId),
     /// Compare-and-swap the run history.
-    Record { old: Ledger, new: Ledger },
+    Record { old: RunHistory, new: RunHistory },
     /// Grant the run on this node.
     Grant(RunId),
     /// Ask another node to grant the run.
@@ -111,7 +111,7 @@ pub enum Call {
 /// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
-    Call(Call),
+    Call(AsyncOperation),
     /// Send the request of a run.
     Send(Run),
     /// Wait for the result of a run whose request another process has sent.
@@ -129,9 +129,9 @@ pub enum Output {
 
 /// Ownership state of the schedule's partition.
 #[derive(Debug)]
-enum Partition {
-    Elsewhere,
-    Here,
+enum PartitionOwnership {
+    Unowned,
+    Owned,
     /// Being released, with this deadline.
     Leaving(Mono),
 }
@@ -152,9 +152,9 @@ enum Phase {
 
 /// An in-flight run history write.
 #[derive(Debug)]
-struct Write {
+struct PendingWrite {
     /// The updated history.
-    ledger: Ledger,
+    ledger: RunHistory,
     /// Runs to start once the write is durable.
     fire: Vec<Run>,
     /// Adopted runs to await once the write is durable.
@@ -168,33 +168,33 @@ struct Write {
 /// The state machine; see the module documentation.
 #[derive(Debug)]
 pub struct Worker {
-    me: Holder,
+    me: NodeIncarnation,
     /// When this process started.
     began: Mono,
-    rules: Option<Runs>,
-    partition: Partition,
-    /// [`Facts::current_since`] as it was last seen.
+    rules: Option<SchedulePolicy>,
+    partition: PartitionOwnership,
+    /// [`WorkerContext::current_since`] as it was last seen.
     current_since: Option<Mono>,
     /// Whether to fetch peers' histories before deciding or sending. Writes by the previous owner,
     /// or made during a local stall, may not have replicated yet.
-    must_ask: bool,
-    /// Number of outstanding [`Call::FetchRuns`].
+    must_fetch: bool,
+    /// Number of outstanding [`AsyncOperation::FetchRuns`].
     unanswered: usize,
     /// Histories fetched from peers.
-    fetched: Vec<Ledger>,
+    fetched: Vec<RunHistory>,
     /// History that failed to persist although its runs were started.
-    unwritten: Option<Ledger>,
+    unwritten: Option<RunHistory>,
     /// This process's runs whose outcome is not recorded yet.
     runs: BTreeMap<RunKey, (Run, Phase)>,
     /// The in-flight write, if any.
-    writing: Option<Write>,
+    writing: Option<PendingWrite>,
     /// When the last write began.
     wrote_at: Mono,
     /// Whether the last write failed.
     cannot_write: bool,
     /// Nothing is written before this time.
     write_after: Mono,
-    early_start: EarlyStart,
+    early_start: Prewarmer,
     /// Time of the next check for due runs.
     check_at: Option<Mono>,
     rng: Rng,
@@ -203,14 +203,14 @@ pub struct Worker {
 
 impl Worker {
     /// `began`: when this process started.
-    pub fn new(me: Holder, began: Mono, rng: Rng) -> Self {
+    pub fn new(me: NodeIncarnation, began: Mono, rng: Rng) -> Self {
         Self {
             me,
             began,
             rules: None,
-            partition: Partition::Elsewhere,
+            partition: PartitionOwnership::Unowned,
             current_since: None,
-            must_ask: false,
+            must_fetch: false,
             unanswered: 0,
             fetched: Vec::new(),
             unwritten: None,
@@ -219,7 +219,7 @@ impl Worker {
             wrote_at: began,
             cannot_write: false,
             write_after: began,
-            early_start: EarlyStart::new(),
+            early_start: Prewarmer::new(),
             check_at: None,
             rng,
             outputs: VecDeque::new(),
@@ -228,18 +228,18 @@ impl Worker {
 
     /// Whether this node has released the partition, and all its runs have ended.
     pub fn is_done(&self) -> bool {
-        let is_released = matches!(self.partition, Partition::Elsewhere);
+        let is_released = matches!(self.partition, PartitionOwnership::Unowned);
         is_released && self.runs.is_empty() && self.writing.is_none()
     }
 
     /// Whether another attempt follows if this one fails.
-    pub fn is_tried_again(&self, run: &Run, kind: Kind) -> bool {
-        (self.rules.as_ref()).is_some_and(|rules| rules.is_tried_again(run, kind))
+    pub fn will_retry(&self, run: &Run, kind: Kind) -> bool {
+        (self.rules.as_ref()).is_some_and(|rules| rules.will_retry(run, kind))
     }
 
     /// Whether this node has to release the partition and has not done so yet.
     pub fn is_leaving(&self) -> bool {
-        matches!(self.partition, Partition::Leaving(_))
+        matches!(self.partition, PartitionOwnership::Leaving(_))
     }
 
     pub fn poll_output(&mut self) -> Option<Output> {
@@ -253,21 +253,21 @@ impl Worker {
             Some(*at)
         });
         let leaves = match self.partition {
-            Partition::Leaving(by) => Some(by),
-            Partition::Elsewhere | Partition::Here => None,
+            PartitionOwnership::Leaving(by) => Some(by),
+            PartitionOwnership::Unowned | PartitionOwnership::Owned => None,
         };
         due.chain(leaves).chain(self.check_at).min()
     }
 
-    pub fn handle(&mut self, input: Input, facts: &Facts) {
+    pub fn handle(&mut self, input: Input, facts: &WorkerContext) {
         let now = facts.now;
         match input {
             Input::Define(rules) => self.rules = rules,
             Input::Start => {
-                self.partition = Partition::Here;
-                self.must_ask = true;
+                self.partition = PartitionOwnership::Owned;
+                self.must_fetch = true;
             }
-            Input::Stop => self.partition = Partition::Leaving(now.mono.after(LINGER)),
+            Input::Stop => self.partition = PartitionOwnership::Leaving(now.mono.after(LINGER)),
             Input::Tick => {}
             Input::Fetched(ledger) => {
                 self.fetched.extend(ledger);
@@ -275,7 +275,7 @@ impl Worker {
             }
             Input::Recorded(is_current) => {
                 self.cannot_write = false;
-                self.must_ask |= now.mono.since(self.wrote_at) > SLOW_WRITE;
+                self.must_fetch |= now.mono.since(self.wrote_at) > SLOW_WRITE;
                 self.handle_recorded(is_current, now);
             }
             Input::NotRecorded => {
@@ -298,14 +298,14 @@ impl Worker {
         self.settle(facts);
     }
 
-    fn call(&mut self, call: Call) {
+    fn call(&mut self, call: AsyncOperation) {
         self.outputs.push_back(Output::Call(call));
     }
 
     /// Returns the unpersisted history if its runs should start anyway. A node with a healthy disk
     /// would have taken over by now, and one of these runs may free disk space.
-    fn unrecorded(&self) -> Option<Ledger> {
-        let is_here = matches!(self.partition, Partition::Here);
+    fn unrecorded(&self) -> Option<RunHistory> {
+        let is_here = matches!(self.partition, PartitionOwnership::Owned);
         let may_repeat = self
             .rules
             .as_ref()
@@ -334,7 +334,10 @@ impl Worker {
         }
         for run in write.fire {
             self.early_start.sent = now.wall;
-            let must_claim = self.rules.as_ref().is_some_and(Runs::is_at_most_once);
+            let must_claim = self
+                .rules
+                .as_ref()
+                .is_some_and(SchedulePolicy::is_at_most_once);
             let phase = if must_claim {
                 Phase::Unclaimed
             } else {
@@ -344,7 +347,7 @@ impl Worker {
         }
     }
 
-    fn handle_vote(&mut self, id: RunId, is_granted: bool, facts: &Facts) {
+    fn handle_vote(&mut self, id: RunId, is_granted: bool, facts: &WorkerContext) {
         let claimed = self.runs.values_mut().find_map(|(run, phase)| {
             let Phase::Claimed(claim) = phase else {
                 return None;
@@ -355,7 +358,7 @@ impl Worker {
         let voters = claim.count(is_granted);
         let (result, problem) = (claim.result(), claim.describe());
         for node in voters {
-            self.call(Call::RequestGrant(node, id));
+            self.call(AsyncOperation::RequestGrant(node, id));
         }
         match result {
             None => {}
@@ -370,7 +373,7 @@ impl Worker {
         }
     }
 
-    fn handle_ended(&mut self, key: RunKey, outcome: Outcome, facts: &Facts) {
+    fn handle_ended(&mut self, key: RunKey, outcome: Outcome, facts: &WorkerContext) {
         let Some((run, phase)) = self.runs.get_mut(&key) else {
             return;
         };
@@ -381,14 +384,14 @@ impl Worker {
             return;
         }
         if outcome.status != Status::Ok {
-            let ended = facts.ledger.iter().flat_map(Ledger::ended);
+            let ended = facts.ledger.iter().flat_map(RunHistory::ended);
             let is_repeated = ended.max_by_key(|ended| ended.at).is_some_and(|last| {
-                last.outcome.status != Status::Ok && last.at.after(REPORT_AGAIN) > facts.now.wall
+                last.outcome.status != Status::Ok && last.at.after(REPORT_DEBOUNCE) > facts.now.wall
             });
             // Always report the failure of the final retry.
             let rules = self.rules.as_ref();
-            let is_last = run.attempt > 1
-                && rules.is_some_and(|rules| !rules.is_tried_again(run, facts.kind));
+            let is_last =
+                run.attempt > 1 && rules.is_some_and(|rules| !rules.will_retry(run, facts.kind));
             self.outputs.push_back(Output::Report {
                 text: outcome.describe(run.id(), run.attempt),
                 is_repeated: is_repeated && !is_last,
@@ -402,10 +405,10 @@ impl Worker {
             .retain(|_, (_, phase)| !matches!(phase, Phase::Ended(_)));
     }
 
-    fn settle(&mut self, facts: &Facts) {
+    fn settle(&mut self, facts: &WorkerContext) {
         let now = facts.now;
         self.check_at = None;
-        self.ask_others(facts);
+        self.fetch_peer_histories(facts);
         match &facts.ledger {
             Some(ledger) => {
                 self.cancel_superseded(ledger);
@@ -420,15 +423,15 @@ impl Worker {
         }
         self.claim_next(facts);
         if facts.current_since.is_none() {
-            self.check_at = Some(now.mono.after(CURRENT_CHECK));
+            self.check_at = Some(now.mono.after(STALE_VIEW_POLL_INTERVAL));
         }
         // Another node may have restarted a run during a local stall.
         let may_send =
-            facts.current_since.is_some() && !self.is_asking() && self.fetched.is_empty();
+            facts.current_since.is_some() && !self.is_fetching() && self.fetched.is_empty();
         for (run, phase) in self.runs.values_mut() {
             if matches!(phase, Phase::Due(at) if *at <= now.mono) {
                 if !may_send {
-                    *phase = Phase::Due(now.mono.after(CURRENT_CHECK));
+                    *phase = Phase::Due(now.mono.after(STALE_VIEW_POLL_INTERVAL));
                     continue;
                 }
                 run.held = Some((self.me, now.wall));
@@ -436,34 +439,34 @@ impl Worker {
                 self.outputs.push_back(Output::Send(run.clone()));
             }
         }
-        if let Partition::Leaving(by) = self.partition
+        if let PartitionOwnership::Leaving(by) = self.partition
             && (by <= now.mono || (self.runs.is_empty() && self.writing.is_none()))
         {
-            self.partition = Partition::Elsewhere;
+            self.partition = PartitionOwnership::Unowned;
             self.outputs.push_back(Output::Release);
         }
     }
 
     /// Fetches peers' run histories after each start or stall.
-    fn ask_others(&mut self, facts: &Facts) {
+    fn fetch_peer_histories(&mut self, facts: &WorkerContext) {
         let before = std::mem::replace(&mut self.current_since, facts.current_since);
-        self.must_ask |= before != self.current_since;
+        self.must_fetch |= before != self.current_since;
         let can_ask = self.current_since.is_some() && self.writing.is_none();
-        if self.must_ask && can_ask && !self.is_done() {
-            self.must_ask = false;
+        if self.must_fetch && can_ask && !self.is_done() {
+            self.must_fetch = false;
             for node in facts.reachable() {
                 self.unanswered += 1;
-                self.call(Call::FetchRuns(node));
+                self.call(AsyncOperation::FetchRuns(node));
             }
         }
     }
 
     /// Whether a history fetch is required or outstanding.
-    fn is_asking(&self) -> bool {
-        self.must_ask || self.unanswered > 0
+    fn is_fetching(&self) -> bool {
+        self.must_fetch || self.unanswered > 0
     }
 
-    fn cancel_superseded(&mut self, ledger: &Ledger) {
+    fn cancel_superseded(&mut self, ledger: &RunHistory) {
         let is_superseded = |_: &RunKey, (run, phase): &mut (Run, Phase)| {
             let is_forgotten = self.unwritten.is_none() && ledger.is_forgotten(run.id());
             match phase {
@@ -483,9 +486,9 @@ impl Worker {
     }
 
     /// Records which runs have ended, and starts those that are due.
-    fn record(&mut self, old: &Ledger, facts: &Facts) {
+    fn record(&mut self, old: &RunHistory, facts: &WorkerContext) {
         let now = facts.now;
-        if self.writing.is_some() || self.is_asking() {
+        if self.writing.is_some() || self.is_fetching() {
             return;
         }
         if now.mono < self.write_after {
@@ -493,7 +496,7 @@ impl Worker {
             return;
         }
         let known = self.fetched.iter().chain(&self.unwritten).cloned();
-        let mut new = Ledger::merge(std::iter::once(old.clone()).chain(known));
+        let mut new = RunHistory::merge(std::iter::once(old.clone()).chain(known));
         let mut ended = Vec::new();
         for (key, (run, phase)) in &self.runs {
             let Phase::Ended(outcome) = phase else {
@@ -510,7 +513,7 @@ impl Worker {
             }
         }
         let rules = self.rules.as_ref().filter(|_| self.may_decide(facts));
-        let soon = now.wall.after(EARLY);
+        let soon = now.wall.after(LEAD_TIME);
         let is_lost = |run: &Run| self.is_lost(run, facts);
         let taken = match rules.filter(|_| facts.kind == Kind::Job) {
             Some(rules) => rules.take_over(&mut new, self.me, &is_lost),
@@ -518,10 +521,10 @@ impl Worker {
         };
         let is_taken = |run: &Run| taken.iter().any(|taken| taken.key() == run.key());
         let is_lost = |run: &Run| is_lost(run) && !is_taken(run);
-        let turn = rules.map(|rules| rules.turn(&mut new, soon, self.me, &is_lost));
+        let turn = rules.map(|rules| rules.tick(&mut new, soon, self.me, &is_lost));
         if new != *old {
-            let Turn { fire, lost, .. } = turn.unwrap_or_default();
-            self.writing = Some(Write {
+            let TickResult { fire, lost, .. } = turn.unwrap_or_default();
+            self.writing = Some(PendingWrite {
                 ledger: new.clone(),
                 fire,
                 taken,
@@ -530,11 +533,11 @@ impl Worker {
             });
             self.wrote_at = now.mono;
             let old = old.clone();
-            return self.call(Call::Record { old, new });
+            return self.call(AsyncOperation::Record { old, new });
         }
         self.fetched.clear();
         self.unwritten = None;
-        let (Some(rules), Some(Turn { mut next, .. })) = (rules, turn) else {
+        let (Some(rules), Some(TickResult { mut next, .. })) = (rules, turn) else {
             return;
         };
         if let Some(run) = rules.next_fire(&new, soon)
@@ -544,7 +547,8 @@ impl Worker {
                 next = Some(next.map_or(start, |next| next.min(start)));
             } else {
                 self.early_start.begin(run, now.mono);
-                self.outputs.push_back(Output::Call(Call::StartInstance));
+                self.outputs
+                    .push_back(Output::Call(AsyncOperation::StartInstance));
             }
         }
         let wait = next.map(|next| Duration::from_millis(next.0.saturating_sub(soon.0)));
@@ -554,14 +558,14 @@ impl Worker {
 
     /// Whether this node may schedule runs: it owns the partition, is not stopping, and has no
     /// pending claim.
-    fn may_decide(&self, facts: &Facts) -> bool {
-        matches!(self.partition, Partition::Here)
+    fn may_decide(&self, facts: &WorkerContext) -> bool {
+        matches!(self.partition, PartitionOwnership::Owned)
             && !facts.is_stopping
             && !self.runs.values().any(|(_, phase)| phase.is_claim())
     }
 
     /// Whether a run's recorded holder is gone.
-    fn is_lost(&self, run: &Run, facts: &Facts) -> bool {
+    fn is_lost(&self, run: &Run, facts: &WorkerContext) -> bool {
         let Some((holder, _)) = run.held else {
             return false;
         };
@@ -578,7 +582,7 @@ impl Worker {
     }
 
     /// Claims the next run that must be claimed.
-    fn claim_next(&mut self, facts: &Facts) {
+    fn claim_next(&mut self, facts: &WorkerContext) {
         let mut runs = self.runs.values_mut();
         if let Some((run, phase @ Phase::Unclaimed)) = runs.find(|(_, phase)| phase.is_claim()) {
             let mut voters = facts.reachable();
@@ -586,7 +590,7 @@ impl Worker {
             let others = facts.known.iter().filter(|node| **node != self.me.node);
             *phase = Phase::Claimed(Ballot::new(others.count() + 1, voters));
             let id = run.id();
-            self.call(Call::Grant(id));
+            self.call(AsyncOperation::Grant(id));
         }
     }
 }
@@ -597,7 +601,7 @@ impl Phase {
     }
 }
 
-impl Facts {
+impl WorkerContext {
     /// Returns the live peers.
     fn reachable(&self) -> Vec<NodeId> {
         let members = self.members.iter().filter(|(_, start)| start.is_some());
@@ -605,11 +609,11 @@ impl Facts {
     }
 }
 
-/// Schedules a run's request for its due time, capped at [`EARLY`] from now in case the clock
+/// Schedules a run's request for its due time, capped at [`LEAD_TIME`] from now in case the clock
 /// changed.
 fn due(run: &Run, now: Now) -> Phase {
     let early = Duration::from_millis(run.due.0.saturating_sub(now.wall.0));
-    Phase::Due(now.mono.after(early.min(EARLY)))
+    Phase::Due(now.mono.after(early.min(LEAD_TIME)))
 }
 
 #[cfg(test)]

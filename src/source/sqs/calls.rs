@@ -11,13 +11,13 @@ use aws_sdk_sqs::types::{
 };
 use bytes::Bytes;
 
-use super::error::{Cause, SqsError};
-use super::inspect::{self, FoundQueue, Redrive};
+use super::error::{SqsError, SqsErrorKind};
+use super::inspect::{self, Redrive, ResolvedQueue};
 use crate::base::time::Wall;
 use crate::source::sqs::consumer::{Attribute, EntryResult, Message, ReceiveError};
 
 /// The parameters of a `ReceiveMessage` call.
-pub(super) struct Receive {
+pub(super) struct ReceiveParams {
     pub(super) max: usize,
     pub(super) wait: Duration,
     pub(super) visibility: Duration,
@@ -27,8 +27,8 @@ pub(super) struct Receive {
 
 pub(super) async fn receive(
     client: &Client,
-    queue: &FoundQueue,
-    receive: Receive,
+    queue: &ResolvedQueue,
+    receive: ReceiveParams,
 ) -> Result<Vec<Message>, (ReceiveError, SqsError)> {
     let call = client
         .receive_message()
@@ -51,9 +51,9 @@ pub(super) async fn receive(
                 SdkError::ServiceError(_) | SdkError::ConstructionFailure(_)
             );
             let reason = if is_refused {
-                ReceiveError::Refused
+                ReceiveError::Rejected
             } else {
-                ReceiveError::Unanswered
+                ReceiveError::NoResponse
             };
             let error = SqsError::of("ReceiveMessage", &queue.name, &error);
             Err((reason, error))
@@ -111,7 +111,7 @@ fn message(raw: aws_sdk_sqs::types::Message) -> Option<Message> {
 
 pub(super) async fn delete(
     client: &Client,
-    queue: &FoundQueue,
+    queue: &ResolvedQueue,
     receipts: &[Arc<str>],
 ) -> Result<Vec<EntryResult>, SqsError> {
     let entries = receipts.iter().enumerate().filter_map(|(index, receipt)| {
@@ -127,7 +127,7 @@ pub(super) async fn delete(
 
 pub(super) async fn change(
     client: &Client,
-    queue: &FoundQueue,
+    queue: &ResolvedQueue,
     changes: &[(Arc<str>, Duration)],
 ) -> Result<Vec<EntryResult>, SqsError> {
     let entries = changes
@@ -154,7 +154,7 @@ pub(super) async fn change(
 /// Sends a copy of the message to the dead-letter queue, with its attributes.
 pub(super) async fn send_to_dead_letter_queue(
     client: &Client,
-    queue: &FoundQueue,
+    queue: &ResolvedQueue,
     redrive: Option<&Redrive>,
     message: &Message,
 ) -> Result<Vec<EntryResult>, SqsError> {
@@ -230,8 +230,11 @@ fn seconds(time: Duration) -> i32 {
 }
 
 /// Whether the error is likely persistent and thus worth reporting.
-pub(super) fn is_lasting(error: &SqsError) -> bool {
-    !matches!(error.cause, Cause::Busy | Cause::Late | Cause::Strange)
+pub(super) fn is_persistent(error: &SqsError) -> bool {
+    !matches!(
+        error.cause,
+        SqsErrorKind::Busy | SqsErrorKind::Timeout | SqsErrorKind::InvalidResponse
+    )
 }
 
 #[cfg(test)]

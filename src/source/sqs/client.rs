@@ -35,24 +35,24 @@ const IDLE: usize = 64;
 
 /// Cache TTL for credentials without an expiry, so that updated files are picked up without a
 /// restart.
-const KEEP: Duration = Duration::from_secs(60);
+const CREDENTIALS_TTL: Duration = Duration::from_secs(60);
 
 #[expect(
     clippy::disallowed_methods,
     reason = "the SDK compares it with the same clock"
 )]
 fn renewal() -> SystemTime {
-    SystemTime::now() + KEEP
+    SystemTime::now() + CREDENTIALS_TTL
 }
 
 /// The standard credential chain, created again each time credentials are needed: an existing chain
 /// never reads its files again.
 #[derive(Debug)]
-struct Chain {
+struct CredentialChain {
     region: Option<Region>,
 }
 
-impl ProvideCredentials for Chain {
+impl ProvideCredentials for CredentialChain {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
@@ -102,7 +102,7 @@ impl Clients {
     pub async fn new(place: &Location) -> Self {
         let mut loader = aws_config::defaults(BehaviorVersion::latest())
             .http_client(http())
-            .credentials_provider(Chain {
+            .credentials_provider(CredentialChain {
                 region: place.region.clone().map(Region::new),
             })
             .retry_config(RetryConfig::disabled())

@@ -31,15 +31,15 @@ use std::time::Duration;
 
 pub use backoff::backoff;
 pub use message::{Attribute, Message};
-pub use queue::{FoundQueue, QueueAttributes, Redrive};
-pub use response::{Outcome, Report, read as read_answer};
+pub use queue::{QueueAttributes, Redrive, ResolvedQueue};
+pub use response::{BatchReport, Outcome, read as read_answer};
 
-use crate::base::mutants::{self, Bug};
+use crate::base::mutants::{self, Mutant};
 use crate::base::rng::Rng;
 use crate::base::time::Mono;
 use budget::QueueUsage;
 use outbox::Outbox;
-use polls::{Need, Polls};
+use polls::{ReceiveScheduler, ScalingHint};
 use waiting::WaitingMessages;
 
 /// Maximum entries per batch call (SQS limit).
@@ -55,7 +55,7 @@ const RELEASE_TRIES: u32 = 3;
 
 /// Receive count from which a message is delivered alone, to isolate poison messages. SQS tracks
 /// the count, so it holds across nodes and restarts.
-const ALONE_FROM: u32 = 3;
+const ISOLATION_THRESHOLD: u32 = 3;
 
 /// Settings of one consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub enum Effect {
         attempt: u64,
     },
     /// Hand these messages to the component, in this order. Report the result to
-    /// [`Consumer::handle_answered`].
+    /// [`Consumer::handle_delivery_outcome`].
     Deliver {
         delivery: u64,
         /// One message or a batch; of a FIFO queue, all of the same group.
@@ -127,9 +127,9 @@ pub enum Effect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReceiveError {
     /// The service rejected the call.
-    Refused,
+    Rejected,
     /// There was no response: the service may have delivered messages.
-    Unanswered,
+    NoResponse,
 }
 
 /// The result for one entry of a call.
@@ -177,7 +177,7 @@ enum State {
 }
 
 #[derive(Debug)]
-struct Held {
+struct HeldMessage {
     message: Arc<Message>,
     /// The latest receipt handle.
     receipt: Arc<str>,
@@ -194,11 +194,11 @@ struct Held {
 
 /// An in-flight SQS call and its message keys.
 #[derive(Debug)]
-enum Call {
+enum PendingCall {
     Delete(Vec<u64>),
     Extend(Vec<u64>, Mono, Duration),
     Release(Vec<u64>),
-    Bury(u64),
+    DeadLetter(u64),
 }
 
 /// The state machine; see the module documentation.
@@ -208,7 +208,7 @@ pub struct Consumer {
     limit: usize,
     paused: Option<Mono>,
     is_stopping: bool,
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, HeldMessage>,
     ids: BTreeMap<String, u64>,
     lines: WaitingMessages,
     deliveries: BTreeMap<u64, Vec<u64>>,
@@ -218,8 +218,8 @@ pub struct Consumer {
     extensions: BTreeSet<(Mono, u64)>,
     deletes: Outbox,
     releases: Outbox,
-    calls: BTreeMap<u64, Call>,
-    polls: Polls,
+    calls: BTreeMap<u64, PendingCall>,
+    polls: ReceiveScheduler,
     counters: Counters,
     effects: VecDeque<Effect>,
     next: u64,
@@ -235,7 +235,7 @@ impl Consumer {
             // wait.
             deletes: Outbox::new(if options.fifo { Duration::ZERO } else { LINGER }),
             releases: Outbox::new(LINGER),
-            polls: Polls::new(options.fifo, options.long_poll),
+            polls: ReceiveScheduler::new(options.fifo, options.long_poll),
             options,
             limit: 0,
             paused: None,
@@ -258,7 +258,7 @@ impl Consumer {
     pub fn set_limit(&mut self, now: Mono, limit: usize) {
         if limit != self.limit {
             self.limit = limit;
-            self.turn(now);
+            self.advance(now);
         }
     }
 
@@ -267,7 +267,7 @@ impl Consumer {
         let until = until.filter(|until| now < *until);
         if until != self.paused {
             self.paused = until;
-            self.turn(now);
+            self.advance(now);
         }
     }
 
@@ -289,18 +289,18 @@ impl Consumer {
                 self.counters.received += messages.len() as u64;
                 self.counters.empty_receives += u64::from(messages.is_empty());
                 self.polls
-                    .answered(now, call, messages.len(), free, self.limit);
+                    .handle_response(now, call, messages.len(), free, self.limit);
                 for message in messages {
                     self.add(now, message);
                 }
             }
             Err(error) => self.polls.failed(now, call, error, &mut self.rng),
         }
-        self.turn(now);
+        self.advance(now);
     }
 
     /// The result of [`Effect::Deliver`].
-    pub fn handle_answered(&mut self, now: Mono, delivery: u64, outcome: &Outcome) {
+    pub fn handle_delivery_outcome(&mut self, now: Mono, delivery: u64, outcome: &Outcome) {
         let Some(keys) = self.deliveries.remove(&delivery) else {
             return;
         };
@@ -324,7 +324,7 @@ impl Consumer {
                 me.counters.failed += 1;
                 me.counters.exhausted +=
                     u64::from(me.options.max_receives.is_some_and(|max| receives >= max));
-                if mutants::is(Bug::DeletedAfterFailure) {
+                if mutants::is(Mutant::DeletedAfterFailure) {
                     return State::Handled;
                 }
                 State::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
@@ -333,8 +333,8 @@ impl Consumer {
                 // In a FIFO group, whatever follows a failed message counts as not handled.
                 Outcome::Done(report) if stop || !report.is_good(id) => failed(self),
                 Outcome::Done(_) => State::Handled,
-                Outcome::Refused if may_bury => State::DeadLetter,
-                Outcome::Refused | Outcome::Failed | Outcome::TimedOut => failed(self),
+                Outcome::Rejected if may_bury => State::DeadLetter,
+                Outcome::Rejected | Outcome::Failed | Outcome::TimedOut => failed(self),
                 Outcome::Busy(Some(after)) => State::Releasing(*after),
                 Outcome::Busy(None) => failed(self),
                 Outcome::Unserved => State::Waiting,
@@ -349,7 +349,7 @@ impl Consumer {
         for key in unserved.into_iter().rev() {
             self.requeue(key);
         }
-        self.turn(now);
+        self.advance(now);
     }
 
     /// The results for the entries of a call, in their order. Missing ones count as
@@ -358,36 +358,36 @@ impl Consumer {
         let result = |index: usize| results.get(index).copied().unwrap_or(EntryResult::Failed);
         match self.calls.remove(&call) {
             None => return,
-            Some(Call::Delete(keys)) => {
+            Some(PendingCall::Delete(keys)) => {
                 for (index, key) in keys.into_iter().enumerate() {
                     self.deleted(now, key, result(index));
                 }
             }
-            Some(Call::Extend(keys, at, length)) => {
+            Some(PendingCall::Extend(keys, at, length)) => {
                 for (index, key) in keys.into_iter().enumerate() {
                     self.extended(now, key, result(index), at, length);
                 }
             }
-            Some(Call::Release(keys)) => {
+            Some(PendingCall::Release(keys)) => {
                 for (index, key) in keys.into_iter().enumerate() {
                     self.released(now, key, result(index));
                 }
             }
-            Some(Call::Bury(key)) => self.buried(now, key, result(0)),
+            Some(PendingCall::DeadLetter(key)) => self.handle_dead_lettered(now, key, result(0)),
         }
-        self.turn(now);
+        self.advance(now);
     }
 
     /// Handles expiry of the [`Consumer::poll_timeout`] deadline.
     pub fn handle_tick(&mut self, now: Mono) {
-        self.turn(now);
+        self.advance(now);
     }
 
     /// Begins to stop: receives nothing more, finishes what is in progress, and releases what
     /// cannot start at once.
     pub fn handle_stop(&mut self, now: Mono) {
         self.is_stopping = true;
-        self.turn(now);
+        self.advance(now);
     }
 
     /// Cancels all deliveries and releases their messages. Call it only after
@@ -408,7 +408,7 @@ impl Consumer {
                 }
             }
         }
-        self.turn(now);
+        self.advance(now);
     }
 
     /// The next action for the caller.
@@ -454,7 +454,7 @@ impl Consumer {
     fn used(&self) -> QueueUsage {
         QueueUsage {
             held: self.active(),
-            asked: self.polls.asked(),
+            asked: self.polls.requested(),
             is_busy: self.polls.was_full,
             is_closed: self.is_closed(),
             last: self.polls.last,
@@ -475,7 +475,7 @@ impl Consumer {
     }
 
     /// Whether another poller of this queue would help.
-    fn need(&self, now: Mono) -> Need {
+    fn need(&self, now: Mono) -> ScalingHint {
         self.polls.need(now)
     }
 
@@ -491,10 +491,10 @@ impl Consumer {
     /// How many more messages may be received.
     fn free(&self) -> usize {
         self.limit
-            .saturating_sub(self.active() + self.polls.asked())
+            .saturating_sub(self.active() + self.polls.requested())
     }
 
-    fn turn(&mut self, now: Mono) {
+    fn advance(&mut self, now: Mono) {
         self.paused = self.paused.filter(|until| now < *until);
         self.expire(now);
         self.deliver(now);
@@ -537,7 +537,7 @@ impl Consumer {
         self.ids.insert(message.id.clone(), key);
         self.lines.push(key, message.group.as_ref());
         let receipt = Arc::clone(&message.receipt);
-        let held = Held {
+        let held = HeldMessage {
             message,
             receipt,
             state: State::Waiting,
@@ -561,9 +561,9 @@ impl Consumer {
             let (held, alone) = (&self.held, self.options.batch > 1);
             let is_alone = |key: u64| {
                 alone
-                    && held
-                        .get(&key)
-                        .is_some_and(|held: &Held| held.message.receives >= ALONE_FROM)
+                    && held.get(&key).is_some_and(|held: &HeldMessage| {
+                        held.message.receives >= ISOLATION_THRESHOLD
+                    })
             };
             let keys = self
                 .lines
@@ -582,12 +582,12 @@ impl Consumer {
             self.running += keys.len();
             self.counters.delivered += keys.len() as u64;
             self.deliveries.insert(delivery, keys);
-            if mutants::is(Bug::DeletedEarly) {
+            if mutants::is(Mutant::DeletedEarly) {
                 let receipts = messages
                     .iter()
                     .map(|message| Arc::clone(&message.receipt))
                     .collect();
-                let call = self.call(Call::Delete(Vec::new()));
+                let call = self.call(PendingCall::Delete(Vec::new()));
                 self.effects.push_back(Effect::Delete { call, receipts });
             }
             self.effects
@@ -635,7 +635,7 @@ impl Consumer {
             State::DeadLetter => {
                 let message = Arc::clone(&held.message);
                 let call = self.number();
-                self.calls.insert(call, Call::Bury(key));
+                self.calls.insert(call, PendingCall::DeadLetter(key));
                 self.counters.calls += 1;
                 self.effects
                     .push_back(Effect::SendToDeadLetterQueue { call, message });
@@ -718,7 +718,7 @@ impl Consumer {
         self.forget(key);
     }
 
-    fn buried(&mut self, now: Mono, key: u64, result: EntryResult) {
+    fn handle_dead_lettered(&mut self, now: Mono, key: u64, result: EntryResult) {
         let receives = match self.held.get(&key) {
             Some(held) if held.state == State::DeadLetter => held.message.receives,
             _ => return,
@@ -749,7 +749,7 @@ impl Consumer {
             && self
                 .calls
                 .values()
-                .any(|call| matches!(call, Call::Release(_)))
+                .any(|call| matches!(call, PendingCall::Release(_)))
     }
 
     fn flush(&mut self, now: Mono) {
@@ -761,7 +761,7 @@ impl Consumer {
                 .map(|h| h.receipt.clone())
                 .collect();
             if !receipts.is_empty() {
-                let call = self.call(Call::Delete(keys));
+                let call = self.call(PendingCall::Delete(keys));
                 self.effects.push_back(Effect::Delete { call, receipts });
             }
         }
@@ -782,7 +782,7 @@ impl Consumer {
                 })
                 .collect();
             if !changes.is_empty() {
-                let call = self.call(Call::Release(keys));
+                let call = self.call(PendingCall::Release(keys));
                 self.effects.push_back(Effect::Change { call, changes });
             }
         }
@@ -793,7 +793,7 @@ impl Consumer {
         keys
     }
 
-    fn call(&mut self, call: Call) -> u64 {
+    fn call(&mut self, call: PendingCall) -> u64 {
         let number = self.number();
         self.calls.insert(number, call);
         self.counters.calls += 1;

@@ -7,7 +7,7 @@ use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 
 /// The kind of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub enum SqsErrorKind {
     /// The node has no credentials, or they could not be loaded.
     NoCredentials,
     /// The service rejects the node's credentials: they are wrong or expired.
@@ -20,22 +20,22 @@ pub enum Cause {
     NoQueue,
     Unreachable,
     /// No response within the deadline.
-    Late,
+    Timeout,
     /// Throttled, or a server-side error.
     Busy,
     /// Not a valid SQS response; it comes from a proxy or an incomplete implementation.
-    Strange,
+    InvalidResponse,
     /// The service does not support this action; some implementations other than AWS's lack a few.
-    Unknown,
+    Unsupported,
     /// The service rejects the call for another reason.
     Refused,
 }
 
-/// A failed SQS call. After [`Cause::Late`], it is unknown whether the call took effect.
+/// A failed SQS call. After [`SqsErrorKind::Timeout`], it is unknown whether the call took effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {reason}")]
 pub struct SqsError {
-    pub cause: Cause,
+    pub cause: SqsErrorKind,
     /// The IAM action name, such as `ReceiveMessage`.
     pub action: &'static str,
     /// The name of the queue.
@@ -48,7 +48,7 @@ impl SqsError {
     pub fn late(action: &'static str, what: &str) -> Self {
         let reason = format!("the queue service did not answer {action} in time");
         Self {
-            cause: Cause::Late,
+            cause: SqsErrorKind::Timeout,
             action,
             what: what.to_owned(),
             reason,
@@ -68,7 +68,7 @@ impl SqsError {
                 let said = service.err().message().unwrap_or("no further details");
                 match code {
                     "" => (
-                        Cause::Strange,
+                        SqsErrorKind::InvalidResponse,
                         format!("{action} failed, and the queue service gave no reason"),
                     ),
                     _ => (
@@ -81,19 +81,19 @@ impl SqsError {
                 return Self::late(action, what);
             }
             SdkError::ResponseError(_) => (
-                Cause::Strange,
+                SqsErrorKind::InvalidResponse,
                 format!("the answer to {action} is not from SQS: {chain}"),
             ),
             _ if chain.contains("redential") || chain.contains("dentity") => (
-                Cause::NoCredentials,
+                SqsErrorKind::NoCredentials,
                 "this node has no AWS credentials".to_owned(),
             ),
             _ if chain.contains("egion") => (
-                Cause::NoRegion,
+                SqsErrorKind::NoRegion,
                 "the AWS region of the queue is unknown".to_owned(),
             ),
             SdkError::ConstructionFailure(_) | SdkError::DispatchFailure(_) | _ => (
-                Cause::Unreachable,
+                SqsErrorKind::Unreachable,
                 format!("the queue service cannot be reached: {chain}"),
             ),
         };
@@ -114,36 +114,42 @@ impl SqsError {
     pub fn hint(&self) -> String {
         let action = self.action;
         match self.cause {
-            Cause::NoCredentials => "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE \
+            SqsErrorKind::NoCredentials => {
+                "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE \
                                      or a role in the environment of its maelstromd, or use \
                                      another node with --node"
-                .to_owned(),
-            Cause::BadCredentials => {
+                    .to_owned()
+            }
+            SqsErrorKind::BadCredentials => {
                 "renew the credentials in the environment of its maelstromd, or use another node \
                  with --node"
                     .to_owned()
             }
-            Cause::Denied => {
+            SqsErrorKind::Denied => {
                 format!("allow sqs:{action} on this queue to the user or role of the node")
             }
-            Cause::NoRegion => {
+            SqsErrorKind::NoRegion => {
                 "set --region on the event source, or AWS_REGION in the environment of \
                  maelstromd"
                     .to_owned()
             }
-            Cause::NoQueue => "create it, or check the name, region and endpoint of the queue in \
+            SqsErrorKind::NoQueue => {
+                "create it, or check the name, region and endpoint of the queue in \
                                the event source"
-                .to_owned(),
-            Cause::Unreachable => {
+                    .to_owned()
+            }
+            SqsErrorKind::Unreachable => {
                 "check the endpoint and region of the event source, and the network of this \
                  node"
                     .to_owned()
             }
-            Cause::Late | Cause::Busy => "try again in a moment".to_owned(),
-            Cause::Strange => "try again in a moment; if this does not help, check that the \
+            SqsErrorKind::Timeout | SqsErrorKind::Busy => "try again in a moment".to_owned(),
+            SqsErrorKind::InvalidResponse => {
+                "try again in a moment; if this does not help, check that the \
                                endpoint is SQS"
-                .to_owned(),
-            Cause::Unknown | Cause::Refused => {
+                    .to_owned()
+            }
+            SqsErrorKind::Unsupported | SqsErrorKind::Refused => {
                 format!("see the documentation of {action} for the reasons")
             }
         }
@@ -151,11 +157,11 @@ impl SqsError {
 }
 
 /// Covers the error codes of both SQS protocols, and those of the signature check in front of them.
-fn by_code(code: &str) -> Cause {
+fn by_code(code: &str) -> SqsErrorKind {
     let code = code.rsplit(['.', '#']).next().unwrap_or_default();
     match code {
-        "NonExistentQueue" | "QueueDoesNotExist" => Cause::NoQueue,
-        "AccessDenied" | "AccessDeniedException" | "NotAuthorized" => Cause::Denied,
+        "NonExistentQueue" | "QueueDoesNotExist" => SqsErrorKind::NoQueue,
+        "AccessDenied" | "AccessDeniedException" | "NotAuthorized" => SqsErrorKind::Denied,
         "ExpiredToken"
         | "ExpiredTokenException"
         | "IncompleteSignature"
@@ -165,7 +171,7 @@ fn by_code(code: &str) -> Cause {
         | "MissingAuthenticationToken"
         | "RequestExpired"
         | "SignatureDoesNotMatch"
-        | "UnrecognizedClientException" => Cause::BadCredentials,
+        | "UnrecognizedClientException" => SqsErrorKind::BadCredentials,
         "RequestThrottled"
         | "Throttling"
         | "ThrottlingException"
@@ -174,11 +180,11 @@ fn by_code(code: &str) -> Cause {
         | "OverLimit"
         | "ServiceUnavailable"
         | "InternalError"
-        | "InternalFailure" => Cause::Busy,
+        | "InternalFailure" => SqsErrorKind::Busy,
         "InvalidAction" | "UnknownOperationException" | "UnknownOperation" | "NotImplemented" => {
-            Cause::Unknown
+            SqsErrorKind::Unsupported
         }
-        _ => Cause::Refused,
+        _ => SqsErrorKind::Refused,
     }
 }
 

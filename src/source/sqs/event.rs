@@ -15,12 +15,12 @@ use crate::base::time::Wall;
 use crate::model::failure::{Failure, Phase};
 use crate::model::source::Sqs;
 use crate::proxy::EVENT;
-use crate::source::event_sender::{Answer, Event};
+use crate::source::event_sender::{Event, EventResponse};
 use crate::source::sqs::consumer::{Attribute, Message, Outcome, read_answer};
 
 /// How many bytes of a response are read: enough for ten failed messages and whatever else a
 /// handler returns.
-pub(super) const ANSWER_MAX: usize = 64 * 1024;
+pub(super) const RESPONSE_MAX: usize = 64 * 1024;
 
 /// The longest header value in bytes: servers reject more than 8 KiB for all headers.
 const HEADER_MAX: usize = 4096;
@@ -35,7 +35,7 @@ const NO_COMPONENT: Duration = Duration::from_secs(5);
 
 /// The queue of a message, for the Lambda format.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Origin {
+pub(super) struct SourceQueue {
     pub(super) queue: String,
     pub(super) arn: String,
 }
@@ -46,7 +46,7 @@ pub(super) fn event(
     source: &SourceName,
     component: &crate::base::id::ComponentName,
     settings: &Sqs,
-    origin: &Origin,
+    origin: &SourceQueue,
     messages: &[Arc<Message>],
     is_batch: bool,
 ) -> Event {
@@ -168,7 +168,7 @@ fn add_header(event_headers: &mut HeaderMap, name: &str, value: &str) {
 }
 
 /// A record in the Lambda format.
-fn record(message: &Message, origin: &Origin) -> Value {
+fn record(message: &Message, origin: &SourceQueue) -> Value {
     let attributes: Map<String, Value> = message
         .attributes
         .iter()
@@ -206,7 +206,7 @@ fn record(message: &Message, origin: &Origin) -> Value {
 
 /// The delivery outcome and the backoff requested by the component.
 pub(super) fn outcome(
-    result: &Result<Answer, Failure>,
+    result: &Result<EventResponse, Failure>,
     messages: &[Arc<Message>],
     is_batch: bool,
 ) -> (Outcome, Option<Duration>) {
@@ -258,7 +258,7 @@ fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
         Failure::Upstream { sent: true, .. } | Failure::NodeLost { .. } => (Outcome::Failed, None),
         // Do not retry deliveries stopped by an operator.
         Failure::BodyTooLarge { .. } | Failure::BrokenBody(_) | Failure::Ended(_) => {
-            (Outcome::Refused, None)
+            (Outcome::Rejected, None)
         }
         Failure::Deadline { .. }
         | Failure::Upstream { sent: false, .. }
@@ -320,7 +320,7 @@ mod tests {
     }
 
     fn made(batch: u8, body: &'static str) -> Event {
-        let origin = Origin {
+        let origin = SourceQueue {
             queue: "q".into(),
             arn: "arn:aws:sqs:eu-central-1:1:q".into(),
         };
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_its_body_and_says_the_rest_in_headers() {
+    fn single_message_maps_to_body_and_headers() {
         let event = made(1, "hello");
         assert_eq!(
             (event.method, event.path.as_str(), &event.body[..]),
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_the_form_that_lambda_gives_to_functions() {
+    fn batch_uses_lambda_event_format() {
         let event = made(10, "hello");
         assert_eq!(event.event_headers["maelstrom-batch-size"], "1");
         let body: Value = serde_json::from_slice(&event.body).expect("JSON");
@@ -431,7 +431,7 @@ mod tests {
         for (failure, expected) in [
             (Failure::Draining, Outcome::Unserved),
             (Failure::Stopped(component.clone()), Outcome::Unserved),
-            (Failure::Ended(component.clone()), Outcome::Refused),
+            (Failure::Ended(component.clone()), Outcome::Rejected),
             (upstream(false), Outcome::Unserved),
             (upstream(true), Outcome::Failed),
             (deadline(Phase::Start), Outcome::Unserved),
@@ -441,7 +441,7 @@ mod tests {
                     component: component.clone(),
                     limit: 1,
                 },
-                Outcome::Refused,
+                Outcome::Rejected,
             ),
         ] {
             assert_eq!(failed(&failure).0, expected, "{failure}");

@@ -15,18 +15,18 @@ use super::calls;
 use super::client::{Clients, Location};
 use super::error::SqsError;
 use crate::model::source::Sqs;
-pub use crate::source::sqs::consumer::{FoundQueue, QueueAttributes, Redrive};
+pub use crate::source::sqs::consumer::{QueueAttributes, Redrive, ResolvedQueue};
 
 /// Client cache capacity. Clusters use only a handful of regions.
 const LOCATIONS_MAX: usize = 16;
 
 /// Concurrent calls while many queues are inspected: SQS allows hundreds per second, and a page of
 /// queues takes about one second.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// The visibility timeout for inspected messages in seconds: how long they stay hidden if this node
 /// dies before it releases them.
-const HIDDEN: i32 = 30;
+const VISIBILITY_TIMEOUT_SECS: i32 = 30;
 
 /// Long-poll wait for inspection, in seconds. Short polling samples only some SQS servers and may
 /// miss messages.
@@ -37,7 +37,7 @@ const RECEIVE_MAX: usize = 10;
 
 /// Cache of SQS clients by location.
 #[derive(Debug, Default)]
-pub struct Queues {
+pub struct SqsClientCache {
     clients: Mutex<BTreeMap<Location, Clients>>,
 }
 
@@ -64,7 +64,7 @@ impl Redrive {
     }
 }
 
-impl Queues {
+impl SqsClientCache {
     /// The clients for a location.
     pub async fn clients(&self, location: &Location) -> Clients {
         let known = |kept: &BTreeMap<Location, Clients>| kept.get(location).cloned();
@@ -100,7 +100,7 @@ pub fn location(source: &Sqs) -> Location {
 ///
 /// # Errors
 /// The service did not respond, or has no queue of this name.
-pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<FoundQueue>, SqsError> {
+pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<ResolvedQueue>, SqsError> {
     if source.prefix {
         let list = client
             .list_queues()
@@ -108,7 +108,8 @@ pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<FoundQueue>, SqsE
             .send()
             .await;
         let list = list.map_err(|error| SqsError::of("ListQueues", &source.queue, &error))?;
-        let mut found: Vec<FoundQueue> = list.queue_urls().iter().map(|url| named(url)).collect();
+        let mut found: Vec<ResolvedQueue> =
+            list.queue_urls().iter().map(|url| named(url)).collect();
         found.sort_by(|a, b| a.name.cmp(&b.name));
         return Ok(found);
     }
@@ -126,7 +127,7 @@ pub async fn by_name(
     client: &Client,
     name: &str,
     account: Option<&str>,
-) -> Result<FoundQueue, SqsError> {
+) -> Result<ResolvedQueue, SqsError> {
     let call = client
         .get_queue_url()
         .queue_name(name)
@@ -135,14 +136,14 @@ pub async fn by_name(
         .send()
         .await
         .map_err(|error| SqsError::of("GetQueueUrl", name, &error))?;
-    Ok(FoundQueue {
+    Ok(ResolvedQueue {
         name: name.to_owned(),
         url: answer.queue_url.unwrap_or_default(),
     })
 }
 
-fn named(url: &str) -> FoundQueue {
-    FoundQueue {
+fn named(url: &str) -> ResolvedQueue {
+    ResolvedQueue {
         name: url.rsplit('/').next().unwrap_or_default().to_owned(),
         url: url.to_owned(),
     }
@@ -152,7 +153,7 @@ fn named(url: &str) -> FoundQueue {
 ///
 /// # Errors
 /// The service did not respond, or the queue is gone.
-pub async fn dead_letters(client: &Client, redrive: &Redrive) -> Result<FoundQueue, SqsError> {
+pub async fn dead_letters(client: &Client, redrive: &Redrive) -> Result<ResolvedQueue, SqsError> {
     // arn:aws:sqs:REGION:ACCOUNT:NAME
     let account = redrive
         .target
@@ -166,7 +167,10 @@ pub async fn dead_letters(client: &Client, redrive: &Redrive) -> Result<FoundQue
 ///
 /// # Errors
 /// The service did not respond, or denied it.
-pub async fn attributes(client: &Client, queue: &FoundQueue) -> Result<QueueAttributes, SqsError> {
+pub async fn attributes(
+    client: &Client,
+    queue: &ResolvedQueue,
+) -> Result<QueueAttributes, SqsError> {
     let call = client
         .get_queue_attributes()
         .queue_url(&queue.url)
@@ -199,8 +203,8 @@ pub async fn attributes(client: &Client, queue: &FoundQueue) -> Result<QueueAttr
 }
 
 /// Runs these calls, several at once; the results are in the same order.
-pub async fn look_at_all<T, F: Future<Output = T>>(queues: impl IntoIterator<Item = F>) -> Vec<T> {
-    stream::iter(queues).buffered(AT_ONCE).collect().await
+pub async fn run_buffered<T, F: Future<Output = T>>(queues: impl IntoIterator<Item = F>) -> Vec<T> {
+    stream::iter(queues).buffered(CONCURRENCY).collect().await
 }
 
 /// Returns up to `limit` messages of a queue in the order of their arrival, and releases them at
@@ -212,7 +216,7 @@ pub async fn look_at_all<T, F: Future<Output = T>>(queues: impl IntoIterator<Ite
 /// half a minute.
 pub async fn peek(
     client: &Client,
-    queue: &FoundQueue,
+    queue: &ResolvedQueue,
     limit: usize,
 ) -> Result<Vec<Message>, SqsError> {
     let mut messages: Vec<Message> = Vec::new();
@@ -221,7 +225,7 @@ pub async fn peek(
             client,
             queue,
             (limit - messages.len()).min(RECEIVE_MAX),
-            HIDDEN,
+            VISIBILITY_TIMEOUT_SECS,
         )
         .await?;
         if got.is_empty() {
@@ -236,7 +240,7 @@ pub async fn peek(
 /// Receives messages with all their attributes.
 pub(super) async fn receive(
     client: &Client,
-    queue: &FoundQueue,
+    queue: &ResolvedQueue,
     most: usize,
     hidden: i32,
 ) -> Result<Vec<Message>, SqsError> {
@@ -258,7 +262,7 @@ pub(super) async fn receive(
 /// Makes messages visible again, the last one first, so that groups keep their order.
 pub(super) async fn release(
     client: &Client,
-    queue: &FoundQueue,
+    queue: &ResolvedQueue,
     messages: &[Message],
 ) -> Result<(), SqsError> {
     for part in messages.rchunks(RECEIVE_MAX) {

@@ -12,8 +12,8 @@ use aws_sdk_sqs::types::{
 };
 use futures_util::FutureExt as _;
 
-use super::error::{Cause, SqsError};
-use super::inspect::{FoundQueue, attribute, receive, release};
+use super::error::{SqsError, SqsErrorKind};
+use super::inspect::{ResolvedQueue, attribute, receive, release};
 
 /// How long one call moves messages. The caller is told how many were moved, and calls again. It is
 /// a third of the limit for an API request, which leaves time for what comes before and for the
@@ -22,7 +22,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// The visibility timeout of received messages in seconds. Moving ten of them takes two calls each,
 /// of tens of milliseconds.
-const HIDDEN: i32 = 120;
+const VISIBILITY_TIMEOUT_SECS: i32 = 120;
 
 /// Maximum number of skipped messages from other source queues. They are held until the end to
 /// avoid receiving them repeatedly.
@@ -33,7 +33,11 @@ const SKIPPED_MAX: usize = 100;
 ///
 /// # Errors
 /// The service did not respond, or rejected the call.
-pub async fn start_move(client: &Client, dead: &FoundQueue, arn: &str) -> Result<bool, SqsError> {
+pub async fn start_move(
+    client: &Client,
+    dead: &ResolvedQueue,
+    arn: &str,
+) -> Result<bool, SqsError> {
     let started = client
         .start_message_move_task()
         .source_arn(arn)
@@ -41,7 +45,14 @@ pub async fn start_move(client: &Client, dead: &FoundQueue, arn: &str) -> Result
         .await;
     match started.map_err(|error| SqsError::of("StartMessageMoveTask", &dead.name, &error)) {
         Ok(_) => Ok(true),
-        Err(error) if matches!(error.cause, Cause::Unknown | Cause::Strange) => Ok(false),
+        Err(error)
+            if matches!(
+                error.cause,
+                SqsErrorKind::Unsupported | SqsErrorKind::InvalidResponse
+            ) =>
+        {
+            Ok(false)
+        }
         Err(error) => Err(error),
     }
 }
@@ -56,8 +67,8 @@ pub async fn start_move(client: &Client, dead: &FoundQueue, arn: &str) -> Result
 /// the one in progress may have been, too. Those that were received and not moved are released.
 pub async fn move_back(
     client: &Client,
-    dead: &FoundQueue,
-    home: &FoundQueue,
+    dead: &ResolvedQueue,
+    home: &ResolvedQueue,
     arn: &str,
     most: u64,
 ) -> Result<(u64, bool), (u64, SqsError)> {
@@ -71,7 +82,7 @@ pub async fn move_back(
             break Ok(true);
         }
         let wanted = usize::try_from(most - count).unwrap_or(usize::MAX).min(10);
-        let got = match receive(client, dead, wanted, HIDDEN).await {
+        let got = match receive(client, dead, wanted, VISIBILITY_TIMEOUT_SECS).await {
             Ok(got) if got.is_empty() => break Ok(false),
             Ok(got) => got,
             Err(error) => break Err(error),
@@ -103,8 +114,8 @@ pub async fn move_back(
 
 async fn move_one(
     client: &Client,
-    dead: &FoundQueue,
-    home: &FoundQueue,
+    dead: &ResolvedQueue,
+    home: &ResolvedQueue,
     message: &Message,
 ) -> Result<(), SqsError> {
     let mut send = client
@@ -151,7 +162,7 @@ async fn move_one(
 ///
 /// # Errors
 /// The service did not respond, or rejected the call: SQS allows one purge per minute.
-pub async fn purge(client: &Client, queue: &FoundQueue) -> Result<(), SqsError> {
+pub async fn purge(client: &Client, queue: &ResolvedQueue) -> Result<(), SqsError> {
     let purged = client.purge_queue().queue_url(&queue.url).send().await;
     purged
         .map(|_| ())

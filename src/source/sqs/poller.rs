@@ -9,10 +9,10 @@ use futures_util::FutureExt as _;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::calls::{self, Receive, is_lasting};
+use super::calls::{self, ReceiveParams, is_persistent};
 use super::client::Clients;
-use super::error::{Cause, SqsError};
-use super::event::{self, Origin};
+use super::error::{SqsError, SqsErrorKind};
+use super::event::{self, SourceQueue};
 use super::inspect;
 use super::status::{QueueStatus, StatusWriter};
 use super::worker::SqsSource;
@@ -21,7 +21,7 @@ use crate::base::rng::Rng;
 use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
-use crate::source::sqs::consumer::poller::{Listing, Output, Poller, Queue};
+use crate::source::sqs::consumer::poller::{Output, Poller, Queue, QueueListing};
 use crate::source::sqs::consumer::{
     Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError,
 };
@@ -35,18 +35,18 @@ const RENEW_PAUSE: Duration = Duration::from_secs(20);
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of a background task.
-enum Done {
+enum TaskResult {
     Received(String, u64, Result<Vec<Message>, (ReceiveError, SqsError)>),
     Called(String, u64, Result<Vec<EntryResult>, SqsError>),
-    Answered(String, u64, Outcome, Option<Duration>),
+    Delivered(String, u64, Outcome, Option<Duration>),
     /// The listed queues, and the errors for those whose attributes could not be read.
-    Listed(Result<(Listing, BTreeMap<String, SqsError>), SqsError>),
-    Looked(String, Result<QueueAttributes, SqsError>),
+    Listed(Result<(QueueListing, BTreeMap<String, SqsError>), SqsError>),
+    Attributes(String, Result<QueueAttributes, SqsError>),
     /// Clients with new credentials.
     Renewed(Clients),
 }
 
-struct Task {
+struct PollerTask {
     me: Arc<SqsSource>,
     partition: Partition,
     name: SourceName,
@@ -54,7 +54,7 @@ struct Task {
     poller: Poller,
     clients: Clients,
     is_renewing: bool,
-    work: JoinSet<Done>,
+    work: JoinSet<TaskResult>,
     deliveries: BTreeMap<(String, u64), AbortHandle>,
     /// The prefix of attempt ids, unique to this poller.
     prefix: String,
@@ -79,7 +79,7 @@ pub(super) async fn run(me: Arc<SqsSource>, partition: Partition, stopping: Canc
     let clients = me.queues.clients(&inspect::location(settings)).await;
     let (now, partitions) = (me.event_sender.now(), *partition.partitions.borrow());
     let mut rng = Rng::from_seed(me.event_sender.random());
-    let mut task = Task {
+    let mut task = PollerTask {
         prefix: format!("{:016x}", rng.next_u64()),
         name: source.name.clone(),
         component: source.component.clone(),
@@ -101,7 +101,7 @@ pub(super) async fn run(me: Arc<SqsSource>, partition: Partition, stopping: Canc
     task.run().await;
 }
 
-impl Task {
+impl PollerTask {
     async fn run(&mut self) {
         let stop = self.me.stop.clone();
         let grace = self.me.grace;
@@ -113,7 +113,7 @@ impl Task {
         loop {
             let now = self.me.event_sender.now();
             while let Some(output) = self.poller.poll_output(now) {
-                self.carry_out(output);
+                self.handle_output(output);
             }
             if self.poller.is_done() {
                 return;
@@ -185,14 +185,14 @@ impl Task {
         self.component = source.component.clone();
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn handle_output(&mut self, output: Output) {
         match output {
             Output::List => self.list(),
             Output::ReadAttributes(found) => {
                 let clients = self.clients.clone();
                 self.work.spawn(async move {
                     let attributes = inspect::attributes(&clients.calls, &found).await;
-                    Done::Looked(found.name, attributes)
+                    TaskResult::Attributes(found.name, attributes)
                 });
             }
             Output::Effect(queue, effect) => self.execute(queue, effect),
@@ -225,14 +225,14 @@ impl Task {
                 );
             }
             let (mut new, mut errors) = (Vec::new(), BTreeMap::new());
-            for (attributes, queue) in inspect::look_at_all(looks).await {
+            for (attributes, queue) in inspect::run_buffered(looks).await {
                 let attributes =
                     attributes.map_err(|error| errors.insert(queue.name.clone(), error));
                 new.push((queue, attributes.ok()));
             }
-            let is_incomplete = !errors.values().all(is_lasting);
+            let is_incomplete = !errors.values().all(is_persistent);
             Ok((
-                Listing {
+                QueueListing {
                     found,
                     new,
                     is_incomplete,
@@ -240,7 +240,7 @@ impl Task {
                 errors,
             ))
         };
-        self.work.spawn(list.map(Done::Listed));
+        self.work.spawn(list.map(TaskResult::Listed));
     }
 
     fn execute(&mut self, name: String, effect: Effect) {
@@ -260,7 +260,7 @@ impl Task {
                     .ends_with(".fifo")
                     .then(|| format!("{}-{attempt}", self.prefix));
                 let visibility = self.poller.settings().visibility;
-                let receive = Receive {
+                let receive = ReceiveParams {
                     max,
                     wait,
                     visibility,
@@ -268,19 +268,19 @@ impl Task {
                 };
                 self.work.spawn(async move {
                     let result = calls::receive(&clients.polls, &found, receive).await;
-                    Done::Received(name, call, result)
+                    TaskResult::Received(name, call, result)
                 });
             }
             Effect::Delete { call, receipts } => {
                 self.work.spawn(async move {
                     let result = calls::delete(&clients.calls, &found, &receipts).await;
-                    Done::Called(name, call, result)
+                    TaskResult::Called(name, call, result)
                 });
             }
             Effect::Change { call, changes } => {
                 self.work.spawn(async move {
                     let result = calls::change(&clients.calls, &found, &changes).await;
-                    Done::Called(name, call, result)
+                    TaskResult::Called(name, call, result)
                 });
             }
             Effect::SendToDeadLetterQueue { call, message } => {
@@ -288,12 +288,12 @@ impl Task {
                 self.work.spawn(async move {
                     let (client, redrive) = (&clients.calls, redrive.as_ref());
                     let sent = calls::send_to_dead_letter_queue(client, &found, redrive, &message);
-                    Done::Called(name, call, sent.await)
+                    TaskResult::Called(name, call, sent.await)
                 });
             }
             Effect::Deliver { delivery, messages } => {
                 let arn = attributes.map(|one| one.arn.clone()).unwrap_or_default();
-                self.deliver(Origin { queue: name, arn }, delivery, messages);
+                self.deliver(SourceQueue { queue: name, arn }, delivery, messages);
             }
             Effect::Cancel(delivery) => {
                 if let Some(handle) = self.deliveries.remove(&(name, delivery)) {
@@ -308,7 +308,7 @@ impl Task {
         }
     }
 
-    fn deliver(&mut self, origin: Origin, delivery: u64, messages: Vec<Arc<Message>>) {
+    fn deliver(&mut self, origin: SourceQueue, delivery: u64, messages: Vec<Arc<Message>>) {
         let (event_sender, settings) = (self.me.event_sender.clone(), self.poller.settings());
         let component = event_sender.component(&self.component);
         let is_function = component.is_some_and(|component| component.kind == Kind::Function);
@@ -319,24 +319,24 @@ impl Task {
         let is_new = messages.iter().all(|message| message.receives <= 1);
         let handle = self.work.spawn(async move {
             let result = if is_new {
-                event_sender.send(event, event::ANSWER_MAX).await
+                event_sender.send(event, event::RESPONSE_MAX).await
             } else {
                                 // A job from an earlier receive may still be running after a daemon
                                 // upgrade.
-event_sender.send_again(event, event::ANSWER_MAX).await
+event_sender.send_again(event, event::RESPONSE_MAX).await
             };
             let (outcome, pause) = event::outcome(&result, &messages, is_batch);
             if let Err(failure) = &result {
                 tracing::debug!(queue = origin.queue, %failure, "the component did not handle messages");
             }
-            Done::Answered(origin.queue, delivery, outcome, pause)
+            TaskResult::Delivered(origin.queue, delivery, outcome, pause)
         });
         self.deliveries.insert(key, handle);
     }
 
     /// Returns false if one of our own tasks failed. The poller then ends, and its messages become
     /// visible again by themselves.
-    fn handle_done(&mut self, done: Result<Done, JoinError>) -> bool {
+    fn handle_done(&mut self, done: Result<TaskResult, JoinError>) -> bool {
         let done = match done {
             Ok(done) => done,
             // A delivery that was cancelled.
@@ -349,44 +349,49 @@ event_sender.send_again(event, event::ANSWER_MAX).await
         let now = self.me.event_sender.now();
         self.status_changed = true;
         match done {
-            Done::Received(name, call, Ok(messages)) => {
-                if self.problems.remove(&name).as_ref().is_some_and(is_lasting) {
+            TaskResult::Received(name, call, Ok(messages)) => {
+                if self
+                    .problems
+                    .remove(&name)
+                    .as_ref()
+                    .is_some_and(is_persistent)
+                {
                     let text = format!("reading queue {name} again");
                     self.partition.reporter.recovered(&text);
                 }
                 self.poller.handle_received(now, &name, call, Ok(messages));
             }
-            Done::Received(name, call, Err((reason, error))) => {
+            TaskResult::Received(name, call, Err((reason, error))) => {
                 self.poller.handle_received(now, &name, call, Err(reason));
                 self.record_error(name, error);
             }
-            Done::Called(name, call, result) => {
+            TaskResult::Called(name, call, result) => {
                 let results = result.as_deref().unwrap_or_default();
                 self.poller.handle_called(now, &name, call, results);
                 if let Err(error) = result {
                     self.record_error(name, error);
                 }
             }
-            Done::Answered(name, delivery, outcome, pause) => {
+            TaskResult::Delivered(name, delivery, outcome, pause) => {
                 self.poller
-                    .handle_answered(now, &name, delivery, &outcome, pause);
+                    .handle_delivery_outcome(now, &name, delivery, &outcome, pause);
                 self.deliveries.remove(&(name, delivery));
             }
-            Done::Listed(Ok((listing, errors))) => {
+            TaskResult::Listed(Ok((listing, errors))) => {
                 if self.poller.handle_listed(now, listing) {
                     self.problems.extend(errors);
-                    if self.problem.take().as_ref().is_some_and(is_lasting) {
+                    if self.problem.take().as_ref().is_some_and(is_persistent) {
                         self.partition
                             .reporter
                             .recovered("its queues were found again");
                     }
                 } else {
-                    self.problem = errors.into_values().find(|error| !is_lasting(error));
+                    self.problem = errors.into_values().find(|error| !is_persistent(error));
                 }
             }
-            Done::Listed(Err(error)) => self.list_failed(now, error),
-            Done::Renewed(clients) => (self.clients, self.is_renewing) = (clients, false),
-            Done::Looked(name, Ok(attributes)) => {
+            TaskResult::Listed(Err(error)) => self.list_failed(now, error),
+            TaskResult::Renewed(clients) => (self.clients, self.is_renewing) = (clients, false),
+            TaskResult::Attributes(name, Ok(attributes)) => {
                 if attributes.is_at_limit() {
                     tracing::warn!(
                         source = %self.name, queue = name, in_flight = attributes.in_flight,
@@ -396,7 +401,7 @@ event_sender.send_again(event, event::ANSWER_MAX).await
                 }
                 self.poller.handle_attributes(&name, attributes);
             }
-            Done::Looked(_, Err(_)) => {}
+            TaskResult::Attributes(_, Err(_)) => {}
         }
         true
     }
@@ -419,7 +424,7 @@ event_sender.send_again(event, event::ANSWER_MAX).await
 
     /// Stores the last error of a queue and reports it once.
     fn record_error(&mut self, name: String, error: SqsError) {
-        if self.problems.get(&name) != Some(&error) && is_lasting(&error) {
+        if self.problems.get(&name) != Some(&error) && is_persistent(&error) {
             tracing::warn!(source = %self.name, %error, hint = error.hint(), "cannot use a queue");
             self.partition.reporter.failed(&error.with_hint());
         }
@@ -429,14 +434,16 @@ event_sender.send_again(event, event::ANSWER_MAX).await
 
     /// Loads the credentials again after `pause`, if they are the cause of the error.
     fn renew_credentials(&mut self, error: &SqsError, pause: Duration) {
-        if error.cause == Cause::BadCredentials && !std::mem::replace(&mut self.is_renewing, true) {
+        if error.cause == SqsErrorKind::BadCredentials
+            && !std::mem::replace(&mut self.is_renewing, true)
+        {
             let (me, place) = (
                 Arc::clone(&self.me),
                 inspect::location(self.poller.settings()),
             );
             self.work.spawn(async move {
                 tokio::time::sleep(pause).await;
-                Done::Renewed(me.queues.renew(&place).await)
+                TaskResult::Renewed(me.queues.renew(&place).await)
             });
         }
     }

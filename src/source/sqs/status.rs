@@ -64,7 +64,7 @@ impl QueueStatuses {
     }
 
     /// Asks the pollers to refresh their backlog counts.
-    pub fn ask_for_backlogs(&self) {
+    pub fn request_backlog_refresh(&self) {
         self.watched.notify_waiters();
     }
 
@@ -105,7 +105,7 @@ pub(super) struct StatusWriter {
 }
 
 impl StatusWriter {
-    /// Waits for [`QueueStatuses::ask_for_backlogs`].
+    /// Waits for [`QueueStatuses::request_backlog_refresh`].
     pub(super) async fn is_watched(&self) {
         self.statuses.watched.notified().await;
     }

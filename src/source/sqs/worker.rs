@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::inspect::Queues;
+use super::inspect::SqsClientCache;
 use super::poller;
 use super::status::QueueStatuses;
 use crate::base::time::Wall;
@@ -19,18 +19,18 @@ use crate::source::worker::{Partition, SourceWorker};
 /// Maximum drain time before releasing a partition. Shorter than the forced takeover after 30 s
 /// (`placement::assignments::HANDOVER`). Slower deliveries continue alongside the next poller, to
 /// which their messages stay invisible.
-const HOLD: Duration = Duration::from_secs(25);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The time reserved at the end of a node's grace period to return messages whose requests take too
 /// long: a call and its retry.
-const GIVE_BACK: Duration = Duration::from_secs(3);
+const RELEASE_MARGIN: Duration = Duration::from_secs(3);
 
 /// Polls queues.
 #[derive(Debug)]
 pub struct SqsSource {
     pub(super) event_sender: EventSender,
     pub(super) wall: fn() -> Wall,
-    pub(super) queues: Arc<Queues>,
+    pub(super) queues: Arc<SqsClientCache>,
     pub(super) statuses: Arc<QueueStatuses>,
     pub(super) stop: CancellationToken,
     pub(super) grace: Duration,
@@ -52,7 +52,7 @@ impl SqsSource {
             queues: Arc::default(),
             statuses,
             stop,
-            grace: grace.saturating_sub(GIVE_BACK),
+            grace: grace.saturating_sub(RELEASE_MARGIN),
         }
     }
 }
@@ -74,7 +74,7 @@ impl SourceWorker for SqsSource {
                 crate::base::telemetry::spawn("queue poller", background.track_future(work));
             let released = async {
                 stopping.cancelled().await;
-                tokio::time::sleep(HOLD).await;
+                tokio::time::sleep(DRAIN_TIMEOUT).await;
             };
             tokio::select! {
                 ended = &mut work => {

@@ -12,33 +12,33 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-use crate::supervisor::body::{AnswerBody, Incomplete, collect};
+use crate::supervisor::body::{IncompleteBody, ResponseBody, collect};
 use crate::supervisor::clock::{self, Timestamp};
 use crate::supervisor::server;
 
-use super::header_names::{Head, Recorded};
+use super::header_names::{RawHead, RecordingStream};
 use super::instance::Instance;
-use super::invocation::{Answer, Invocation, Outcome};
-use super::{environment, http_answer, http_event, id};
+use super::invocation::{Invocation, InvocationResponse, Outcome};
+use super::{environment, http_event, http_response, id};
 
 pub(super) async fn connection(instance: Rc<Instance>, stream: TcpStream) {
-    let (stream, raw_head) = Recorded::new(stream);
-    let answer = |request| answer(&instance, request, &raw_head);
+    let (stream, raw_head) = RecordingStream::new(stream);
+    let answer = |request| handle_request(&instance, request, &raw_head);
     server::serve(stream, true, answer).await;
 }
 
-async fn answer(
+async fn handle_request(
     instance: &Instance,
     request: Request<Incoming>,
-    raw_head: &Head,
-) -> Result<Response<AnswerBody>, Incomplete> {
+    raw_head: &RawHead,
+) -> Result<Response<ResponseBody>, IncompleteBody> {
     let names = raw_head.names();
     let (head, body) = request.into_parts();
     let text = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
     let body = collect(body, instance.settings.max_body).await?;
     raw_head.expect_next();
     let Some(body) = body else {
-        return Ok(refusal(
+        return Ok(rejection(
             StatusCode::PAYLOAD_TOO_LARGE,
             "the event is too large\n",
         ));
@@ -70,11 +70,11 @@ async fn answer(
     });
     if !has_room {
         let text = "this function takes no more events now\n";
-        return Ok(refusal(StatusCode::SERVICE_UNAVAILABLE, text));
+        return Ok(rejection(StatusCode::SERVICE_UNAVAILABLE, text));
     }
-    let Answer { outcome, log } = answer.await.map_err(|_| Incomplete)?;
+    let InvocationResponse { outcome, log } = answer.await.map_err(|_| IncompleteBody)?;
     if is_http {
-        return Ok(http_answer::response(
+        return Ok(http_response::response(
             instance.settings.events,
             &id,
             outcome,
@@ -91,15 +91,15 @@ async fn answer(
 
 /// Builds the response to a non-HTTP event from the raw result. Errors map to 500 so that the
 /// source retries.
-fn plain_response(outcome: Outcome) -> Response<AnswerBody> {
+fn plain_response(outcome: Outcome) -> Response<ResponseBody> {
     let json = HeaderValue::from_static("application/json");
     let (status, kind, body) = match outcome {
-        Outcome::Result(result) => (StatusCode::OK, json, AnswerBody::Whole(result)),
+        Outcome::Result(result) => (StatusCode::OK, json, ResponseBody::Whole(result)),
         Outcome::Stream {
             content_type, body, ..
         } => (StatusCode::OK, content_type, body),
         Outcome::Error(error) => {
-            let body = AnswerBody::Whole(error.json);
+            let body = ResponseBody::Whole(error.json);
             (StatusCode::INTERNAL_SERVER_ERROR, json, body)
         }
     };
@@ -115,8 +115,8 @@ fn plain_response(outcome: Outcome) -> Response<AnswerBody> {
     response
 }
 
-fn refusal(status: StatusCode, text: &'static str) -> Response<AnswerBody> {
-    let mut response = Response::new(AnswerBody::Whole(Bytes::from_static(text.as_bytes())));
+fn rejection(status: StatusCode, text: &'static str) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Whole(Bytes::from_static(text.as_bytes())));
     *response.status_mut() = status;
     response
 }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scheduled_event_has_the_planned_time() {
+    fn scheduled_event_has_scheduled_time() {
         let mut headers = HeaderMap::new();
         let planned = HeaderValue::from_static("2030-01-01T00:00:00.000Z");
         headers.insert("maelstrom-planned-at", planned);

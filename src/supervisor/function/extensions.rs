@@ -19,7 +19,7 @@ use super::instance::Instance;
 use super::log_lines::ProcessLog;
 use super::runtime_process::{self, Variables};
 use super::state::{Failure, State};
-use super::telemetry::Source;
+use super::telemetry::LogSource;
 
 #[derive(Debug)]
 pub(super) struct Extension {
@@ -153,7 +153,7 @@ pub(super) async fn start(
             .to_string_lossy()
             .into_owned();
         instance.update(|state| state.external.insert(name.clone(), process.group));
-        tokio::task::spawn_local(attend(Rc::clone(instance), name, process));
+        tokio::task::spawn_local(monitor(Rc::clone(instance), name, process));
     }
     let all_registered = |state: &mut State| {
         let is_registered = |name: &String| state.extensions.iter().any(|one| one.name == *name);
@@ -164,8 +164,12 @@ pub(super) async fn start(
 }
 
 /// Monitors an extension process. An unexpected exit fails the instance.
-async fn attend(instance: Rc<Instance>, name: String, process: Process) {
-    let log = ProcessLog::new(process.outputs, Source::Extension, Rc::clone(&instance.log));
+async fn monitor(instance: Rc<Instance>, name: String, process: Process) {
+    let log = ProcessLog::new(
+        process.outputs,
+        LogSource::Extension,
+        Rc::clone(&instance.log),
+    );
     let code = tokio::select! {
         code = process.ended => code.unwrap_or_default(),
         () = log.copy() => 0,

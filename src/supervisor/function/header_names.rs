@@ -18,9 +18,9 @@ pub(super) type HeaderNames = BTreeMap<String, String>;
 ///
 /// The node does not pipeline, so each request starts at a read boundary.
 #[derive(Debug, Clone)]
-pub(super) struct Head(Rc<RefCell<Option<Vec<u8>>>>);
+pub(super) struct RawHead(Rc<RefCell<Option<Vec<u8>>>>);
 
-impl Head {
+impl RawHead {
     /// Returns the header names just read, and pauses recording until [`Self::expect_next`].
     pub(super) fn names(&self) -> HeaderNames {
         let head = self.0.take().unwrap_or_default();
@@ -40,14 +40,14 @@ impl Head {
 
 /// A stream that records raw request heads.
 #[derive(Debug)]
-pub(super) struct Recorded {
+pub(super) struct RecordingStream {
     stream: TcpStream,
-    head: Head,
+    head: RawHead,
 }
 
-impl Recorded {
-    pub(super) fn new(stream: TcpStream) -> (Self, Head) {
-        let head = Head(Rc::new(RefCell::new(Some(Vec::new()))));
+impl RecordingStream {
+    pub(super) fn new(stream: TcpStream) -> (Self, RawHead) {
+        let head = RawHead(Rc::new(RefCell::new(Some(Vec::new()))));
         let recorded = Self {
             stream,
             head: head.clone(),
@@ -56,7 +56,7 @@ impl Recorded {
     }
 }
 
-impl AsyncRead for Recorded {
+impl AsyncRead for RecordingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -71,7 +71,7 @@ impl AsyncRead for Recorded {
     }
 }
 
-impl AsyncWrite for Recorded {
+impl AsyncWrite for RecordingStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

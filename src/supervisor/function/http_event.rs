@@ -19,7 +19,7 @@ use super::header_names::HeaderNames;
 const ACCOUNT: &str = "000000000000";
 
 /// The parts of a request that the formats share.
-struct Sent<'a> {
+struct RequestInfo<'a> {
     head: &'a request::Parts,
     names: &'a HeaderNames,
     id: &'a str,
@@ -44,7 +44,7 @@ pub(super) fn event(
     let headers = &head.headers;
     let forwarded_host = first(headers, "x-forwarded-host").or_else(|| first(headers, "host"));
     let host = forwarded_host.unwrap_or_default();
-    let sent = Sent {
+    let sent = RequestInfo {
         head,
         names,
         id,
@@ -65,7 +65,7 @@ pub(super) fn event(
     event.to_string().into()
 }
 
-impl Sent<'_> {
+impl RequestInfo<'_> {
     fn function_url(&self) -> Json {
         let uri = &self.head.uri;
         let mut event = json!({
@@ -165,7 +165,7 @@ impl Sent<'_> {
         })
     }
 
-    fn headers_as_written(&self) -> Pairs {
+    fn headers_as_written(&self) -> KeyValuePairs {
         let headers = headers(self.head).into_iter();
         headers
             .map(|(name, value)| match name.strip_prefix("x-forwarded-") {
@@ -187,10 +187,10 @@ impl Sent<'_> {
     }
 }
 
-type Pairs = Vec<(String, String)>;
+type KeyValuePairs = Vec<(String, String)>;
 
 /// Returns the client's headers, excluding internal `maelstrom-*` ones.
-fn headers(head: &request::Parts) -> Pairs {
+fn headers(head: &request::Parts) -> KeyValuePairs {
     let clients = head
         .headers
         .iter()
@@ -203,7 +203,7 @@ fn headers(head: &request::Parts) -> Pairs {
         .collect()
 }
 
-fn query(query: Option<&str>, decode: impl Fn(&str) -> String) -> Pairs {
+fn query(query: Option<&str>, decode: impl Fn(&str) -> String) -> KeyValuePairs {
     let fields = query
         .unwrap_or_default()
         .split('&')
@@ -222,7 +222,7 @@ fn decode(text: &str) -> String {
 }
 
 /// Joins the values of each name with commas.
-fn joined(pairs: Pairs) -> Json {
+fn joined(pairs: KeyValuePairs) -> Json {
     let mut object = Map::new();
     for (name, value) in pairs {
         match object.get_mut(&name) {
@@ -237,7 +237,7 @@ fn joined(pairs: Pairs) -> Json {
 }
 
 /// The last value of each name; null if there is none.
-fn last(pairs: Pairs) -> Json {
+fn last(pairs: KeyValuePairs) -> Json {
     let object: Map<String, Json> = pairs
         .into_iter()
         .map(|(name, value)| (name, value.into()))
@@ -250,7 +250,7 @@ fn last(pairs: Pairs) -> Json {
 }
 
 /// All values of each name; null if there is none.
-fn listed(pairs: Pairs) -> Json {
+fn listed(pairs: KeyValuePairs) -> Json {
     let mut object = Map::new();
     for (name, value) in pairs {
         let list = object.entry(name).or_insert_with(|| json!([]));

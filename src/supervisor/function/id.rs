@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_tries_of_an_event_have_the_same_uuid() {
+    fn request_id_is_stable_across_retries() {
         let id = request_id("nightly-1783711146");
         assert!(is_uuid(&id), "{id}");
         assert_eq!(id, request_id("nightly-1783711146"));

@@ -19,9 +19,9 @@ use crate::supervisor::settings::FunctionSettings;
 use super::environment;
 use super::extensions::Extension;
 use super::id;
-use super::invocation::{Answer, FunctionError, Invocation, Outcome};
-use super::log_lines::{FunctionLog, Report};
-use super::state::{Failure, Running, Runtime, State};
+use super::invocation::{FunctionError, Invocation, InvocationResponse, Outcome};
+use super::log_lines::{FunctionLog, InvocationReport};
+use super::state::{Failure, RunningInvocation, Runtime, State};
 
 /// Maximum queued invocations, each up to several megabytes. The node respects the function's
 /// concurrency, but a few extra arrive during a restart.
@@ -47,7 +47,7 @@ pub(super) struct Event {
 }
 
 /// A completed invocation.
-struct Finished {
+struct FinishedInvocation {
     id: String,
     duration: Duration,
     /// Init duration, on the first invocation only.
@@ -98,8 +98,8 @@ impl Instance {
     /// Waits until the function and all extensions have started.
     pub(super) async fn ready(&self) {
         let is_ready = |state: &mut State| {
-            let has_asked = state.runtime.as_ref()?.has_asked;
-            (has_asked && state.extensions_have_started()).then_some(())
+            let has_polled = state.runtime.as_ref()?.has_polled;
+            (has_polled && state.extensions_have_started()).then_some(())
         };
         self.until(is_ready).await;
     }
@@ -139,14 +139,14 @@ impl Instance {
                 return None;
             }
             let runtime = state.runtime.as_mut()?;
-            if !runtime.has_asked {
-                runtime.has_asked = true;
+            if !runtime.has_polled {
+                runtime.has_polled = true;
                 state.init = Some(clock::now() - runtime.started);
             }
-            state.asking += 1;
+            state.pending_polls += 1;
             Some(state.generation)
         })?;
-        let _asking = Asking {
+        let _asking = PollGuard {
             instance: self,
             generation,
         };
@@ -214,7 +214,7 @@ impl Instance {
                     extension.invoke(&id, deadline, &self.arn, &trace);
                 }
             }
-            let running = Running {
+            let running = RunningInvocation {
                 answer: Some(answer),
                 wants_log,
                 is_http,
@@ -234,7 +234,7 @@ impl Instance {
 
     /// Takes the reply channel for streaming, along with whether the caller is an HTTP client. The
     /// invocation stays active until [`Self::finish`].
-    pub(super) fn stream(&self, id: &str) -> Option<(oneshot::Sender<Answer>, bool)> {
+    pub(super) fn stream(&self, id: &str) -> Option<(oneshot::Sender<InvocationResponse>, bool)> {
         let mut state = self.state.borrow_mut();
         let running = state.running.get_mut(id)?;
         Some((running.answer.take()?, running.is_http))
@@ -260,7 +260,7 @@ impl Instance {
         let Some((event, init)) = found else {
             return false;
         };
-        let finished = Finished {
+        let finished = FinishedInvocation {
             id: id.to_owned(),
             duration: clock::now() - event.started,
             init,
@@ -273,7 +273,7 @@ impl Instance {
             // The receiver may have been dropped.
             _ = event
                 .answer
-                .map(|answer| answer.send(Answer { outcome, log }));
+                .map(|answer| answer.send(InvocationResponse { outcome, log }));
         };
         if event.wants_log {
             self.report(&finished);
@@ -288,12 +288,12 @@ impl Instance {
     }
 
     /// Reports an invocation's outcome to the log and telemetry subscribers.
-    fn report(&self, finished: &Finished) {
+    fn report(&self, finished: &FinishedInvocation) {
         let memory_used = self.update(State::measure_memory);
         if let Some(runtime) = &self.state.borrow().runtime {
             runtime.log.catch_up();
         }
-        let Finished {
+        let FinishedInvocation {
             id,
             duration,
             init,
@@ -308,7 +308,7 @@ impl Instance {
             let line = format!("{}: {}\n", error.kind, error.message);
             self.log.write(line.as_bytes());
         }
-        let report = Report {
+        let report = InvocationReport {
             id,
             duration: *duration,
             memory_size: self.settings.memory_mb,
@@ -345,7 +345,7 @@ impl Instance {
             } else {
                 state.extensions.iter_mut().for_each(|one| one.give_up(id));
             }
-            let is_stuck = !has_run && state.generation == generation && state.asking == 0;
+            let is_stuck = !has_run && state.generation == generation && state.pending_polls == 0;
             if is_stuck {
                 log::note("the function is ended: it did not ask for its next event in time");
             }
@@ -358,16 +358,16 @@ impl Instance {
 }
 
 /// Guard for a pending `/next` request.
-struct Asking<'a> {
+struct PollGuard<'a> {
     instance: &'a Instance,
     generation: u64,
 }
 
-impl Drop for Asking<'_> {
+impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
         self.instance.update(|state| {
             if state.generation == self.generation {
-                state.asking -= 1;
+                state.pending_polls -= 1;
             }
         });
     }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::supervisor::body::AnswerBody;
+use crate::supervisor::body::ResponseBody;
 
 #[derive(Debug)]
 pub(super) struct Invocation {
@@ -24,11 +24,11 @@ pub(super) struct Invocation {
     pub(super) client_context: Option<HeaderValue>,
     /// Whether the caller requested the log tail.
     pub(super) wants_log: bool,
-    pub(super) answer: oneshot::Sender<Answer>,
+    pub(super) answer: oneshot::Sender<InvocationResponse>,
 }
 
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct InvocationResponse {
     pub(super) outcome: Outcome,
     /// The log tail; empty unless requested.
     pub(super) log: Bytes,
@@ -42,7 +42,7 @@ pub(super) enum Outcome {
         content_type: HeaderValue,
         /// JSON with status and headers.
         head: Option<Bytes>,
-        body: AnswerBody,
+        body: ResponseBody,
     },
     Error(FunctionError),
 }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_without_a_type_has_that_of_the_header() {
+    fn error_type_falls_back_to_header() {
         let error = |kind, json| {
             let error = FunctionError::posted(kind, Bytes::from_static(json));
             (error.kind, error.message)

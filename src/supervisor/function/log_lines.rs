@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::supervisor::log::{self, Stream};
-use crate::supervisor::process::{CHUNK, Outputs, REST_MAX};
+use crate::supervisor::process::{CHUNK, DRAIN_CHUNKS_MAX, OutputPipes};
 use crate::supervisor::tail::Tail;
 
-use super::telemetry::{Source, Telemetry};
+use super::telemetry::{LogSource, Telemetry};
 
 /// Maximum log tail returned to callers, in bytes, as on AWS.
 const TAIL_MAX: usize = 4096;
@@ -54,8 +54,8 @@ impl FunctionLog {
 /// Copies the output of one process.
 #[derive(Debug)]
 pub(super) struct ProcessLog {
-    outputs: Outputs,
-    source: Source,
+    outputs: OutputPipes,
+    source: LogSource,
     log: Rc<FunctionLog>,
     /// Per stream, whether the last byte was a carriage return.
     after_return: [Cell<bool>; 2],
@@ -64,7 +64,7 @@ pub(super) struct ProcessLog {
 }
 
 impl ProcessLog {
-    pub(super) fn new(outputs: Outputs, source: Source, log: Rc<FunctionLog>) -> Self {
+    pub(super) fn new(outputs: OutputPipes, source: LogSource, log: Rc<FunctionLog>) -> Self {
         Self {
             outputs,
             source,
@@ -87,7 +87,7 @@ impl ProcessLog {
     /// client leaves after errors.
     pub(super) fn catch_up(&self) {
         let mut buffer = [0; CHUNK];
-        for _ in 0..REST_MAX {
+        for _ in 0..DRAIN_CHUNKS_MAX {
             let Some((stream, count)) = self.outputs.rest(&mut buffer) else {
                 break;
             };
@@ -101,7 +101,7 @@ impl ProcessLog {
     }
 
     fn write(&self, stream: Stream, bytes: &[u8]) {
-        let text = without_returns(bytes, &self.after_return[index(stream)]);
+        let text = normalize_newlines(bytes, &self.after_return[index(stream)]);
         if let Some(last) = text.last() {
             self.is_open[index(stream)].set(*last != b'\n');
         }
@@ -115,7 +115,7 @@ fn index(stream: Stream) -> usize {
 }
 
 /// Normalizes CR and CRLF to LF. Python's client separates stack trace lines with CR.
-fn without_returns(bytes: &[u8], after_return: &Cell<bool>) -> Vec<u8> {
+fn normalize_newlines(bytes: &[u8], after_return: &Cell<bool>) -> Vec<u8> {
     let mut text = Vec::with_capacity(bytes.len());
     for byte in bytes {
         let is_same_end = after_return.replace(*byte == b'\r') && *byte == b'\n';
@@ -128,7 +128,7 @@ fn without_returns(bytes: &[u8], after_return: &Cell<bool>) -> Vec<u8> {
 
 /// Contents of an invocation's `REPORT` log line.
 #[derive(Debug)]
-pub(super) struct Report<'a> {
+pub(super) struct InvocationReport<'a> {
     pub(super) id: &'a str,
     pub(super) duration: Duration,
     pub(super) memory_size: u32,
@@ -138,7 +138,7 @@ pub(super) struct Report<'a> {
     pub(super) status: &'a str,
 }
 
-impl Report<'_> {
+impl InvocationReport<'_> {
     pub(super) fn lines(&self) -> String {
         let Self {
             id,
@@ -169,16 +169,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_carriage_return_ends_a_line_but_not_a_second_time() {
+    fn cr_and_crlf_each_end_one_line() {
         let after_return = Cell::new(false);
-        let text = without_returns(b"Error\r  File\r\nnext\r", &after_return);
+        let text = normalize_newlines(b"Error\r  File\r\nnext\r", &after_return);
         assert_eq!(text, b"Error\n  File\nnext\n");
-        assert_eq!(without_returns(b"\n\nend", &after_return), b"\nend");
+        assert_eq!(normalize_newlines(b"\n\nend", &after_return), b"\nend");
     }
 
     #[test]
-    fn the_report_of_an_event_has_the_form_of_aws() {
-        let report = Report {
+    fn report_matches_aws_format() {
+        let report = InvocationReport {
             id: "7",
             duration: Duration::from_micros(1234),
             memory_size: 128,

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::supervisor::body::{AnswerBody, Incomplete, collect};
+use crate::supervisor::body::{IncompleteBody, ResponseBody, collect};
 use crate::supervisor::server;
 
 use super::extensions;
@@ -30,13 +30,13 @@ const RESPONSE_MODE: &str = "lambda-runtime-function-response-mode";
 const EXTENSION_ID: HeaderName = HeaderName::from_static("lambda-extension-identifier");
 
 pub(super) async fn connection(instance: Rc<Instance>, stream: TcpStream) {
-    server::serve(stream, true, |request| answer(&instance, request)).await;
+    server::serve(stream, true, |request| handle_request(&instance, request)).await;
 }
 
-async fn answer(
+async fn handle_request(
     instance: &Rc<Instance>,
     request: Request<Incoming>,
-) -> Result<Response<AnswerBody>, Incomplete> {
+) -> Result<Response<ResponseBody>, IncompleteBody> {
     let (head, body) = request.into_parts();
     let path: Vec<&str> = head.uri.path().split('/').skip(1).collect();
     let is_get = head.method == Method::GET;
@@ -60,7 +60,7 @@ async fn answer(
                 let runtime = state
                     .runtime
                     .as_mut()
-                    .filter(|runtime| !runtime.has_asked)?;
+                    .filter(|runtime| !runtime.has_polled)?;
                 runtime.init_error = Some(error);
                 Some(runtime.group)
             });
@@ -102,7 +102,7 @@ async fn answer(
     }
 }
 
-async fn next(instance: &Rc<Instance>) -> Response<AnswerBody> {
+async fn next(instance: &Rc<Instance>) -> Response<ResponseBody> {
     let Some(event) = instance.next().await else {
         return wrong_state();
     };
@@ -138,7 +138,7 @@ async fn response(
     id: &str,
     headers: &HeaderMap,
     body: Incoming,
-) -> Result<Response<AnswerBody>, Incomplete> {
+) -> Result<Response<ResponseBody>, IncompleteBody> {
     let content_type = headers.get(header::CONTENT_TYPE).cloned();
     // The Go runtime client omits the response mode header.
     let is_stream = text_of(headers, RESPONSE_MODE).is_some_and(|mode| mode == "streaming")
@@ -167,7 +167,10 @@ async fn response(
     })
 }
 
-async fn posted_error(headers: &HeaderMap, body: Incoming) -> Result<FunctionError, Incomplete> {
+async fn posted_error(
+    headers: &HeaderMap,
+    body: Incoming,
+) -> Result<FunctionError, IncompleteBody> {
     let json = collect(body, BODY_MAX).await?.unwrap_or_default();
     Ok(FunctionError::posted(
         text_of(headers, ERROR_TYPE.as_str()),
@@ -179,7 +182,7 @@ async fn register(
     instance: &Instance,
     headers: &HeaderMap,
     body: Incoming,
-) -> Result<Response<AnswerBody>, Incomplete> {
+) -> Result<Response<ResponseBody>, IncompleteBody> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Registration {
@@ -210,7 +213,7 @@ async fn register(
 async fn subscribe(
     instance: &Rc<Instance>,
     body: Incoming,
-) -> Result<Response<AnswerBody>, Incomplete> {
+) -> Result<Response<ResponseBody>, IncompleteBody> {
     let json = collect(body, BODY_MAX).await?.unwrap_or_default();
     Ok(match instance.log.telemetry.subscribe(&json) {
         Ok(subscriber) => {
@@ -232,29 +235,29 @@ fn text_of<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn json_response(status: StatusCode, json: impl Into<Bytes>) -> Response<AnswerBody> {
-    let mut response = Response::new(AnswerBody::Whole(json.into()));
+fn json_response(status: StatusCode, json: impl Into<Bytes>) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Whole(json.into()));
     *response.status_mut() = status;
     let kind = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
 }
 
-fn accepted() -> Response<AnswerBody> {
+fn accepted() -> Response<ResponseBody> {
     json_response(StatusCode::ACCEPTED, "{\"status\":\"OK\"}\n")
 }
 
-fn error_response(status: StatusCode, kind: &str, message: &str) -> Response<AnswerBody> {
+fn error_response(status: StatusCode, kind: &str, message: &str) -> Response<ResponseBody> {
     let json = json!({"errorType": kind, "errorMessage": message});
     json_response(status, json.to_string())
 }
 
-fn unknown_request() -> Response<AnswerBody> {
+fn unknown_request() -> Response<ResponseBody> {
     let text = "no event with this request id is running";
     error_response(StatusCode::BAD_REQUEST, "InvalidRequestID", text)
 }
 
-fn unknown_extension() -> Response<AnswerBody> {
+fn unknown_extension() -> Response<ResponseBody> {
     let text = "no extension has this identifier";
     error_response(
         StatusCode::FORBIDDEN,
@@ -263,7 +266,7 @@ fn unknown_extension() -> Response<AnswerBody> {
     )
 }
 
-fn wrong_state() -> Response<AnswerBody> {
+fn wrong_state() -> Response<ResponseBody> {
     let text = "this call is not allowed now";
     error_response(StatusCode::FORBIDDEN, "InvalidStateTransition", text)
 }

@@ -17,7 +17,7 @@ use super::instance::Instance;
 use super::invocation::{FunctionError, Outcome};
 use super::log_lines::ProcessLog;
 use super::state::{Failure, Runtime};
-use super::telemetry::Source;
+use super::telemetry::LogSource;
 
 /// Init timeout for restarts, added to the function's timeout. The node enforces that of the first
 /// start.
@@ -39,7 +39,7 @@ pub(super) async fn keep_running(
     let mut is_restart = false;
     while result.is_ok() {
         result = match spawn(&reaper, &command, &variables) {
-            Ok(process) => attend(&instance, process, is_restart).await,
+            Ok(process) => monitor(&instance, process, is_restart).await,
             Err(error) => Err(Failure {
                 exit_code: start_failure(&error),
                 reason: format!("cannot start {}: {error}", command[0].display()),
@@ -75,20 +75,20 @@ pub(super) fn spawn(
 }
 
 /// Monitors the runtime process until it exits. Returns whether it received any invocation.
-async fn attend(
+async fn monitor(
     instance: &Rc<Instance>,
     process: Process,
     is_restart: bool,
 ) -> Result<bool, Failure> {
     let log = Rc::clone(&instance.log);
-    let log = Rc::new(ProcessLog::new(process.outputs, Source::Function, log));
+    let log = Rc::new(ProcessLog::new(process.outputs, LogSource::Function, log));
     let group = process.group;
     instance.update(|state| {
         state.set_runtime(Some(Runtime {
             group,
             log: Rc::clone(&log),
             started: clock::now(),
-            has_asked: false,
+            has_polled: false,
             had_event: false,
             init_error: None,
         }))
@@ -96,7 +96,7 @@ async fn attend(
     let watched = Rc::clone(instance);
     let limit = RESTART_MAX + Duration::from_millis(instance.settings.timeout_ms);
     let watch = tokio::task::spawn_local(async move {
-        let asked = watched.until(|state| state.runtime.as_ref()?.has_asked.then_some(()));
+        let asked = watched.until(|state| state.runtime.as_ref()?.has_polled.then_some(()));
         if is_restart && tokio::time::timeout(limit, asked).await.is_err() {
             group.signal(Signal::KILL);
         }
@@ -115,7 +115,7 @@ async fn attend(
         instance.finish(&id, Outcome::Error(error));
     }
     match runtime {
-        Some(runtime) if runtime.has_asked => Ok(runtime.had_event),
+        Some(runtime) if runtime.has_polled => Ok(runtime.had_event),
         runtime => {
             let error = runtime.and_then(|runtime| runtime.init_error);
             let error =

@@ -8,27 +8,27 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use crate::supervisor::process::Group;
+use crate::supervisor::process::ProcessGroup;
 
 use super::extensions::Extension;
-use super::invocation::{Answer, FunctionError, Invocation};
+use super::invocation::{FunctionError, Invocation, InvocationResponse};
 use super::log_lines::ProcessLog;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) waiting: VecDeque<Invocation>,
     /// Running invocations by request ID.
-    pub(super) running: BTreeMap<String, Running>,
+    pub(super) running: BTreeMap<String, RunningInvocation>,
     /// Timed-out invocations that the function may still be processing.
     pub(super) overrun: BTreeSet<String>,
     pub(super) runtime: Option<Runtime>,
     /// Runtime process generation. Requests from earlier generations receive no events.
     pub(super) generation: u64,
     /// Number of pending `/next` requests.
-    pub(super) asking: usize,
+    pub(super) pending_polls: usize,
     pub(super) extensions: Vec<Extension>,
     /// The processes of extensions, by their names.
-    pub(super) external: BTreeMap<String, Group>,
+    pub(super) external: BTreeMap<String, ProcessGroup>,
     pub(super) is_frozen: bool,
     pub(super) is_ending: bool,
     pub(super) failure: Option<Failure>,
@@ -44,20 +44,20 @@ pub(super) struct State {
 /// The process of the function.
 #[derive(Debug)]
 pub(super) struct Runtime {
-    pub(super) group: Group,
+    pub(super) group: ProcessGroup,
     pub(super) log: Rc<ProcessLog>,
     pub(super) started: Instant,
     /// Whether the process has called `/next`, completing init.
-    pub(super) has_asked: bool,
+    pub(super) has_polled: bool,
     pub(super) had_event: bool,
     pub(super) init_error: Option<FunctionError>,
 }
 
 /// An invocation in progress.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningInvocation {
     /// Reply channel; `None` once the response is streaming.
-    pub(super) answer: Option<oneshot::Sender<Answer>>,
+    pub(super) answer: Option<oneshot::Sender<InvocationResponse>>,
     pub(super) wants_log: bool,
     pub(super) is_http: bool,
     pub(super) started: Instant,
@@ -76,7 +76,7 @@ impl State {
     /// initialized function has `concurrency` such requests pending.
     pub(super) fn is_idle(&self, concurrency: usize) -> bool {
         let is_quiet = self.waiting.is_empty() && self.running.is_empty();
-        self.asking >= concurrency.max(1)
+        self.pending_polls >= concurrency.max(1)
             && is_quiet
             && !(self.is_frozen || self.is_ending)
             && self.extensions.iter().all(Extension::is_idle)
@@ -112,7 +112,7 @@ impl State {
 
     pub(super) fn kill_runtime(&mut self) {
         self.generation += 1;
-        self.asking = 0;
+        self.pending_polls = 0;
         if let Some(runtime) = &self.runtime {
             runtime.group.signal(Signal::KILL);
         }
@@ -122,7 +122,7 @@ impl State {
     /// invocations.
     pub(super) fn set_runtime(&mut self, next: Option<Runtime>) -> (Option<Runtime>, Vec<String>) {
         self.generation += 1;
-        self.asking = 0;
+        self.pending_polls = 0;
         self.overrun.clear();
         self.extensions
             .retain(|one| self.external.contains_key(&one.name));

@@ -10,10 +10,10 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
 
-use crate::supervisor::body::{AnswerBody, Part};
+use crate::supervisor::body::{BodyChunk, ResponseBody};
 
 use super::instance::Instance;
-use super::invocation::{Answer, FunctionError, Outcome};
+use super::invocation::{FunctionError, InvocationResponse, Outcome};
 
 /// Content type of a stream with a status and header prelude.
 pub(super) const WITH_HEAD: &str = "application/vnd.awslambda.http-integration-response";
@@ -33,7 +33,7 @@ pub(super) async fn forward(
     let Some((answer, is_http)) = instance.stream(id) else {
         return false;
     };
-    let (parts, answer_body) = AnswerBody::parts();
+    let (parts, answer_body) = ResponseBody::parts();
     let has_head = is_http && content_type == WITH_HEAD;
     let mut answer = Some(answer);
     let transfer = async {
@@ -51,11 +51,11 @@ pub(super) async fn forward(
         };
         send(answer.take(), outcome);
         if !rest.is_empty() {
-            _ = parts.send(Part::Data(rest)).await;
+            _ = parts.send(BodyChunk::Data(rest)).await;
         }
         while let Some(frame) = body.frame().await {
             match frame.map_err(|_| broken())?.into_data() {
-                Ok(data) => _ = parts.send(Part::Data(data)).await,
+                Ok(data) => _ = parts.send(BodyChunk::Data(data)).await,
                 Err(frame) => error_in(frame.trailers_ref())?,
             }
         }
@@ -75,7 +75,7 @@ pub(super) async fn forward(
     let Some(result) = result else { return false };
     let outcome = match result {
         Ok(()) => {
-            _ = parts.send(Part::End(HeaderMap::new())).await;
+            _ = parts.send(BodyChunk::End(HeaderMap::new())).await;
             Outcome::Result(Bytes::new())
         }
         Err(error) => Outcome::Error(error),
@@ -84,9 +84,9 @@ pub(super) async fn forward(
 }
 
 /// Sends the response unless it was already sent.
-fn send(to: Option<oneshot::Sender<Answer>>, outcome: Outcome) {
+fn send(to: Option<oneshot::Sender<InvocationResponse>>, outcome: Outcome) {
     let log = Bytes::new();
-    _ = to.map(|to| to.send(Answer { outcome, log }));
+    _ = to.map(|to| to.send(InvocationResponse { outcome, log }));
 }
 
 async fn read_head(body: &mut Incoming) -> Result<(Bytes, Bytes), FunctionError> {

@@ -29,7 +29,7 @@ const DELIVERY_MAX: Duration = Duration::from_secs(1);
 
 /// Origin of log output, as named in subscriptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum LogSource {
     Function,
     Extension,
 }
@@ -119,10 +119,10 @@ impl Telemetry {
         }
     }
 
-    pub(super) fn lines(&self, source: Source, text: &[u8]) {
+    pub(super) fn lines(&self, source: LogSource, text: &[u8]) {
         let kind = match source {
-            Source::Function => "function",
-            Source::Extension => "extension",
+            LogSource::Function => "function",
+            LogSource::Extension => "extension",
         };
         if self.has_subscriber(kind) {
             for line in String::from_utf8_lossy(text).lines() {
@@ -196,10 +196,10 @@ mod tests {
         let request = br#"{"types": ["function"], "destination": {"URI": "http://sandbox:1"}}"#;
         let subscriber = telemetry.subscribe(request).expect("a subscription");
         telemetry.platform("start", || json!({}));
-        telemetry.lines(Source::Extension, b"x\n");
+        telemetry.lines(LogSource::Extension, b"x\n");
         assert!(telemetry.is_idle());
         for number in 0..=RECORDS_MAX {
-            telemetry.lines(Source::Function, format!("{number}\n").as_bytes());
+            telemetry.lines(LogSource::Function, format!("{number}\n").as_bytes());
         }
         let records = subscriber.records.borrow();
         assert_eq!(

@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 
 use crate::supervisor::log;
-use crate::supervisor::process::Group;
+use crate::supervisor::process::ProcessGroup;
 
 /// Pipes the body to the job's stdin. If the body is truncated, kills the job and sets
 /// `incomplete`.
@@ -20,7 +20,7 @@ use crate::supervisor::process::Group;
 pub(super) async fn feed(
     mut body: Incoming,
     pipe: pipe::Sender,
-    group: Group,
+    group: ProcessGroup,
     incomplete: Rc<Cell<bool>>,
 ) {
     let mut pipe = Some(pipe);

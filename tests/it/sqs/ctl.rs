@@ -316,7 +316,7 @@ async fn redrive_lets_the_service_move_the_messages_unless_a_maximum_is_given() 
     queue::send(&client, &dead, &["a".to_owned(), "b".to_owned()], |_| None).await;
     let daemon = node_with("jobs", "jobs", &format!("http://{}", proxy.address));
     proxy.set(
-        Fault::Instead(r#"{"TaskHandle":"task"}"#),
+        Fault::Stub(r#"{"TaskHandle":"task"}"#),
         &["StartMessageMoveTask"],
         1000,
     );
@@ -440,7 +440,7 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
-async fn an_error_of_the_service_is_shown_with_what_to_do_about_it() {
+async fn service_error_is_shown_with_a_hint() {
     let server = Server::start(Kind::Fauxqs);
     let proxy = Proxy::start(server.address);
     let client = queue::clients(server.address).await.calls;

@@ -18,7 +18,7 @@ use crate::support::sample::testapp;
 const VISIBILITY: &str = "10s";
 
 /// One node that reads a queue through the proxy.
-struct Stage {
+struct FaultTestbed {
     node: Daemon,
     log: PathBuf,
     client: Client,
@@ -27,7 +27,7 @@ struct Stage {
     _server: Server,
 }
 
-impl Stage {
+impl FaultTestbed {
     async fn new() -> Self {
         let server = Server::start(Kind::Fauxqs);
         let client = queue::clients(server.address).await.calls;
@@ -66,7 +66,7 @@ impl Stage {
     }
 
     /// The receive counts with which each message was delivered to the component, by message text.
-    fn handed(&self) -> BTreeMap<String, Vec<u32>> {
+    fn deliveries(&self) -> BTreeMap<String, Vec<u32>> {
         let mut handed = BTreeMap::<String, Vec<u32>>::new();
         for line in std::fs::read_to_string(&self.log)
             .unwrap_or_default()
@@ -95,11 +95,11 @@ impl Stage {
     }
 
     async fn until_empty(&self, url: &str) {
-        queue::until_empty(&self.client, url, daemon::PATIENCE).await;
+        queue::until_empty(&self.client, url, daemon::TEST_TIMEOUT).await;
     }
 
     async fn until(&self, what: &str, mut done: impl FnMut() -> bool) {
-        let end = std::time::Instant::now() + daemon::PATIENCE;
+        let end = std::time::Instant::now() + daemon::TEST_TIMEOUT;
         while !done() {
             assert!(
                 std::time::Instant::now() < end,
@@ -134,8 +134,8 @@ fn texts(count: u32) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
-async fn messages_of_an_answer_that_broke_off_are_received_again_and_handled_once() {
-    let stage = Stage::new().await;
+async fn messages_of_a_truncated_response_are_redelivered_and_handled_once() {
+    let stage = FaultTestbed::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     let bodies = texts(40);
     stage.send(&jobs, &bodies).await;
@@ -148,7 +148,7 @@ async fn messages_of_an_answer_that_broke_off_are_received_again_and_handled_onc
         .await;
     stage.proxy.heal();
     stage.until_empty(&jobs).await;
-    let (handed, lost) = (stage.handed(), stage.proxy.count("ReceiveMessage").lost);
+    let (handed, lost) = (stage.deliveries(), stage.proxy.count("ReceiveMessage").lost);
     assert_eq!(
         handed.keys().collect::<Vec<_>>(),
         bodies.iter().collect::<Vec<_>>(),
@@ -180,9 +180,8 @@ async fn messages_of_an_answer_that_broke_off_are_received_again_and_handled_onc
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
-async fn a_fifo_receive_whose_answer_was_lost_is_repeated_with_the_same_attempt_id_and_order_is_kept()
- {
-    let stage = Stage::new().await;
+async fn lost_fifo_receive_is_retried_with_the_same_attempt_id_in_order() {
+    let stage = FaultTestbed::new().await;
     let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 9, 30).await;
     let bodies: Vec<String> = (0..30)
         .map(|number| format!("g{}-{number:03}", number % 3))
@@ -237,7 +236,7 @@ async fn while_deletes_are_throttled_messages_stay_invisible_and_are_not_handled
 }
 
 async fn without_deletes(fault: Fault) {
-    let stage = Stage::new().await;
+    let stage = FaultTestbed::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage
         .proxy
@@ -245,7 +244,7 @@ async fn without_deletes(fault: Fault) {
     stage.send(&jobs, &texts(10)).await;
     stage.read("jobs");
     stage
-        .until("all are handled", || stage.handed().len() == 10)
+        .until("all are handled", || stage.deliveries().len() == 10)
         .await;
     // Longer than the visibility timeout, so it must be extended meanwhile.
     tokio::time::sleep(Duration::from_secs(12)).await;
@@ -256,7 +255,7 @@ async fn without_deletes(fault: Fault) {
     );
     stage.proxy.heal();
     stage.until_empty(&jobs).await;
-    let handed = stage.handed();
+    let handed = stage.deliveries();
     assert!(
         handed.values().all(|counts| counts[..] == [1]),
         "{fault:?}: {handed:?}"
@@ -298,7 +297,7 @@ async fn expired_credentials_cause_few_calls_and_the_problem_says_what_to_do() {
 
 /// Tests a source while every receive fails for some time.
 async fn storm(fault: Fault) {
-    let stage = Stage::new().await;
+    let stage = FaultTestbed::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.send(&jobs, &texts(50)).await;
     stage.proxy.set(fault, &["ReceiveMessage"], 1000);
@@ -324,7 +323,7 @@ async fn storm(fault: Fault) {
     }
     stage.proxy.heal();
     stage.until_empty(&jobs).await;
-    let handed = stage.handed();
+    let handed = stage.deliveries();
     assert!(
         handed.len() == 50 && handed.values().all(|counts| counts[..] == [1]),
         "{fault:?}: {handed:?}"
@@ -342,8 +341,8 @@ async fn storm(fault: Fault) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
-async fn slow_answers_cause_no_repeated_work() {
-    let stage = Stage::new().await;
+async fn slow_responses_cause_no_duplicate_work() {
+    let stage = FaultTestbed::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.send(&jobs, &texts(30)).await;
     // Less than the deadline of a call, and a third of the visibility timeout.
@@ -354,7 +353,7 @@ async fn slow_answers_cause_no_repeated_work() {
     // The queue empties before the delete responses arrive.
     stage.until_deleted(30).await;
     stage.until_empty(&jobs).await;
-    let handed = stage.handed();
+    let handed = stage.deliveries();
     assert!(
         handed.len() == 30 && handed.values().all(|counts| counts[..] == [1]),
         "{handed:?}"

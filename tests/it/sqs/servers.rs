@@ -257,7 +257,7 @@ async fn a_fault_affects_the_actions_it_names_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn a_cut_answer_was_sent_by_the_server_but_does_not_arrive() {
+async fn cut_response_is_sent_by_the_server_but_never_arrives() {
     use std::sync::atomic::Ordering;
     let (server, seen) = stub(TWO);
     let proxy = Proxy::start(server);
@@ -283,7 +283,7 @@ async fn a_cut_answer_was_sent_by_the_server_but_does_not_arrive() {
 }
 
 #[tokio::test]
-async fn a_slow_answer_arrives_complete_and_a_fault_can_affect_a_fraction_of_the_calls() {
+async fn slow_response_is_complete_and_faults_can_be_partial() {
     let (server, _) = stub(TWO);
     let proxy = Proxy::start(server);
     let client = queue::clients(proxy.address).await.calls;

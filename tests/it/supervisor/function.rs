@@ -65,7 +65,7 @@ fn one_process_answers_one_http_event_after_another() {
 }
 
 #[test]
-fn no_event_is_lost_around_the_moments_in_which_a_function_freezes_and_thaws() {
+fn no_event_is_lost_in_freeze_and_thaw_races() {
     let function = function(json!({}));
     let mut pauses = maelstrom::base::rng::Rng::from_seed(1);
     let (process, _) = state(&function);
@@ -77,7 +77,7 @@ fn no_event_is_lost_around_the_moments_in_which_a_function_freezes_and_thaws() {
 }
 
 #[test]
-fn several_events_wait_for_each_other_if_the_function_takes_one() {
+fn events_are_serialized_at_concurrency_one() {
     let function = function(json!({}));
     let mut calls: Vec<u32> = std::thread::scope(|scope| {
         let asked: Vec<_> = (0..8).map(|_| scope.spawn(|| state(&function).1)).collect();
@@ -91,7 +91,7 @@ fn several_events_wait_for_each_other_if_the_function_takes_one() {
 }
 
 #[test]
-fn a_function_that_takes_several_events_gets_them_at_once() {
+fn concurrent_function_gets_events_in_parallel() {
     let function = function(json!({"concurrency": 2}));
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -101,7 +101,7 @@ fn a_function_that_takes_several_events_gets_them_at_once() {
 }
 
 #[test]
-fn why_a_function_fails_is_told_to_callers_but_not_to_http_clients() {
+fn error_details_go_to_invokers_but_not_http_clients() {
     for (what, kind, timeout) in [
         ("error", "ValueError", 30_000),
         ("exit", "Runtime.ExitError", 30_000),
@@ -127,7 +127,7 @@ fn why_a_function_fails_is_told_to_callers_but_not_to_http_clients() {
 }
 
 #[test]
-fn a_new_process_follows_one_that_ended_or_took_too_long() {
+fn process_is_replaced_after_exit_or_timeout() {
     let function = function(json!({"timeout_ms": 300}));
     let (first, _) = state(&function);
     get(&function, "/exit");
@@ -138,7 +138,7 @@ fn a_new_process_follows_one_that_ended_or_took_too_long() {
 }
 
 #[test]
-fn a_function_that_does_not_ask_for_its_next_event_in_time_is_started_anew() {
+fn function_that_stops_polling_is_restarted() {
     let function = function(json!({"timeout_ms": 500}));
     let (first, _) = state(&function);
     assert_eq!(get(&function, "/stuck").status, 200);
@@ -158,7 +158,7 @@ fn an_event_waits_for_the_next_process_if_the_last_one_was_killed_while_it_was_i
 }
 
 #[test]
-fn what_a_function_leaves_behind_ends_with_its_process() {
+fn child_processes_exit_with_the_function() {
     let function = function(json!({}));
     assert_eq!(get(&function, "/leave").status, 502);
     let left = std::fs::read_to_string(function.path("left")).expect("an id");
@@ -168,7 +168,7 @@ fn what_a_function_leaves_behind_ends_with_its_process() {
 }
 
 #[test]
-fn the_deadline_of_the_node_is_held_if_it_is_earlier() {
+fn earlier_node_deadline_takes_precedence() {
     let function = function(json!({}));
     let head = "POST / HTTP/1.1\r\nmaelstrom-event: call\r\nmaelstrom-deadline-ms: 200";
     let reply = function.ask(head, br#"{"do": "slow"}"#);
@@ -202,7 +202,7 @@ fn a_function_that_cannot_start_ends_the_supervisor_with_its_reason() {
 }
 
 #[test]
-fn a_function_stands_still_between_events() {
+fn function_is_frozen_between_events() {
     let stopped = |process: u32| {
         let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it lives");
         stat.contains(") T ").then_some(())
@@ -221,7 +221,7 @@ fn a_function_stands_still_between_events() {
 }
 
 #[test]
-fn a_stream_arrives_in_parts_and_looks_whole_only_if_it_is() {
+fn response_is_streamed_and_truncation_is_visible() {
     let function = function(json!({}));
     let mut stream = function.connect();
     stream
@@ -288,7 +288,7 @@ fn the_log_has_the_lines_of_the_function_before_the_report() {
 }
 
 #[test]
-fn an_extension_hears_of_each_event_and_of_the_end() {
+fn extension_receives_invoke_and_shutdown_events() {
     let folder = tempfile::tempdir().expect("a directory");
     std::fs::copy(sample(), folder.path().join("watcher")).expect("an extension");
     let mut function = function(json!({"extensions": folder.path()}));
@@ -310,7 +310,7 @@ fn an_extension_hears_of_each_event_and_of_the_end() {
 }
 
 #[test]
-fn a_caller_gets_the_end_of_the_log_if_it_wants_it() {
+fn caller_can_request_the_log_tail() {
     let function = function(json!({}));
     let head = "POST / HTTP/1.1\r\nmaelstrom-event: call\r\nx-amz-log-type: Tail";
     let reply = function.ask(head, br#"{"do": "print"}"#);

@@ -20,7 +20,7 @@ fn shell(script: &str) -> Supervisor {
 }
 
 #[test]
-fn the_body_is_the_input_of_a_job_and_its_output_the_answer() {
+fn request_body_is_stdin_and_stdout_is_the_response() {
     let mut cat = job(&["cat"]);
     let reply = cat.ask("POST / HTTP/1.1", b"no line end\0");
     assert_eq!((reply.status, reply.text()), (200, "no line end\0"));
@@ -59,7 +59,7 @@ fn begin_and_leave(job: &Supervisor, event: &str) {
 }
 
 #[test]
-fn a_job_whose_node_went_away_goes_on_and_its_result_is_for_whoever_asks_for_it() {
+fn job_survives_node_disconnect_and_its_result_can_be_fetched() {
     let ask = |job: &Supervisor, id: &str| {
         job.ask(&format!("GET / HTTP/1.1\r\nmaelstrom-taken: {id}"), b"")
     };
@@ -86,7 +86,7 @@ fn a_job_whose_node_went_away_goes_on_and_its_result_is_for_whoever_asks_for_it(
 }
 
 #[test]
-fn a_job_ends_when_somebody_who_knows_its_event_says_so() {
+fn job_can_be_cancelled_by_delivery_id() {
     let mut job = shell("trap 'echo asked; exit 7' INT; echo begun; while :; do sleep 0.01; done");
     begin_and_leave(&job, "schedule");
     for id in ["nightly/2", "nightly/1"] {
@@ -108,7 +108,7 @@ fn a_job_ends_when_somebody_who_knows_its_event_says_so() {
 }
 
 #[test]
-fn output_that_is_no_text_is_answered_as_bytes() {
+fn binary_output_is_returned_as_bytes() {
     let reply = job(&["cat"]).ask("POST / HTTP/1.1", b"\xff\xfe");
     assert_eq!(reply.header("content-type"), "application/octet-stream");
     assert_eq!(reply.body, b"\xff\xfe");
@@ -130,14 +130,14 @@ fn a_job_that_fails_gives_its_reason_to_the_node_but_not_to_an_http_client() {
 }
 
 #[test]
-fn a_job_that_is_killed_has_128_and_the_signal_as_its_code() {
+fn killed_job_exits_with_128_plus_signal() {
     let mut killed = shell("kill -KILL $$");
     assert_eq!(killed.ask(GET, b"").header("maelstrom-exit-code"), "137");
     assert_eq!(killed.end().0, Some(137));
 }
 
 #[test]
-fn a_job_takes_one_event_and_connections_without_a_request_are_none() {
+fn job_takes_one_event_and_ignores_empty_connections() {
     let cat = job(&["cat"]);
     drop(cat.connect());
     let mut first = cat.connect();
@@ -166,7 +166,7 @@ fn headers_of_the_node_are_variables_and_arguments() {
 }
 
 #[test]
-fn a_caller_that_takes_trailers_gets_output_as_it_comes_and_the_code_at_the_end() {
+fn caller_accepting_trailers_gets_streamed_output_then_exit_code() {
     let slow = shell("echo first; cat; echo noise >&2; exit 4");
     let mut stream = slow.connect();
     let head = "POST / HTTP/1.1\r\nhost: x\r\nmaelstrom-event: call\r\nte: trailers\r\n\
@@ -190,7 +190,7 @@ fn a_caller_that_takes_trailers_gets_output_as_it_comes_and_the_code_at_the_end(
 }
 
 #[test]
-fn both_outputs_come_in_frames_if_asked_for() {
+fn stdout_and_stderr_are_framed_on_request() {
     let head = "GET / HTTP/1.1\r\nmaelstrom-event: call\r\nte: trailers\r\n\
                 accept: application/vnd.docker.multiplexed-stream";
     let reply = shell("echo out; sleep 0.2; echo error >&2").ask(head, b"");
@@ -214,14 +214,14 @@ fn a_long_output_is_whole_only_if_the_job_succeeds() {
 }
 
 #[test]
-fn a_result_is_the_end_of_a_long_output() {
+fn result_is_the_tail_of_long_output() {
     let reply = shell("head -c 7000000 /dev/zero; echo end").ask(QUEUE, b"");
     assert_eq!((reply.status, reply.body.len()), (200, 64 * 1024));
     assert!(reply.body.ends_with(b"\0end\n"));
 }
 
 #[test]
-fn who_calls_a_job_by_hand_gets_its_whole_output_or_the_reason() {
+fn manual_invocation_gets_full_output_or_the_error() {
     let call = "POST / HTTP/1.1\r\nmaelstrom-event: call";
     let reply = shell("seq 1 20000").ask(call, b"");
     assert_eq!((reply.status, reply.body.len()), (200, 108_894));
@@ -258,7 +258,7 @@ fn input_that_a_job_does_not_read_is_no_error() {
 }
 
 #[test]
-fn a_job_whose_input_breaks_off_is_killed() {
+fn job_with_truncated_input_is_killed() {
     let mut cat = shell("cat; echo complete > done");
     let mut stream = cat.connect();
     stream
@@ -328,7 +328,7 @@ fn a_command_that_cannot_be_started_has_the_codes_of_docker_run() {
 }
 
 #[test]
-fn settings_that_are_wrong_end_the_supervisor_with_one_line() {
+fn invalid_settings_exit_with_a_one_line_error() {
     let mut wrong = Supervisor::start(json!({"kind": "unknown"}), &["true"]);
     assert_eq!(wrong.end().0, Some(125));
     assert_eq!(wrong.log().lines().count(), 1, "{}", wrong.log());

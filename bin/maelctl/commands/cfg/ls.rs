@@ -2,7 +2,7 @@
 
 use maelstrom::admin::api::CfgView;
 
-use super::Whose;
+use super::ScopeArgs;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::{bytes, optional};
@@ -14,12 +14,12 @@ const VALUE_WIDTH: usize = 40;
 #[command(before_help = "Examples:\n  maelctl cfg ls\n  maelctl cfg ls --component api -o name\n")]
 pub(crate) struct Args {
     #[command(flatten)]
-    whose: Whose,
+    scope: ScopeArgs,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let mut list = context.client.settings().await?;
-    if let Some(component) = &args.whose.component {
+    if let Some(component) = &args.scope.component {
         list.items
             .retain(|setting| setting.component.as_deref() == Some(component.as_str()));
     }

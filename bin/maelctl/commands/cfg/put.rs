@@ -3,12 +3,12 @@
 //! Never prints the value, not even in an error.
 
 use maelstrom::admin::api::BODY_MAX;
-use maelstrom::compose::{Notes, read_env_file};
+use maelstrom::compose::{Diagnostics, read_env_file};
 use maelstrom::model::cfg::{CfgName, VALUE_MAX};
 
-use super::Whose;
+use super::ScopeArgs;
 use crate::cli::Precondition;
-use crate::commands::apply::told;
+use crate::commands::apply::report_diagnostics;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::input;
@@ -43,7 +43,7 @@ pub(crate) struct Args {
     #[arg(long)]
     secret: bool,
     #[command(flatten)]
-    whose: Whose,
+    scope: ScopeArgs,
     #[command(flatten)]
     precondition: Precondition,
     /// Check the setting and print the result, but change nothing
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect();
     let what = if args.secret { "secret" } else { "setting" };
     let put = async |(name, value): &(CfgName, Vec<u8>)| {
-        let key = args.whose.key(name);
+        let key = args.scope.key(name);
         let answer =
             (context.client).put_setting(&key, value.clone(), args.secret, &expect, args.dry_run);
         context.put(what, answer.await, args.dry_run)
@@ -74,14 +74,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = String::from_utf8(input::read(path, BODY_MAX)?);
     let text = text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not UTF-8")))?;
-    let notes = Notes::default();
+    let notes = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &notes);
     if all.remove("PORT").is_some() {
-        context.say(
+        context.print_status(
             "note: PORT is left out; `maelctl comp set NAME --port` sets the port of a component",
         );
     }
-    let all = told((!notes.has_errors()).then_some(all), &notes, context)?;
+    let all = report_diagnostics((!notes.has_errors()).then_some(all), &notes, context)?;
     all.iter()
         .map(|(name, text)| value(&format!("{name}={text}"), None))
         .collect()
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_on_the_line_or_in_a_file_and_in_no_refusal() {
+    fn value_comes_from_argument_or_file_and_never_appears_in_errors() {
         let (name, text) = value("A=b=c", None).expect("a value");
         assert_eq!((name.as_str(), &*text), ("A", &b"b=c"[..]));
         assert_eq!(value("A=", None).expect("empty").1, b"");

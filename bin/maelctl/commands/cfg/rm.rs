@@ -2,7 +2,7 @@
 
 use maelstrom::model::cfg::CfgName;
 
-use super::Whose;
+use super::ScopeArgs;
 use crate::cli::RmPrecondition;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -17,7 +17,7 @@ pub(crate) struct Args {
     #[arg(required = true, value_name = "NAME", add = names::settings())]
     names: Vec<CfgName>,
     #[command(flatten)]
-    whose: Whose,
+    scope: ScopeArgs,
     /// Remove it even if components use it; they cannot start without it
     #[arg(long)]
     force: bool,
@@ -29,7 +29,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect(&args.names)?;
     context
         .each(&args.names, async |name| {
-            let key = args.whose.key(name);
+            let key = args.scope.key(name);
             let removed = context
                 .client
                 .delete_setting(&key, args.force, &expect)

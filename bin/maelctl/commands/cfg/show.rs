@@ -2,11 +2,11 @@
 
 use maelstrom::model::cfg::CfgName;
 
-use super::{Whose, ls};
+use super::{ScopeArgs, ls};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::output::Details;
+use crate::output::DetailView;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -17,14 +17,14 @@ pub(crate) struct Args {
     #[arg(add = names::settings())]
     name: CfgName,
     #[command(flatten)]
-    whose: Whose,
+    scope: ScopeArgs,
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let setting = context.client.setting(&args.whose.key(&args.name)).await?;
+    let setting = context.client.setting(&args.scope.key(&args.name)).await?;
     let component = setting.component.as_deref().unwrap_or("(shared)");
     let updated = context.ago(&setting.updated_at);
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("name", &setting.name)
         .field("component", component)

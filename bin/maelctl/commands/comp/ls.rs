@@ -12,7 +12,7 @@ const RUNS_MAX: usize = 40;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.components().await?;
-    let recent = Recent::ask(context).await;
+    let recent = RecentMetrics::fetch(context).await;
     let problem = |component: &ComponentView| {
         let problem = component.problem.as_ref();
         optional(problem.map(|problem| problem.message.clone()))
@@ -39,7 +39,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let exposed = list.items.iter().filter(|one| !one.exposed_on.is_empty());
     for component in exposed {
         let (name, nodes) = (&component.name, component.exposed_on.join(", "));
-        context.say(&format!(
+        context.print_status(&format!(
             "warning: {name} listens on every address of node {nodes}, so other machines reach it \
              without the node; let it listen on 127.0.0.1"
         ));
@@ -48,11 +48,11 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 }
 
 /// Request metrics for the last five minutes. Cells are empty for components without requests.
-pub(super) struct Recent(RecentRates);
+pub(super) struct RecentMetrics(RecentRates);
 
-impl Recent {
+impl RecentMetrics {
     /// Fetches the metrics. Errors yield empty metrics so that the rest is still shown.
-    pub(super) async fn ask(context: &Context) -> Self {
+    pub(super) async fn fetch(context: &Context) -> Self {
         Self(context.client.rates().await.unwrap_or_default())
     }
 
@@ -99,7 +99,7 @@ impl Recent {
 
     fn name_missing(&self, context: &Context) {
         if !self.0.missing.is_empty() && !self.0.rates.is_empty() {
-            context.say(&format!(
+            context.print_status(&format!(
                 "the requests of node {} are missing",
                 self.0.missing.join(", ")
             ));

@@ -5,9 +5,9 @@
 use std::io::Read as _;
 use std::time::Duration;
 
-use maelstrom::admin::Code;
-use maelstrom::admin::api::{Expect, PutAnswer, PutQuery};
-use maelstrom::admin::client::{ClientError, Kind};
+use maelstrom::admin::ErrorCode;
+use maelstrom::admin::api::{PutQuery, PutResponse, VersionPrecondition};
+use maelstrom::admin::client::{ClientError, DefinitionKind};
 use serde_json::Value;
 
 use crate::cli::{self, Format};
@@ -74,11 +74,11 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
              examples",
         ));
     }
-    let (kind, document) = (Kind::Component, document.into_value());
+    let (kind, document) = (DefinitionKind::Component, document.into_value());
     let is_default = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
     let put = || client.put(kind, &name, &document, &expect, dry_run);
-    let answer = in_turn(put, context).await?;
+    let answer = retry_while_busy(put, context).await?;
     if forgets && answer.is_ok() {
         forget_files(&name, context).await?;
     }
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .get("kind")
             .is_some_and(|kind| kind == "worker")
         {
-            context.say(&format!(
+            context.print_status(&format!(
                 "note: component {name} listens on no port, so it is a worker and gets no events; \
                  with kind: worker in its definition it is ready sooner"
             ));
@@ -100,8 +100,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 async fn forget_files(name: &str, context: &Context) -> Result<(), Failure> {
-    for node in context.client.forget_files(name).await?.items {
-        context.say(&format!(
+    for node in context.client.purge_assets(name).await?.items {
+        context.print_status(&format!(
             "note: node {node} did not answer; it keeps the old files for a day at most"
         ));
     }
@@ -118,8 +118,8 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     if !lists.is_empty() {
         let current = context.client.component(&name).await?;
         changes.keep_lists(&current.definition, &lists);
-        if expect == Expect::Any {
-            expect = Expect::Version(current.version);
+        if expect == VersionPrecondition::Any {
+            expect = VersionPrecondition::Version(current.version);
         }
     }
     let changes = document(args, changes)?;
@@ -145,55 +145,58 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
 pub(crate) async fn change(
     name: &str,
     changes: &Value,
-    expect: &Expect,
+    expect: &VersionPrecondition,
     query: &PutQuery,
     wait: Option<WaitOptions>,
     context: &Context,
 ) -> Result<(), Failure> {
     let change = || context.client.change(name, changes, expect, query);
-    let answer = in_turn(change, context).await?;
+    let answer = retry_while_busy(change, context).await?;
     finish(name, answer, query.dry_run, wait, context).await
 }
 
 /// Retry interval while another deploy holds the lock.
-const TURN_PAUSE: Duration = Duration::from_secs(1);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a change, retrying while another deploy of the component is in progress.
-async fn in_turn<F>(change: impl Fn() -> F, context: &Context) -> Result<F::Output, Failure>
+async fn retry_while_busy<F>(
+    change: impl Fn() -> F,
+    context: &Context,
+) -> Result<F::Output, Failure>
 where
-    F: Future<Output = Result<PutAnswer, ClientError>>,
+    F: Future<Output = Result<PutResponse, ClientError>>,
 {
     let mut told = String::new();
     let answer = async {
         loop {
-            match patiently(change(), context).await {
-                Err(ClientError::Refused(error)) if error.code == Code::Busy => {
+            match with_slow_notice(change(), context).await {
+                Err(ClientError::Api(error)) if error.code == ErrorCode::Busy => {
                     if error.message != told {
-                        context.say(&format!("waiting: {}", error.message));
+                        context.print_status(&format!("waiting: {}", error.message));
                         told = error.message;
                     }
                 }
                 answer => return answer,
             }
-            tokio::time::sleep(TURN_PAUSE).await;
+            tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
         }
     };
     let at_once =
         "no job was running for this change; `maelctl comp show` says whether it was made";
-    interrupt::attended(answer, at_once, context).await
+    interrupt::cancel_on_interrupt(answer, at_once, context).await
 }
 
 /// Latency after which a "still waiting" notice is printed.
-const USUAL_TIME: Duration = Duration::from_secs(2);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Awaits a response, printing a notice if it is slow.
-async fn patiently<T>(answer: impl Future<Output = T>, context: &Context) -> T {
+async fn with_slow_notice<T>(answer: impl Future<Output = T>, context: &Context) -> T {
     let mut answer = std::pin::pin!(answer);
     tokio::select! {
         answer = &mut answer => return answer,
-        () = tokio::time::sleep(USUAL_TIME) => {}
+        () = tokio::time::sleep(SLOW_THRESHOLD) => {}
     }
-    context.say(
+    context.print_status(
         "still waiting: the node asks the registry for the image, or runs the job in `before`",
     );
     answer.await
@@ -201,7 +204,7 @@ async fn patiently<T>(answer: impl Future<Output = T>, context: &Context) -> T {
 
 async fn finish(
     name: &str,
-    answer: Result<PutAnswer, ClientError>,
+    answer: Result<PutResponse, ClientError>,
     dry_run: bool,
     wait: Option<WaitOptions>,
     context: &Context,
@@ -264,13 +267,13 @@ mod tests {
     use super::*;
 
     #[derive(Debug, clap::Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: Args,
     }
 
     #[test]
-    fn every_flag_ends_in_a_field_that_a_component_has() {
+    fn every_flag_maps_to_a_component_field() {
         let line = "put api --image nginx:1 --kind service --command x --port 80 --env A=1 --cfg B --min 1 --max 1 --per-node 2 \
                     --singleton strict --concurrency 10 --concurrency-target 8 --connections 9 --affinity cookie --memory 64MiB --memory-limit 128MiB --cpu 0.5 --queue 5 \
                     --max-body 1MiB --access-log json --buffer off --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
@@ -282,7 +285,7 @@ mod tests {
                     --global=false --user 1000 --hostname h --read-only --privileged --host-access --cap-add NET_ADMIN --cap-drop ALL \
                     --security-opt no-new-privileges --ulimit nofile=10:20 --sysctl a.b=1 --shm-size 1MiB --pids-limit 9 \
                     --add-host a:192.0.2.1 --device /dev/fuse";
-        let args = Line::try_parse_from(line.split_whitespace())
+        let args = TestCli::try_parse_from(line.split_whitespace())
             .expect("flags")
             .args;
         let doc = document(args, Document::default())
@@ -311,7 +314,7 @@ mod tests {
 
     #[test]
     fn flags_have_short_options_aliases_and_typed_values() {
-        let parse = |flags: &str| Line::try_parse_from(format!("put api {flags}").split(' '));
+        let parse = |flags: &str| TestCli::try_parse_from(format!("put api {flags}").split(' '));
         let line = parse("-e A=1 -e B=2 -v a:/a --workdir /w --expose 81,82 --init --min 2");
         let doc = document(line.expect("flags").args, Document::default()).expect("a document");
         let expected = json!({
@@ -332,10 +335,10 @@ mod tests {
     }
 
     #[test]
-    fn a_function_has_flags_of_its_own() {
+    fn function_flags_map_to_fields() {
         let line = "put api --image orders:3 --kind function --handler app.handler --events 1.0 \
                     --event-timeout 5s --dead-letter keeper";
-        let line = Line::try_parse_from(line.split_whitespace()).expect("flags");
+        let line = TestCli::try_parse_from(line.split_whitespace()).expect("flags");
         let doc = document(line.args, Document::default())
             .expect("a document")
             .into_value();

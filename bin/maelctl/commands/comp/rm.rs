@@ -1,6 +1,6 @@
 //! `maelctl comp rm`: removes components with their event sources and settings.
 
-use maelstrom::admin::client::Kind;
+use maelstrom::admin::client::DefinitionKind;
 
 use crate::cli::{self, RmPrecondition};
 use crate::context::Context;
@@ -26,31 +26,31 @@ async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
     for name in &args.names {
         let component = context.client.component(name).await?;
         let instances: u32 = component.instances.values().sum();
-        context.say(&format!("component {name} with {instances} instances"));
+        context.print_status(&format!("component {name} with {instances} instances"));
         for source in &component.sources {
-            context.say(&format!("  event source {source}"));
+            context.print_status(&format!("  event source {source}"));
         }
         for setting in settings
             .items
             .iter()
             .filter(|setting| setting.component.as_deref() == Some(name))
         {
-            context.say(&format!("  setting {}", setting.name));
+            context.print_status(&format!("  setting {}", setting.name));
         }
     }
-    context.ask("Remove all of this? [y/N] ")
+    context.confirm("Remove all of this? [y/N] ")
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect(&args.names)?;
-    if !args.yes && context.can_ask() && !confirm(args, context).await? {
+    if !args.yes && context.is_interactive() && !confirm(args, context).await? {
         return Err(Failure::new(Exit::Failure, "nothing was removed"));
     }
     context
         .each(&args.names, async |name| {
             let removed = context
                 .client
-                .delete(Kind::Component, name, &expect)
+                .delete(DefinitionKind::Component, name, &expect)
                 .await?;
             let mut lines = vec![format!("component {name} removed")];
             let sources = removed.sources.iter();

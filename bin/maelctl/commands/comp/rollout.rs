@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::interrupt;
 use crate::names;
-use crate::output::{Details, optional};
+use crate::output::{DetailView, optional};
 use crate::wait::WaitOptions;
 
 /// Maximum width of the reason column without `-o wide`.
@@ -91,7 +91,7 @@ async fn status(args: &Status, context: &Context) -> Result<(), Failure> {
     }
     let view = context.client.rollout(&args.name).await?;
     show(&view, context)?;
-    ended(&view)
+    check_outcome(&view)
 }
 
 async fn undo(args: &Undo, context: &Context) -> Result<(), Failure> {
@@ -99,16 +99,16 @@ async fn undo(args: &Undo, context: &Context) -> Result<(), Failure> {
     if !args.wait {
         return context.put("component", answer, false);
     }
-    context.say(&format!("component {} {}", args.name, answer?.changed));
+    context.print_status(&format!("component {} {}", args.name, answer?.changed));
     wait(&args.name, args.time, context).await
 }
 
 /// Consecutive polls (three seconds) that must report `done`. Many processes become ready, then
 /// exit on first use of a missing dependency.
-const STEADY: u32 = 15;
+const STABLE_POLLS: u32 = 15;
 
 /// Maximum extra polls (one minute) to await the verdict on a revision that is failing requests.
-const DOUBTFUL: u32 = 300;
+const INCONCLUSIVE_POLLS_MAX: u32 = 300;
 
 /// Waits until a rollout is done or has failed, and prints the result. If no instance runs, this
 /// starts one to test the definition.
@@ -142,33 +142,33 @@ pub(in crate::commands) async fn wait(
         };
         let is_in_doubt = view.trial.is_some_and(|trial| trial.in_doubt);
         if is_in_doubt && doubtful == 0 {
-            context.say(&format!(
+            context.print_status(&format!(
                 "revision {} fails requests; waiting for the verdict",
                 view.revision
             ));
         }
         doubtful += u32::from(is_in_doubt);
         let is_done = view.state == RolloutState::Done
-            && (view.healthy || steady >= STEADY)
-            && (!is_in_doubt || doubtful > DOUBTFUL);
+            && (view.healthy || steady >= STABLE_POLLS)
+            && (!is_in_doubt || doubtful > INCONCLUSIVE_POLLS_MAX);
         let is_over = is_done
             || matches!(
                 view.state,
                 RolloutState::Failed | RolloutState::RolledBack | RolloutState::Stopped
             );
         if !is_over && view.message != printed {
-            context.say(&view.message);
+            context.print_status(&view.message);
             printed.clone_from(&view.message);
         }
         Ok(is_over.then_some(view))
     });
-    let view = interrupt::watched(view, &hint).await?;
+    let view = interrupt::detach_on_interrupt(view, &hint).await?;
     show(&view, context)?;
-    ended(&view)
+    check_outcome(&view)
 }
 
 /// Returns an error if the rollout failed or was rolled back.
-fn ended(view: &RolloutView) -> Result<(), Failure> {
+fn check_outcome(view: &RolloutView) -> Result<(), Failure> {
     match view.state {
         RolloutState::Failed | RolloutState::RolledBack => Err(Failure::new(
             Exit::Failure,
@@ -200,7 +200,7 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         0 => "no request yet".to_owned(),
         answers => format!("{} of {answers} requests failed", trial.failed),
     });
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("name", &view.name)
         .field("state", view.state)
@@ -227,7 +227,7 @@ async fn history(args: &History, context: &Context) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::NotFound, text));
         };
-        return one(revision, context);
+        return show_revision(revision, context);
     }
     let table = context
         .table(&list.items, |item| item.revision)
@@ -248,8 +248,8 @@ fn state(item: &RevisionView) -> String {
     }
 }
 
-fn one(item: &RevisionView, context: &Context) -> Result<(), Failure> {
-    let mut details = Details::default();
+fn show_revision(item: &RevisionView, context: &Context) -> Result<(), Failure> {
+    let mut details = DetailView::default();
     details
         .field("revision", item.revision)
         .field("state", state(item))

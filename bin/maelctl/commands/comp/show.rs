@@ -1,6 +1,6 @@
 //! `maelctl comp show`: prints the details of a component.
 
-use maelstrom::admin::api::{ComponentView, HomeView};
+use maelstrom::admin::api::{ComponentView, NodeBindingView};
 use maelstrom::model::Component;
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use crate::commands::events;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::output::{Details, age, optional};
+use crate::output::{DetailView, age, optional};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -30,8 +30,8 @@ fn brief(component: &ComponentView) -> Value {
 }
 
 /// Describes a component's node binding and its reason.
-fn home(component: &str, home: &HomeView) -> String {
-    let HomeView { id, node, .. } = home;
+fn describe_binding(component: &str, home: &NodeBindingView) -> String {
+    let NodeBindingView { id, node, .. } = home;
     let why = match home.volumes.as_slice() {
         [] => "a constraint names it".to_owned(),
         volumes => format!("it has the volume {}", volumes.join(", ")),
@@ -50,9 +50,9 @@ fn home(component: &str, home: &HomeView) -> String {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let component = context.client.component(&args.name).await?;
-    let recent = ls::Recent::ask(context).await;
+    let recent = ls::RecentMetrics::fetch(context).await;
     let updated = context.ago(&component.updated_at);
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("name", &component.name)
         .field("version", &component.version)
@@ -64,7 +64,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("sources", component.sources.join(", "))
         .field(
             "home",
-            optional(component.home.as_ref().map(|at| home(&component.name, at))),
+            optional(
+                component
+                    .home
+                    .as_ref()
+                    .map(|at| describe_binding(&component.name, at)),
+            ),
         );
     if let Some(problem) = &component.problem {
         let retry = problem.retry_in_ms.map(age);

@@ -2,7 +2,7 @@
 //!
 //! Converts flags into the document for the API; the node checks the values.
 
-use maelstrom::admin::client::Kind;
+use maelstrom::admin::client::DefinitionKind;
 use maelstrom::model::source::Trigger;
 use serde::Serialize;
 
@@ -211,7 +211,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let answer = context
         .client
         .put(
-            Kind::Source,
+            DefinitionKind::Source,
             &name,
             &document.into_value(),
             &expect,
@@ -286,13 +286,13 @@ mod tests {
     use super::*;
 
     #[derive(Debug, clap::Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: Args,
     }
 
     #[test]
-    fn every_flag_ends_in_a_field_that_a_source_has() {
+    fn every_flag_maps_to_a_source_field() {
         let name: SourceName = "s".parse().expect("a name");
         for (words, section) in [
             (
@@ -383,7 +383,7 @@ mod tests {
             let line = ["put", "s", "--component", "c", "--disabled"]
                 .into_iter()
                 .chain(words);
-            let args = Line::try_parse_from(line).expect("flags").args;
+            let args = TestCli::try_parse_from(line).expect("flags").args;
             let doc = document(args).expect("a document").into_value();
             let source = Source::parse(&name, &doc).expect("a source");
             let all = source.with_defaults();

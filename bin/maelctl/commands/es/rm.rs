@@ -1,6 +1,6 @@
 //! `maelctl es rm`: removes event sources.
 
-use maelstrom::admin::client::Kind;
+use maelstrom::admin::client::DefinitionKind;
 
 use crate::cli::{self, RmPrecondition};
 use crate::context::Context;
@@ -21,7 +21,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect(&args.names)?;
     context
         .each(&args.names, async |name| {
-            let removed = context.client.delete(Kind::Source, name, &expect).await?;
+            let removed = context
+                .client
+                .delete(DefinitionKind::Source, name, &expect)
+                .await?;
             context.show(&removed, name, format!("event source {name} removed"))
         })
         .await

@@ -5,7 +5,7 @@ use crate::commands::es::ls;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::output::{Details, optional};
+use crate::output::{DetailView, optional};
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl es show web\n  maelctl es show web -o yaml\n")]
@@ -18,7 +18,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let source = context.client.source(&args.name).await?;
     let updated = context.ago(&source.updated_at);
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("name", &source.name)
         .field("version", &source.version)

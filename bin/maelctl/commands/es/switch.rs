@@ -1,7 +1,7 @@
 //! `maelctl es enable`, `disable`, `hold` and `resume`.
 
-use maelstrom::admin::api::{Change, Expect};
-use maelstrom::admin::client::Kind;
+use maelstrom::admin::api::{Change, VersionPrecondition};
+use maelstrom::admin::client::DefinitionKind;
 
 use crate::cli;
 use crate::context::Context;
@@ -20,7 +20,7 @@ pub(crate) async fn run(args: &Args, enabled: bool, context: &Context) -> Result
         .each(&args.names, async |name| {
             let answer = context.client.set_source_enabled(name, enabled).await?;
             for warning in &answer.warnings {
-                context.say(&format!("warning: {warning}"));
+                context.print_status(&format!("warning: {warning}"));
             }
             let word = if enabled { "enabled" } else { "disabled" };
             let already = match answer.changed {
@@ -43,8 +43,14 @@ pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Resul
             );
         };
         http["hold"] = is_held.into();
-        let expect = Expect::Version(source.version);
-        let put = (context.client).put(Kind::Source, name, &source.definition, &expect, false);
+        let expect = VersionPrecondition::Version(source.version);
+        let put = (context.client).put(
+            DefinitionKind::Source,
+            name,
+            &source.definition,
+            &expect,
+            false,
+        );
         let text = if is_held {
             format!("event source {name} holds its requests until `maelctl es resume {name}`")
         } else {

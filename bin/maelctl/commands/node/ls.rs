@@ -28,7 +28,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let known = |node: &NodeView, value: &dyn Display| optional(node.answered.then_some(value));
     let shared = shared_names(&list.items);
     for name in &shared {
-        context.say(&format!(
+        context.print_status(&format!(
             "several nodes are named {name}: commands need their IDs; `maelstromd serve --name` gives a \
              node another name"
         ));

@@ -18,7 +18,7 @@ use crate::wait::WaitOptions;
 )]
 pub(crate) struct Drain {
     #[command(flatten)]
-    which: Which,
+    which: NodeSelector,
     /// Wait until all instances have left the node (exit code 9 if some can only run there)
     #[arg(long)]
     wait: bool,
@@ -27,7 +27,7 @@ pub(crate) struct Drain {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Which {
+pub(crate) struct NodeSelector {
     /// Names or IDs of the nodes
     #[arg(required = true, value_name = "NAME", value_parser = cli::name)]
     names: Vec<String>,
@@ -37,7 +37,11 @@ pub(crate) struct Which {
     force: bool,
 }
 
-pub(crate) async fn run(args: &Which, mode: NodeMode, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(
+    args: &NodeSelector,
+    mode: NodeMode,
+    context: &Context,
+) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
             let node = context.client.set_mode(name, mode, args.force).await?;
@@ -51,19 +55,19 @@ pub(crate) async fn drain(args: &Drain, context: &Context) -> Result<(), Failure
         .each(&args.which.names, async |name| {
             let (mode, force) = (NodeMode::Draining, args.which.force);
             let mut node = context.client.set_mode(name, mode, force).await?;
-            tell_bound(&node, force, context);
+            warn_bound_components(&node, force, context);
             if args.wait {
                 let problem = format!("node {} still runs instances", node.name);
                 let hint = "the drain continues; `maelctl ps` lists the instances";
                 node = args
                     .time
                     .until(&problem, hint, async || {
-                        empty(&node.id, force, context).await
+                        poll_drained(&node.id, force, context).await
                     })
                     .await?;
             }
             if args.wait && node.instances > 0 {
-                return Err(kept(&node));
+                return Err(partial_drain_error(&node));
             }
             show(&node, context)
         })
@@ -72,7 +76,7 @@ pub(crate) async fn drain(args: &Drain, context: &Context) -> Result<(), Failure
 
 /// Lists the components that only this node can run, due to a volume, a constraint or no other node
 /// fitting.
-fn tell_bound(node: &NodeView, force: bool, context: &Context) {
+fn warn_bound_components(node: &NodeView, force: bool, context: &Context) {
     let name = &node.name;
     for component in &node.bound {
         let what = if force {
@@ -80,14 +84,18 @@ fn tell_bound(node: &NodeView, force: bool, context: &Context) {
         } else {
             format!("it stays there; `maelctl node drain {name} --force` stops it after all others")
         };
-        context.say(&format!(
+        context.print_status(&format!(
             "component {component} can only run on {name}: {what}"
         ));
     }
 }
 
 /// Returns the node once it is drained. A node that is down or has left counts as drained.
-async fn empty(id: &str, force: bool, context: &Context) -> Result<Option<NodeView>, Failure> {
+async fn poll_drained(
+    id: &str,
+    force: bool,
+    context: &Context,
+) -> Result<Option<NodeView>, Failure> {
     let node = context.client.node(id).await?;
     let is_gone = !node.state.is_live();
     let leaving = node.leaving.filter(|_| !force);
@@ -96,7 +104,7 @@ async fn empty(id: &str, force: bool, context: &Context) -> Result<Option<NodeVi
 }
 
 /// Error for a drain that cannot complete without `--force`.
-fn kept(node: &NodeView) -> Failure {
+fn partial_drain_error(node: &NodeView) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
     let text = format!("node {name} still runs {bound}: no other node can run it now");
     Failure::new(Exit::Partial, text).hint(format!(

@@ -26,19 +26,19 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .each(&args.names, async |name| {
             let node = context.client.remove_node(name).await?;
             context.show(&node, &node.name, format!("node {} removed", node.name))?;
-            tell_waiting(&node, context).await
+            warn_stranded_components(&node, context).await
         })
         .await
 }
 
 /// Warns about components whose volumes were on the removed node.
-async fn tell_waiting(node: &NodeView, context: &Context) -> Result<(), Failure> {
+async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<(), Failure> {
     for component in context.client.components().await?.items {
         let home = component.home.filter(|home| home.id == node.id);
         let Some(home) = home.filter(|home| !home.volumes.is_empty()) else {
             continue;
         };
-        context.say(&format!(
+        context.print_status(&format!(
             "component {name} had its data on {node} (volume {volumes}). It starts nowhere until that \
              machine joins again with its volumes. To start it on another node, with whatever is \
              there: `maelctl comp set {name} --constraint node=OTHER`",

@@ -4,7 +4,7 @@ use crate::cli;
 use crate::commands::node::ls;
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::output::{Details, age, bytes};
+use crate::output::{DetailView, age, bytes};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -18,7 +18,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let node = context.client.node(&args.name).await?;
-    let mut details = Details::default();
+    let mut details = DetailView::default();
     details
         .field("name", &node.name)
         .field("id", &node.id)

@@ -8,7 +8,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.queues().await?;
     for queue in &list.items {
         if let Some(problem) = &queue.problem {
-            context.say(&format!("warning: source {}: {problem}", queue.source));
+            context.print_status(&format!("warning: source {}: {problem}", queue.source));
         }
     }
     let table = context

@@ -2,7 +2,7 @@
 
 use maelstrom::admin::api::{MessageView, PEEK_MAX, PeekQuery};
 
-use super::Which;
+use super::QueueSelector;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::{bytes, optional};
@@ -23,7 +23,7 @@ const AFTER: &str = "\
 )]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
+    which: QueueSelector,
     /// Maximum number of messages
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=PEEK_MAX as i64))]
     limit: u32,
@@ -40,7 +40,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     };
     let peeked = context.client.peek_queue(&args.which.queue, &query).await?;
     if let Some(note) = &peeked.note {
-        context.say(&format!("note: {note}"));
+        context.print_status(&format!("note: {note}"));
     }
     let one_line = |text: &str| text.replace(['\n', '\r', '\t'], " ");
     let attributes = |message: &MessageView| {

@@ -2,7 +2,7 @@
 
 use maelstrom::admin::api::PurgeQuery;
 
-use super::{Which, confirm, messages};
+use super::{QueueSelector, confirm, messages};
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -12,7 +12,7 @@ use crate::exit::Failure;
 )]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
+    which: QueueSelector,
     /// Purge its dead-letter queue instead
     #[arg(long)]
     dlq: bool,
@@ -22,7 +22,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let Which { queue, source } = &args.which;
+    let QueueSelector { queue, source } = &args.which;
     let what = if args.dlq {
         "the dead-letter queue of"
     } else {

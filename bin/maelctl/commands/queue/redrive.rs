@@ -1,8 +1,8 @@
 //! `maelctl queue redrive`: moves dead letters back to their queue.
 
-use maelstrom::admin::api::{RedriveQuery, Redriven};
+use maelstrom::admin::api::{RedriveQuery, RedriveResponse};
 
-use super::{Which, confirm, messages};
+use super::{QueueSelector, confirm, messages};
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -19,7 +19,7 @@ const AFTER: &str = "\
 )]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
+    which: QueueSelector,
     /// Maximum number of messages to move
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let Which { queue, source } = &args.which;
+    let QueueSelector { queue, source } = &args.which;
     let most = args
         .max
         .map_or_else(|| "all".to_owned(), |max| format!("up to {max}"));
@@ -50,17 +50,17 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .await
             .inspect_err(|_| {
                 if moved > 0 {
-                    context.say(&format!("{} moved before the failure", messages(moved)));
+                    context.print_status(&format!("{} moved before the failure", messages(moved)));
                 }
             })?;
         moved += part.moved;
         // Stop if there was no progress, to avoid looping forever.
         if !part.more || part.moved == 0 || args.max.is_some_and(|max| moved >= max) {
-            break Redriven { moved, ..part };
+            break RedriveResponse { moved, ..part };
         }
-        context.say(&format!("{} moved so far", messages(moved)));
+        context.print_status(&format!("{} moved so far", messages(moved)));
     };
-    let Redriven { queue, dlq, .. } = &redriven;
+    let RedriveResponse { queue, dlq, .. } = &redriven;
     let text = if redriven.started {
         format!(
             "the queue service now moves the messages of {dlq} back; `maelctl queue ls` shows the \

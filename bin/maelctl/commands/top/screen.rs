@@ -26,7 +26,7 @@ pub(super) struct Screen<'a> {
     /// Open problems, newest first.
     pub(super) problems: Vec<&'a ProblemView>,
     /// Reason the overview is stale, if it is.
-    pub(super) silence: Option<&'a str>,
+    pub(super) stale_reason: Option<&'a str>,
 }
 
 impl<'a> Screen<'a> {
@@ -39,15 +39,18 @@ impl<'a> Screen<'a> {
             style,
             columns,
             problems,
-            silence: None,
+            stale_reason: None,
         }
     }
 
     /// Renders at most `rows` lines, truncating the longest sections first.
     pub(super) fn lines(&self, rows: usize) -> Vec<String> {
         let mut parts = vec![
-            self.answer(),
-            self.problems.iter().flat_map(|it| self.told(it)).collect(),
+            self.summary(),
+            self.problems
+                .iter()
+                .flat_map(|it| self.problem_lines(it))
+                .collect(),
             self.nodes(),
             self.components(),
             self.schedules(),
@@ -64,16 +67,18 @@ impl<'a> Screen<'a> {
         }
         let lines = parts.join(&String::new());
         let lines = lines.iter().take(rows);
-        lines.map(|line| fitted(line, self.columns)).collect()
+        lines
+            .map(|line| truncate_line(line, self.columns))
+            .collect()
     }
 
-    fn answer(&self) -> Vec<String> {
+    fn summary(&self) -> Vec<String> {
         let Overview { nodes, rates, .. } = self.overview;
         let at = Wall(self.overview.at / 1000 * 1000);
-        let answer = match (self.silence, self.problems.len()) {
+        let answer = match (self.stale_reason, self.problems.len()) {
             (Some(why), _) => self.painted(RED, &format!("Unknown: {why}. This is from {at}.")),
             (None, 0) => self.painted(GREEN, "All green."),
-            (None, count) => self.painted(RED, &format!("{}.", counted(count, "problem"))),
+            (None, count) => self.painted(RED, &format!("{}.", pluralize(count, "problem"))),
         };
         let members = nodes
             .values()
@@ -87,16 +92,16 @@ impl<'a> Screen<'a> {
         };
         let facts = format!(
             "{answering} of {} up, {}, {}, {:.1} req/s, {} errors",
-            counted(members, "node"),
-            counted(self.overview.components.len(), "component"),
-            counted(self.overview.instances.len(), "instance"),
+            pluralize(members, "node"),
+            pluralize(self.overview.components.len(), "component"),
+            pluralize(self.overview.instances.len(), "instance"),
             total.requests,
-            error_share(&total),
+            error_rate(&total),
         );
         vec![answer, facts]
     }
 
-    fn told(&self, problem: &ProblemView) -> Vec<String> {
+    fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {
         let title = format!("! {} (for {})", problem.title, self.since(problem.since));
         let before = problem.before.iter().map(|event| {
             let ago = self.since(event.at);
@@ -166,7 +171,7 @@ impl<'a> Screen<'a> {
                 [] => "asleep".to_owned(),
             })
             .column("REQ/S", |it| rate(it.0, |r| format!("{:.1}", r.requests)))
-            .column("ERRORS", |it| rate(it.0, error_share))
+            .column("ERRORS", |it| rate(it.0, error_rate))
             .column("P95", |it| rate(it.0, |r| format!("{:.0}ms", r.p95_ms)))
             .column("INSTANCES", |it| states(it.0).len())
             .column("REVISION", |(_, component)| match component.rolling {
@@ -231,11 +236,11 @@ impl<'a> Screen<'a> {
     }
 }
 
-fn counted(count: usize, what: &str) -> String {
+fn pluralize(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-fn error_share(rates: &Rates) -> String {
+fn error_rate(rates: &Rates) -> String {
     if rates.errors > 0.0 && rates.requests > 0.0 {
         format!("{:.1}%", rates.errors / rates.requests * 100.0)
     } else {
@@ -259,7 +264,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
 
 /// Truncates a line to leave the last column free, since terminals treat it inconsistently. Colour
 /// codes have zero width.
-fn fitted(line: &str, columns: usize) -> String {
+fn truncate_line(line: &str, columns: usize) -> String {
     let room = columns.saturating_sub(1);
     if sanitized(line).chars().count() <= room {
         return line.to_owned();
@@ -322,18 +327,18 @@ mod tests {
     }
 
     #[test]
-    fn without_colours_nothing_controls_the_terminal() {
+    fn no_escape_sequences_without_colour() {
         let lines = Screen::new(&overview(), style(false), usize::MAX).lines(usize::MAX);
         assert!(!lines.concat().contains('\u{1b}'), "{lines:#?}");
         assert!(lines.last().is_some_and(|line| line.starts_with("c48")));
     }
 
     #[test]
-    fn a_silent_node_is_never_green() {
+    fn stale_overview_is_never_green() {
         let overview = Overview::default();
         let mut screen = Screen::new(&overview, style(false), 80);
         assert_eq!(screen.lines(24)[0], "All green.");
-        screen.silence = Some("no answer");
+        screen.stale_reason = Some("no answer");
         assert!(screen.lines(24)[0].starts_with("Unknown: no answer."));
     }
 }

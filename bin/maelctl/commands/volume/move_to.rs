@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::api::{Code, MoveState, MoveView};
+use maelstrom::admin::api::{ErrorCode, MoveState, MoveView};
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
 use maelstrom::model::units::round_bytes;
@@ -13,7 +13,7 @@ use crate::output::transfer_bar;
 use crate::{cli, interrupt, names};
 
 /// Interval between progress requests.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polls between copy progress updates (two seconds).
 const PROGRESS_EVERY: u32 = 10;
@@ -42,7 +42,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return context.show(&begun, volume, text);
     }
     let goes_on = "the move goes on; the same command shows its progress again";
-    let ended = interrupt::watched(watch(volume, begun, context), goes_on).await?;
+    let ended = interrupt::detach_on_interrupt(watch(volume, begun, context), goes_on).await?;
     let MoveView { from, to, .. } = &ended;
     if ended.state == MoveState::Stalled {
         let text = format!("node {from}, which has volume {volume}, is down");
@@ -55,7 +55,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Failure, text));
     }
     let volumes = ended.volumes.join(" ");
-    context.say(&format!(
+    context.print_status(&format!(
         "node {from} keeps an old copy; `maelctl volume rm {volumes} --on {from}` removes it"
     ));
     let text = format!("volume {} moved to node {to}", ended.volumes.join(", "));
@@ -85,10 +85,10 @@ async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<Mo
             MoveState::Stalled | MoveState::Failed | MoveState::Done => return Ok(view),
         };
         if !text.is_empty() && text != shown {
-            context.say(&text);
+            context.print_status(&text);
             shown = text;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         // The move may not have replicated to the responding node yet.
         match context.client.volume_move(volume).await {
             Ok(next) if next.number == view.number => view = next,
@@ -98,7 +98,7 @@ async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<Mo
                 let hint = "`maelctl volume ls` shows where it is";
                 return Err(Failure::new(Exit::Conflict, text).hint(hint));
             }
-            Err(ClientError::Refused(error)) if error.code == Code::NotFound => {}
+            Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {}
             Err(error) => return Err(error.into()),
         }
     }

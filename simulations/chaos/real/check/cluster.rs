@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::super::history::{Fault, History, Sample};
-use super::{Verdict, felt, is_calm, node_name, seconds};
+use super::{Verdict, active_faults, is_fault_free, node_name, seconds};
 
 /// Time after a fault during which a node may still appear dead. Rejoining takes up to ten seconds;
 /// the margin covers one-second sampling and all nodes sharing a machine.
 const REJOIN_MS: u64 = 15_000;
 
 /// Fault kinds that affect only their target nodes.
-const OF_NODES: [&str; 8] = [
+const NODE_LOCAL_FAULTS: [&str; 8] = [
     "kill -9",
     "pause",
     "restart",
@@ -22,15 +22,15 @@ const OF_NODES: [&str; 8] = [
 ];
 
 /// Long after the last fault, every responding node must see all nodes as alive.
-pub(super) fn none_is_dead_in_calm(history: &History, verdict: &mut Verdict) {
+pub(super) fn all_alive_without_faults(history: &History, verdict: &mut Verdict) {
     for sample in &history.samples {
-        if is_calm(history, sample.at_ms, sample.at_ms, REJOIN_MS) {
-            let blind = blind(history, sample);
-            verdict.case(sample.at_ms, blind.is_empty(), || {
+        if is_fault_free(history, sample.at_ms, sample.at_ms, REJOIN_MS) {
+            let incomplete_views = incomplete_views(history, sample);
+            verdict.case(sample.at_ms, incomplete_views.is_empty(), || {
                 format!(
                     "at {}, with nothing broken, {}",
                     seconds(sample.at_ms),
-                    blind.join(", ")
+                    incomplete_views.join(", ")
                 )
             });
         }
@@ -38,17 +38,18 @@ pub(super) fn none_is_dead_in_calm(history: &History, verdict: &mut Verdict) {
 }
 
 /// While faults affect only individual nodes, the healthy nodes must still see each other.
-pub(super) fn the_healthy_are_seen(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_false_failure_detection(history: &History, verdict: &mut Verdict) {
     for sample in &history.samples {
-        let felt: Vec<&Fault> = felt(history, sample.at_ms, sample.at_ms, REJOIN_MS).collect();
-        if felt.is_empty()
-            || !felt
+        let active_faults: Vec<&Fault> =
+            active_faults(history, sample.at_ms, sample.at_ms, REJOIN_MS).collect();
+        if active_faults.is_empty()
+            || !active_faults
                 .iter()
-                .all(|fault| OF_NODES.contains(&fault.kind.as_str()))
+                .all(|fault| NODE_LOCAL_FAULTS.contains(&fault.kind.as_str()))
         {
             continue;
         }
-        let struck: BTreeSet<usize> = felt
+        let struck: BTreeSet<usize> = active_faults
             .iter()
             .flat_map(|fault| fault.nodes.iter().copied())
             .collect();
@@ -68,7 +69,7 @@ pub(super) fn the_healthy_are_seen(history: &History, verdict: &mut Verdict) {
 
 /// In the last sample, every node must respond and see all nodes as alive, however short the quiet
 /// phase was.
-pub(super) fn all_see_all_in_the_end(history: &History, verdict: &mut Verdict) {
+pub(super) fn membership_converges(history: &History, verdict: &mut Verdict) {
     let Some(last) = history.samples.last() else {
         return;
     };
@@ -88,7 +89,7 @@ pub(super) fn all_see_all_in_the_end(history: &History, verdict: &mut Verdict) {
 
 /// In the quiet phase, instance counts must match the definitions: no orphans, duplicates or
 /// missing instances.
-pub(super) fn instances_are_as_wanted(history: &History, verdict: &mut Verdict) {
+pub(super) fn instance_count_converges(history: &History, verdict: &mut Verdict) {
     if let (Some((least, most)), Some(last)) = (history.wanted, history.samples.last()) {
         verdict.case(last.at_ms, (least..=most).contains(&last.instances), || {
             format!(
@@ -100,7 +101,7 @@ pub(super) fn instances_are_as_wanted(history: &History, verdict: &mut Verdict) 
 }
 
 /// Reports harness findings that appear in no other record.
-pub(super) fn nothing_else_was_found(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_harness_findings(history: &History, verdict: &mut Verdict) {
     verdict.cases += 1;
     for found in &history.found {
         verdict.case(history.length_ms, false, || found.clone());
@@ -108,7 +109,7 @@ pub(super) fn nothing_else_was_found(history: &History, verdict: &mut Verdict) {
 }
 
 /// Describes which nodes see too few others.
-fn blind(history: &History, sample: &Sample) -> Vec<String> {
+fn incomplete_views(history: &History, sample: &Sample) -> Vec<String> {
     let all = history.nodes.len();
     let few = sample
         .alive

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::history::{Answer, Fault, History, Write};
-use super::{AHEAD_MS, Verdict, is_clock_wrong, is_good, node_name, seconds};
+use super::super::history::{ClientOutcome, Fault, History, Write};
+use super::{CLOCK_SKEW_MAX_MS, Verdict, is_clock_wrong, is_good, node_name, seconds};
 
 /// Time after a fault during which a timed-out write may still be applied: a paused process handles
 /// buffered requests on resume. One second is 100 times the write latency.
@@ -19,7 +19,7 @@ const ORDER_MS: u64 = 500;
 /// At the end every node must have the last acknowledged write of each key, or one that was
 /// concurrent with it.
 pub(super) fn acknowledged_writes_are_kept(history: &History, verdict: &mut Verdict) {
-    for end in ends(history).iter().filter(|end| !end.is_deleted()) {
+    for end in final_states(history).iter().filter(|end| !end.is_deleted()) {
         verdict.case(
             end.written(),
             end.last
@@ -30,7 +30,7 @@ pub(super) fn acknowledged_writes_are_kept(history: &History, verdict: &mut Verd
                     format!(
                         "{}, written {}",
                         value(write.value.as_deref()),
-                        told(history, write)
+                        describe_write(history, write)
                     )
                 });
                 let wanted = wanted.collect::<Vec<_>>().join(", or ");
@@ -48,12 +48,12 @@ pub(super) fn acknowledged_writes_are_kept(history: &History, verdict: &mut Verd
 /// If the last acknowledged write of a key is a delete without concurrent writes, no node may have
 /// the key at the end.
 pub(super) fn deleted_stays_deleted(history: &History, verdict: &mut Verdict) {
-    for end in ends(history).iter().filter(|end| end.is_deleted()) {
+    for end in final_states(history).iter().filter(|end| end.is_deleted()) {
         verdict.case(end.written(), end.held.is_none(), || {
             let by = end
                 .last
                 .first()
-                .map(|write| told(history, write))
+                .map(|write| describe_write(history, write))
                 .unwrap_or_default();
             format!(
                 "`{}` was deleted {by}, and is {} on {} in the end",
@@ -66,7 +66,7 @@ pub(super) fn deleted_stays_deleted(history: &History, verdict: &mut Verdict) {
 }
 
 /// All nodes must agree on every key at the end, even if several values are possible.
-pub(super) fn all_hold_the_same(history: &History, verdict: &mut Verdict) {
+pub(super) fn replicas_converge(history: &History, verdict: &mut Verdict) {
     for key in keys(history) {
         let held = held(history, key);
         verdict.case(history.length_ms, held.len() < 2, || {
@@ -82,7 +82,7 @@ pub(super) fn all_hold_the_same(history: &History, verdict: &mut Verdict) {
 }
 
 /// A key's final value on a set of nodes, and its permitted values.
-struct End<'a> {
+struct FinalState<'a> {
     key: &'a str,
     held: Option<&'a str>,
     nodes: String,
@@ -91,7 +91,7 @@ struct End<'a> {
     last: Vec<&'a Write>,
 }
 
-impl End<'_> {
+impl FinalState<'_> {
     fn is_deleted(&self) -> bool {
         self.last.iter().all(|write| write.value.is_none())
     }
@@ -106,20 +106,23 @@ impl End<'_> {
 }
 
 /// Collects final states. Skips keys without acknowledged writes, which may hold any earlier value.
-fn ends(history: &History) -> Vec<End<'_>> {
+fn final_states(history: &History) -> Vec<FinalState<'_>> {
     let mut ends = Vec::new();
     for key in keys(history) {
         let writes: Vec<&Write> = history
             .writes
             .iter()
-            .filter(|write| write.key == key && !is_refused(write))
+            .filter(|write| write.key == key && !is_rejected(write))
             .collect();
         if writes.iter().any(|write| is_good(&write.answer)) {
-            let is_last =
-                |write: &&Write| !writes.iter().any(|later| is_over(history, write, later));
+            let is_last = |write: &&Write| {
+                !writes
+                    .iter()
+                    .any(|later| is_superseded(history, write, later))
+            };
             let last: Vec<&Write> = writes.iter().copied().filter(is_last).collect();
             let held = held(history, key).into_iter();
-            ends.extend(held.map(|(held, nodes)| End {
+            ends.extend(held.map(|(held, nodes)| FinalState {
                 key,
                 held,
                 nodes: nodes.join(", "),
@@ -155,7 +158,7 @@ fn value(value: Option<&str>) -> &str {
 
 /// Whether `later` was acknowledged and definitely follows `write`. Concurrent writes are resolved
 /// by last-writer-wins on node clocks.
-pub(super) fn is_over(history: &History, write: &Write, later: &Write) -> bool {
+pub(super) fn is_superseded(history: &History, write: &Write, later: &Write) -> bool {
     let slack = if write.node == later.node {
         0
     } else {
@@ -164,14 +167,14 @@ pub(super) fn is_over(history: &History, write: &Write, later: &Write) -> bool {
     // Under clock skew the earlier write may win, even on nodes that only inherited the skewed
     // timestamp by overwriting a value.
     let is_wrong = |write: &&Write| is_clock_wrong(history, None, write.ended_ms);
-    let wrong = [write, later].into_iter().filter(is_wrong).count() as u64 * AHEAD_MS;
+    let wrong = [write, later].into_iter().filter(is_wrong).count() as u64 * CLOCK_SKEW_MAX_MS;
     is_good(&later.answer) && done_by(history, write) + slack + wrong < later.at_ms
 }
 
 /// Whether the write was rejected and so had no effect. A 5xx may occur after the write was
 /// applied.
-fn is_refused(write: &Write) -> bool {
-    matches!(write.answer, Answer::Status(300..=499, _))
+fn is_rejected(write: &Write) -> bool {
+    matches!(write.answer, ClientOutcome::Status(300..=499, _))
 }
 
 /// The latest time at which the write may have taken effect. Without a response this is after the
@@ -198,7 +201,7 @@ pub(super) fn component_key(component: &str) -> String {
 }
 
 /// Describes a write by its node and time.
-pub(super) fn told(history: &History, write: &Write) -> String {
+pub(super) fn describe_write(history: &History, write: &Write) -> String {
     format!(
         "by {} at {}",
         node_name(history, write.node),

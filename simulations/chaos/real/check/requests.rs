@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use super::super::history::{Answer, Fault, History, Request, Write};
-use super::registry::{component_key, is_over, told};
-use super::{RECOVERY_MS, Verdict, felt, is_calm, is_good, node_name, outcome, seconds};
+use super::super::history::{ClientOutcome, Fault, History, Request, Write};
+use super::registry::{component_key, describe_write, is_superseded};
+use super::{
+    RECOVERY_MS, Verdict, active_faults, is_fault_free, is_good, node_name, outcome, seconds,
+};
 
 /// Fault-free time after a change during which the previous version may still serve. A node rejoins
 /// within ten seconds. Then one node rolls out, followed by the rest (`series-first`), each needing
@@ -17,9 +19,9 @@ const REPLACED_MS: u64 = 20_000;
 const BYPASSED_MS: u64 = 10_000;
 
 /// A request must get a 2xx response unless a fault was active during or shortly before it.
-pub(super) fn none_fails_in_calm(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_failures_without_faults(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
-        if is_calm(history, request.due_ms, request.ended_ms, RECOVERY_MS) {
+        if is_fault_free(history, request.due_ms, request.ended_ms, RECOVERY_MS) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
                 format!(
                     "{} {}",
@@ -33,18 +35,19 @@ pub(super) fn none_fails_in_calm(history: &History, verdict: &mut Verdict) {
 
 /// While nodes are only restarted gracefully, requests to other nodes must not fail: running ones
 /// are finished, and new ones go elsewhere.
-pub(super) fn orderly_stops_cost_none(history: &History, verdict: &mut Verdict) {
+pub(super) fn graceful_stops_fail_no_requests(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
-        let mut felt = felt(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
+        let mut active_faults =
+            active_faults(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
         // In a three-node cluster only one node runs containers, so they cannot fail over when it
         // stops.
-        let is_alone = history.nodes.len() < 4 && request.component == super::super::work::BOX;
+        let is_alone = history.nodes.len() < 4 && request.component == super::super::workload::BOX;
         let is_elsewhere = |fault: &Fault| {
             matches!(fault.kind.as_str(), "restart" | "rolling restart")
                 && !is_alone
                 && !fault.nodes.contains(&request.entrance)
         };
-        if felt.peek().is_some() && felt.all(is_elsewhere) {
+        if active_faults.peek().is_some() && active_faults.all(is_elsewhere) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
                 format!(
                     "{} {}",
@@ -57,13 +60,14 @@ pub(super) fn orderly_stops_cost_none(history: &History, verdict: &mut Verdict) 
 }
 
 /// No request may fail once two disconnected nodes have fallen back to a relay.
-pub(super) fn cut_links_cost_none(history: &History, verdict: &mut Verdict) {
+pub(super) fn cut_links_fail_no_requests(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
-        let mut felt = felt(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
+        let mut active_faults =
+            active_faults(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
         let is_bypassed = |fault: &Fault| {
             fault.kind == "cut link" && fault.from_ms + BYPASSED_MS < request.due_ms
         };
-        if felt.peek().is_some() && felt.all(is_bypassed) {
+        if active_faults.peek().is_some() && active_faults.all(is_bypassed) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
                 format!(
                     "{} {}",
@@ -76,12 +80,12 @@ pub(super) fn cut_links_cost_none(history: &History, verdict: &mut Verdict) {
 }
 
 /// Under any fault, error responses must be 502, 503 or 504.
-pub(super) fn failures_are_of_gateways(history: &History, verdict: &mut Verdict) {
+pub(super) fn failures_are_gateway_errors(history: &History, verdict: &mut Verdict) {
     for request in &history.requests {
         let is_known = match &request.answer {
-            Answer::Status(status, _) => matches!(status, 200..=299 | 502..=504),
+            ClientOutcome::Status(status, _) => matches!(status, 200..=299 | 502..=504),
             // The ingress node crashed or was partitioned.
-            Answer::Broken(_) => true,
+            ClientOutcome::Broken(_) => true,
         };
         verdict.case(request.due_ms, is_known, || {
             format!(
@@ -94,7 +98,7 @@ pub(super) fn failures_are_of_gateways(history: &History, verdict: &mut Verdict)
 }
 
 /// A 2xx response must come from a component that recorded the request.
-pub(super) fn answered_is_handled(history: &History, verdict: &mut Verdict) {
+pub(super) fn success_implies_handled(history: &History, verdict: &mut Verdict) {
     for request in history
         .requests
         .iter()
@@ -112,7 +116,7 @@ pub(super) fn answered_is_handled(history: &History, verdict: &mut Verdict) {
 
 /// A request with an unsafe method may be retried only if no byte was sent, regardless of the
 /// client's response.
-pub(super) fn unsafe_ones_are_handled_once(history: &History, verdict: &mut Verdict) {
+pub(super) fn unsafe_methods_are_handled_once(history: &History, verdict: &mut Verdict) {
     for request in history.requests.iter().filter(|request| !is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 1, || {
             let outcome = outcome(&request.answer);
@@ -127,7 +131,7 @@ pub(super) fn unsafe_ones_are_handled_once(history: &History, verdict: &mut Verd
 
 /// A safe request is retried at most once after being sent, so that a poison request cannot crash
 /// every instance.
-pub(super) fn safe_ones_are_repeated_once(history: &History, verdict: &mut Verdict) {
+pub(super) fn safe_methods_are_retried_once(history: &History, verdict: &mut Verdict) {
     for request in history.requests.iter().filter(|request| is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 2, || {
             format!(
@@ -141,19 +145,21 @@ pub(super) fn safe_ones_are_repeated_once(history: &History, verdict: &mut Verdi
 
 /// A replaced or removed version must not serve requests long afterwards. Each write has a unique
 /// version marker, which instances echo in responses.
-pub(super) fn replaced_versions_are_silent(history: &History, verdict: &mut Verdict) {
+pub(super) fn replaced_versions_stop_serving(history: &History, verdict: &mut Verdict) {
     let replaced = replaced(history);
     for request in &history.requests {
-        let Answer::Status(_, version) = &request.answer else {
+        let ClientOutcome::Status(_, version) = &request.answer else {
             continue;
         };
         let Some(by) = replaced.get(&(component_key(&request.component), version.as_str())) else {
             continue;
         };
         let since = by.map_or(u64::MAX, |write| write.ended_ms.saturating_add(REPLACED_MS));
-        if is_calm(history, request.due_ms, request.ended_ms, REPLACED_MS) {
+        if is_fault_free(history, request.due_ms, request.ended_ms, REPLACED_MS) {
             verdict.case(request.due_ms, request.due_ms < since, || {
-                let by = by.map(|write| told(history, write)).unwrap_or_default();
+                let by = by
+                    .map(|write| describe_write(history, write))
+                    .unwrap_or_default();
                 format!(
                     "{} was answered by version {version}, which was replaced {by}",
                     describe(history, request)
@@ -173,7 +179,7 @@ fn replaced(history: &History) -> BTreeMap<(String, &str), Option<&Write>> {
                 .iter()
                 .filter(|later| later.key == write.key && later.value != write.value);
             let by = later
-                .filter(|later| is_over(history, write, later))
+                .filter(|later| is_superseded(history, write, later))
                 .min_by_key(|later| later.ended_ms);
             replaced.insert((write.key.clone(), version.as_str()), by);
         }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::super::history::{Fire, History, Message};
-use super::{Verdict, is_calm, is_clock_wrong, seconds};
+use super::super::history::{CronFiring, History, Message};
+use super::{Verdict, is_clock_wrong, is_fault_free, seconds};
 
 /// Time after a fault during which a schedule may still duplicate or skip a run. A node rejoins
 /// within ten seconds, and partitions then rebalance.
-const SEATS_MS: u64 = 10_000;
+const REASSIGNMENT_MS: u64 = 10_000;
 
 /// Maximum firing delay that counts as on time in a healthy cluster (`cron.missed`).
 const LATE_MS: u64 = 5_000;
@@ -49,7 +49,7 @@ pub(super) fn at_least_once(history: &History, verdict: &mut Verdict) {
 }
 
 /// Without faults, every scheduled run must fire exactly once.
-pub(super) fn once_in_calm(history: &History, verdict: &mut Verdict) {
+pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Verdict) {
     for ((source, planned), fires) in planned(history, |_| true) {
         // Without the run's start time, scheduled times cannot be correlated with faults.
         let Some(at_ms) = planned
@@ -58,7 +58,7 @@ pub(super) fn once_in_calm(history: &History, verdict: &mut Verdict) {
         else {
             continue;
         };
-        if is_calm(history, at_ms, at_ms + LATE_MS, SEATS_MS)
+        if is_fault_free(history, at_ms, at_ms + LATE_MS, REASSIGNMENT_MS)
             && !is_clock_wrong(history, None, at_ms)
         {
             let times = handled(&fires);
@@ -100,7 +100,7 @@ pub(super) fn no_message_is_lost(history: &History, verdict: &mut Verdict) {
 }
 
 /// A message that was handled successfully may be delivered again only because of a fault.
-pub(super) fn no_double_in_calm(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_duplicates_without_faults(history: &History, verdict: &mut Verdict) {
     for message in &history.messages {
         let last = message
             .handled
@@ -108,7 +108,7 @@ pub(super) fn no_double_in_calm(history: &History, verdict: &mut Verdict) {
             .map(|(at_ms, _)| *at_ms)
             .max()
             .unwrap_or(message.sent_ms);
-        if is_calm(history, message.sent_ms, last, LEASE_MS) {
+        if is_fault_free(history, message.sent_ms, last, LEASE_MS) {
             let good = message
                 .handled
                 .iter()
@@ -165,8 +165,11 @@ pub(super) fn groups_keep_their_order(history: &History, verdict: &mut Verdict) 
 }
 
 /// Groups the records by source and scheduled time.
-fn planned(history: &History, chosen: impl Fn(&Fire) -> bool) -> BTreeMap<(&str, u64), Vec<&Fire>> {
-    let mut planned = BTreeMap::<(&str, u64), Vec<&Fire>>::new();
+fn planned(
+    history: &History,
+    chosen: impl Fn(&CronFiring) -> bool,
+) -> BTreeMap<(&str, u64), Vec<&CronFiring>> {
+    let mut planned = BTreeMap::<(&str, u64), Vec<&CronFiring>>::new();
     for fire in history.fires.iter().filter(|fire| chosen(fire)) {
         planned
             .entry((&fire.source, fire.planned))
@@ -177,7 +180,7 @@ fn planned(history: &History, chosen: impl Fn(&Fire) -> bool) -> BTreeMap<(&str,
 }
 
 /// Formats the times at which components handled the run.
-fn handled(fires: &[&Fire]) -> Vec<String> {
+fn handled(fires: &[&CronFiring]) -> Vec<String> {
     fires
         .iter()
         .filter(|fire| fire.handled)
@@ -186,7 +189,7 @@ fn handled(fires: &[&Fire]) -> Vec<String> {
 }
 
 /// Time of a scheduled run's last record. With a duplicate, the second is the violation.
-fn at(fires: &[&Fire]) -> u64 {
+fn at(fires: &[&CronFiring]) -> u64 {
     fires
         .iter()
         .map(|fire| fire.at_ms)

@@ -1,9 +1,9 @@
 //! Synthetic histories: for each property, one that violates it and a similar one that does not.
 
-use super::super::history::{Answer, Fire, History, Message, Write};
-use super::super::made_up::{
+use super::super::fixtures::{
     delete, ends, fault, fire, message, ok, quiet, request, sample, silence, write,
 };
+use super::super::history::{ClientOutcome, CronFiring, History, Message, Write};
 use super::{PROPERTIES, check};
 
 /// The violated properties, each once.
@@ -16,7 +16,7 @@ fn violated(history: &History) -> Vec<&'static str> {
     names
 }
 
-fn is_well(history: &History) {
+fn assert_no_violations(history: &History) {
     assert_eq!(check(history), []);
 }
 
@@ -38,11 +38,11 @@ fn an_acknowledged_write_that_no_node_has_is_lost() {
             .contains("`component api` is v1 on one, two, three in the end, and should be v2, written by one at 0.2 s")
     );
     history.ends = ends(["v2", "v2", "v2"]);
-    is_well(&history);
+    assert_no_violations(&history);
 }
 
 #[test]
-fn the_final_value_may_be_a_concurrent_or_unanswered_write_but_not_a_refused_one() {
+fn final_value_may_be_concurrent_or_indeterminate_but_not_rejected() {
     let writes = vec![
         write(100, "component api", "v1", ok("")),
         write(105, "component api", "beside", ok("")),
@@ -51,7 +51,7 @@ fn the_final_value_may_be_a_concurrent_or_unanswered_write_but_not_a_refused_one
             400,
             "component api",
             "refused",
-            Answer::Status(409, String::new()),
+            ClientOutcome::Status(409, String::new()),
         ),
     ];
     for (value, is_possible) in [
@@ -83,7 +83,7 @@ fn a_write_to_a_paused_node_may_take_effect_when_it_resumes_but_not_later() {
         ends: ends(["v1", "v1", "v1"]),
         ..quiet()
     };
-    is_well(&history);
+    assert_no_violations(&history);
     history
         .writes
         .push(write(12_000, "component api", "v3", ok("")));
@@ -91,7 +91,7 @@ fn a_write_to_a_paused_node_may_take_effect_when_it_resumes_but_not_later() {
 }
 
 #[test]
-fn the_order_of_writes_under_a_shifted_clock_is_not_judged() {
+fn write_order_is_not_checked_under_clock_skew() {
     let writes = vec![
         write(200, "component api", "v1", ok("")),
         write(5_000, "component api", "v2", ok("")),
@@ -103,7 +103,7 @@ fn the_order_of_writes_under_a_shifted_clock_is_not_judged() {
     };
     assert_eq!(violated(&history), ["an acknowledged write is never lost"]);
     history.faults = vec![fault("clock ahead", &[0], 100, 1_000)];
-    is_well(&history);
+    assert_no_violations(&history);
     // Long after the clock shift, ordering is checked again.
     history.writes[1] = write(45_000, "component api", "v2", ok(""));
     assert_eq!(violated(&history), ["an acknowledged write is never lost"]);
@@ -117,7 +117,7 @@ fn after_a_clock_shift_missed_runs_are_excused_for_a_while_but_lost_writes_are_n
         fires: vec![fire(false, 55, false)],
         ..quiet()
     };
-    is_well(&history);
+    assert_no_violations(&history);
     history.length_ms = 100_000;
     history.fires = vec![fire(false, 80, false)];
     assert_eq!(violated(&history).len(), 2);
@@ -150,7 +150,7 @@ fn writes_at_two_nodes_have_an_order_only_when_they_are_half_a_second_apart() {
             ..quiet()
         }
     };
-    is_well(&at(700));
+    assert_no_violations(&at(700));
     assert_eq!(violated(&at(800)), ["an acknowledged write is never lost"]);
 }
 
@@ -167,12 +167,12 @@ fn a_deleted_key_that_came_back_is_reported() {
     };
     assert_eq!(violated(&history), ["what was deleted stays deleted"]);
     history.ends = ends(["", "", ""]);
-    is_well(&history);
+    assert_no_violations(&history);
     history
         .writes
         .push(write(300, "component api", "v2", ok("")));
     history.ends = ends(["v2", "v2", "v2"]);
-    is_well(&history);
+    assert_no_violations(&history);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn nodes_with_different_values_are_reported_even_if_each_value_is_possible() {
             .contains("v1 on one, two; v2 on three")
     );
     history.ends = ends(["v2", "v2", "v2"]);
-    is_well(&history);
+    assert_no_violations(&history);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_request_may_fail_during_a_fault_and_shortly_after_and_at_no_other_time() {
         requests: vec![request(
             "GET",
             due_ms,
-            Answer::Status(502, String::new()),
+            ClientOutcome::Status(502, String::new()),
             0,
         )],
         ..quiet()
@@ -212,8 +212,8 @@ fn a_request_may_fail_during_a_fault_and_shortly_after_and_at_no_other_time() {
         violated(&at(9_000)),
         ["no request fails while nothing is broken"]
     );
-    is_well(&at(9_995));
-    is_well(&at(16_000));
+    assert_no_violations(&at(9_995));
+    assert_no_violations(&at(16_000));
     assert_eq!(
         violated(&at(17_001)),
         ["no request fails while nothing is broken"]
@@ -227,13 +227,13 @@ fn a_graceful_restart_may_fail_requests_only_at_the_restarted_node() {
         requests: vec![request(
             "GET",
             11_000,
-            Answer::Status(502, String::new()),
+            ClientOutcome::Status(502, String::new()),
             0,
         )],
         ..quiet()
     };
-    is_well(&failed("kill -9", 1));
-    is_well(&failed("restart", 0));
+    assert_no_violations(&failed("kill -9", 1));
+    assert_no_violations(&failed("restart", 0));
     assert_eq!(
         violated(&failed("restart", 1)),
         ["a node that is stopped in order costs no request"]
@@ -241,18 +241,18 @@ fn a_graceful_restart_may_fail_requests_only_at_the_restarted_node() {
 }
 
 #[test]
-fn a_cut_link_may_fail_requests_until_there_is_another_way() {
+fn cut_link_may_fail_requests_until_relayed() {
     let failed = |due_ms| History {
         faults: vec![fault("cut link", &[0, 1], 10_000, 40_000)],
         requests: vec![request(
             "GET",
             due_ms,
-            Answer::Status(503, String::new()),
+            ClientOutcome::Status(503, String::new()),
             0,
         )],
         ..quiet()
     };
-    is_well(&failed(15_000));
+    assert_no_violations(&failed(15_000));
     assert_eq!(
         violated(&failed(25_000)),
         ["a cut link between two nodes costs no request once there is another way"]
@@ -260,7 +260,7 @@ fn a_cut_link_may_fail_requests_until_there_is_another_way() {
 }
 
 #[test]
-fn an_answer_that_no_component_gave_is_reported() {
+fn response_without_handler_record_is_reported() {
     let with = |handled| History {
         requests: vec![request("GET", 5, ok("v1"), handled)],
         ..quiet()
@@ -269,22 +269,22 @@ fn an_answer_that_no_component_gave_is_reported() {
         violated(&with(0)),
         ["what is answered with 2xx was handled"]
     );
-    is_well(&with(1));
+    assert_no_violations(&with(1));
 }
 
 #[test]
-fn a_post_is_never_repeated_and_a_get_once_at_most() {
+fn post_is_never_retried_and_get_at_most_once() {
     let broken = |method, handled| History {
         faults: vec![fault("kill -9", &[1], 0, 60_000)],
         requests: vec![request(method, 5, silence(), handled)],
         ..quiet()
     };
-    is_well(&broken("POST", 1));
+    assert_no_violations(&broken("POST", 1));
     assert_eq!(
         violated(&broken("POST", 2)),
         ["a POST is handled once at most"]
     );
-    is_well(&broken("GET", 2));
+    assert_no_violations(&broken("GET", 2));
     assert_eq!(
         violated(&broken("GET", 3)),
         ["a GET is handled twice at most"]
@@ -292,7 +292,7 @@ fn a_post_is_never_repeated_and_a_get_once_at_most() {
 }
 
 #[test]
-fn a_replaced_version_may_answer_until_the_change_is_everywhere() {
+fn replaced_version_may_serve_until_change_propagates() {
     let writes = vec![
         write(100, "component api", "v1", ok("")),
         write(200, "component api", "v2", ok("")),
@@ -302,8 +302,8 @@ fn a_replaced_version_may_answer_until_the_change_is_everywhere() {
         requests: vec![request("GET", due_ms, ok(version), 1)],
         ..quiet()
     };
-    is_well(&at(15_000, "v1"));
-    is_well(&at(50_000, "v2"));
+    assert_no_violations(&at(15_000, "v1"));
+    assert_no_violations(&at(50_000, "v2"));
     assert_eq!(
         violated(&at(50_000, "v1")),
         ["no version answers long after it was replaced"]
@@ -312,7 +312,7 @@ fn a_replaced_version_may_answer_until_the_change_is_everywhere() {
         faults: vec![fault("partition halves", &[0], 9_000, 40_000)],
         ..at(50_000, "v1")
     };
-    is_well(&cut_off);
+    assert_no_violations(&cut_off);
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn an_at_most_once_schedule_may_skip_runs_under_a_fault_but_never_fires_twice() 
         fires: vec![fire(true, 20, false), fire(true, 21, true)],
         ..quiet()
     };
-    is_well(&history);
+    assert_no_violations(&history);
     history.fires.push(fire(true, 21, true));
     assert_eq!(
         violated(&history),
@@ -339,7 +339,7 @@ fn an_at_least_once_schedule_may_fire_twice_under_a_fault_but_skips_nothing() {
         fires: vec![fire(false, 20, true), fire(false, 20, true)],
         ..quiet()
     };
-    is_well(&history);
+    assert_no_violations(&history);
     history.fires.push(fire(false, 21, false));
     assert_eq!(
         violated(&history),
@@ -349,11 +349,11 @@ fn an_at_least_once_schedule_may_fire_twice_under_a_fault_but_skips_nothing() {
 
 #[test]
 fn without_faults_a_schedule_fires_each_time_once() {
-    let with = |fires: &[Fire]| History {
+    let with = |fires: &[CronFiring]| History {
         fires: fires.to_vec(),
         ..quiet()
     };
-    is_well(&with(&[fire(true, 20, true), fire(false, 20, true)][..1]));
+    assert_no_violations(&with(&[fire(true, 20, true), fire(false, 20, true)][..1]));
     let once = "a schedule fires exactly once while nothing is broken";
     assert_eq!(violated(&with(&[fire(true, 20, false)])), [once]);
     assert_eq!(
@@ -382,15 +382,15 @@ fn a_message_succeeds_or_becomes_a_dead_letter() {
         violated(&left(Some("jobs.fifo"))),
         ["a message is handled well or is a dead letter"]
     );
-    is_well(&left(Some("dead.fifo")));
-    is_well(&History {
+    assert_no_violations(&left(Some("dead.fifo")));
+    assert_no_violations(&History {
         messages: vec![message(1, &[(200, false), (900, true)])],
         ..quiet()
     });
 }
 
 #[test]
-fn a_message_comes_twice_only_if_something_broke() {
+fn redelivery_requires_a_fault() {
     let mut history = History {
         messages: vec![message(1, &[(200, true), (900, true)])],
         ..quiet()
@@ -400,7 +400,7 @@ fn a_message_comes_twice_only_if_something_broke() {
         ["a message is handled well only once while nothing is broken"]
     );
     history.faults = vec![fault("kill -9", &[0], 250, 600)];
-    is_well(&history);
+    assert_no_violations(&history);
 }
 
 #[test]
@@ -409,7 +409,7 @@ fn a_later_message_of_a_group_waits_for_the_one_before() {
         messages: vec![message(2, second), message(1, first)],
         ..quiet()
     };
-    is_well(&with(&[(300, false), (400, true)], &[(500, true)]));
+    assert_no_violations(&with(&[(300, false), (400, true)], &[(500, true)]));
     let order = "messages of a FIFO group keep their order";
     assert_eq!(
         violated(&with(&[(300, false), (600, true)], &[(500, true)])),
@@ -417,7 +417,7 @@ fn a_later_message_of_a_group_waits_for_the_one_before() {
     );
     let mut buried = with(&[(300, false)], &[(500, true)]);
     buried.messages[1].left = Some("dead.fifo".to_owned());
-    is_well(&buried);
+    assert_no_violations(&buried);
 }
 
 #[test]
@@ -429,7 +429,7 @@ fn a_node_may_be_seen_dead_for_a_while_after_a_fault_and_not_for_long() {
         samples,
         ..quiet()
     };
-    is_well(&history);
+    assert_no_violations(&history);
     history.samples.insert(1, sample(30_000, &[2, 3, 3]));
     assert_eq!(
         violated(&history),
@@ -438,14 +438,14 @@ fn a_node_may_be_seen_dead_for_a_while_after_a_fault_and_not_for_long() {
 }
 
 #[test]
-fn a_broken_process_may_look_dead_but_no_other_one() {
+fn only_faulted_nodes_may_appear_dead() {
     let seen = |kind, alive: &[u32]| History {
         faults: vec![fault(kind, &[2], 1_000, 10_000)],
         samples: vec![sample(5_000, alive), sample(59_000, &[3, 3, 3])],
         ..quiet()
     };
-    is_well(&seen("pause", &[2, 2, 1]));
-    is_well(&seen("partition isolate", &[1, 2, 1]));
+    assert_no_violations(&seen("pause", &[2, 2, 1]));
+    assert_no_violations(&seen("partition isolate", &[1, 2, 1]));
     assert_eq!(
         violated(&seen("pause", &[1, 2])),
         ["a broken process makes no other node look dead"]
@@ -453,13 +453,13 @@ fn a_broken_process_may_look_dead_but_no_other_one() {
 }
 
 #[test]
-fn in_the_end_every_node_answers_and_sees_all() {
+fn membership_must_converge() {
     let end = |alive: &[u32]| History {
         faults: vec![fault("SIGSTOP", &[2], 1_000, 58_000)],
         samples: vec![sample(59_000, alive)],
         ..quiet()
     };
-    is_well(&end(&[3, 3, 3]));
+    assert_no_violations(&end(&[3, 3, 3]));
     assert_eq!(
         violated(&end(&[3, 3, 2])),
         ["all nodes see all nodes in the end"]
@@ -477,7 +477,7 @@ fn orphans_and_missing_instances_are_reported_at_the_end() {
         samples: vec![sample(9, &[3, 3, 3])],
         ..quiet()
     };
-    is_well(&wanted(2, 3));
+    assert_no_violations(&wanted(2, 3));
     assert_eq!(
         violated(&wanted(0, 2)),
         ["as many instances run in the end as are wanted"]
@@ -489,8 +489,8 @@ fn orphans_and_missing_instances_are_reported_at_the_end() {
 }
 
 #[test]
-fn what_the_harness_noticed_counts_as_a_violation() {
-    is_well(&quiet());
+fn harness_findings_are_violations() {
+    assert_no_violations(&quiet());
     let history = History {
         found: vec!["an orphan container".to_owned()],
         ..quiet()
@@ -502,7 +502,7 @@ fn what_the_harness_noticed_counts_as_a_violation() {
 }
 
 #[test]
-fn a_check_without_cases_says_so() {
+fn vacuous_check_reports_zero_cases() {
     let judged = PROPERTIES
         .iter()
         .filter(|property| property.cases(&quiet()) > 0)

@@ -62,7 +62,7 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
         for fault in faults {
             let from = axis.x(fault.from_ms);
             let width = (axis.x(fault.to_ms) - from).max(3.0);
-            let nodes = whom(history, fault);
+            let nodes = node_label(history, fault);
             let (is_inside, words) = (words(&nodes) + 6.0 < width, words(&nodes));
             let end = if is_inside {
                 from + width
@@ -116,7 +116,7 @@ pub fn shade(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bott
 }
 
 /// A compact label for the affected nodes.
-fn whom(history: &History, fault: &Fault) -> String {
+fn node_label(history: &History, fault: &Fault) -> String {
     if fault.nodes.is_empty() || fault.nodes.len() >= history.nodes.len() {
         return "all".to_owned();
     }

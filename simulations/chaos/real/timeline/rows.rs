@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use super::super::check::node_name;
 use super::super::history::{History, Sample};
 use super::canvas::{Axis, BAD, Canvas, LEFT, RIGHT};
-use super::series::pieces;
+use super::series::buckets;
 
 type Row = fn(&mut Canvas, &History, &Axis, f64) -> f64;
 
@@ -21,21 +21,21 @@ const INK: &str = "#333";
 const FAINT: &str = "#777";
 
 /// The minimum height for a second with failures, so that one failure among thousands is visible.
-const SEEN: f64 = 4.0;
+const MIN_BAR_HEIGHT: f64 = 4.0;
 
 /// Successful requests upward, failed ones downward, so that one failure among thousands is
 /// visible.
 fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64 {
     let (up, down) = (80.0, 40.0);
     let zero = top + up;
-    let pieces = pieces(history);
-    let good = pieces
+    let buckets = buckets(history);
+    let good = buckets
         .iter()
-        .map(|piece| piece.each_second(piece.good))
+        .map(|bucket| bucket.per_second(bucket.good))
         .fold(1.0, f64::max);
-    let failed = pieces
+    let failed = buckets
         .iter()
-        .map(|piece| piece.each_second(piece.failed))
+        .map(|bucket| bucket.per_second(bucket.failed))
         .fold(0.0, f64::max);
     name(
         canvas,
@@ -44,15 +44,15 @@ fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
         &[("#3c7fb0", "answered"), (BAD, "failed (downward)")],
     );
     let (mut above, mut below) = (format!("M{LEFT} {zero}"), String::new());
-    for piece in &pieces {
-        let (from, to) = (axis.x(piece.from_ms), axis.x(piece.to_ms));
+    for bucket in &buckets {
+        let (from, to) = (axis.x(bucket.from_ms), axis.x(bucket.to_ms));
         let _ = write!(
             above,
             "L{from:.1} {0:.1}H{to:.1}",
-            zero - up * piece.each_second(piece.good) / good
+            zero - up * bucket.per_second(bucket.good) / good
         );
-        if piece.failed > 0 {
-            let height = (down * piece.each_second(piece.failed) / failed).max(SEEN);
+        if bucket.failed > 0 {
+            let height = (down * bucket.per_second(bucket.failed) / failed).max(MIN_BAR_HEIGHT);
             let _ = write!(
                 below,
                 "M{from:.1} {zero:.1}H{0:.1}v{height:.1}H{from:.1}z",
@@ -87,10 +87,10 @@ fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
 /// The 99th percentile of each second, on a logarithmic scale with one line per factor of ten.
 fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64 {
     let height = 84.0;
-    let pieces = pieces(history);
-    let longest = pieces
+    let buckets = buckets(history);
+    let longest = buckets
         .iter()
-        .filter_map(|piece| piece.p99_ms)
+        .filter_map(|bucket| bucket.p99_ms)
         .max()
         .unwrap_or_default();
     let lines = [
@@ -115,18 +115,18 @@ fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
     }
     let mut path = String::new();
     let mut pen = 'M';
-    for piece in &pieces {
+    for bucket in &buckets {
         // Leave a gap in the line where no request succeeded.
-        let Some(p99) = piece.p99_ms else {
+        let Some(p99) = bucket.p99_ms else {
             pen = 'M';
             continue;
         };
         let _ = write!(
             path,
             "{pen}{:.1} {:.1}H{:.1}",
-            axis.x(piece.from_ms),
+            axis.x(bucket.from_ms),
             y(p99),
-            axis.x(piece.to_ms)
+            axis.x(bucket.to_ms)
         );
         pen = 'L';
     }

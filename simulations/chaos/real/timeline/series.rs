@@ -6,11 +6,11 @@ use super::super::check::is_good;
 use super::super::history::History;
 
 /// The largest number of intervals. Each is then two points wide, the least that is visible.
-const PIECES: u64 = 560;
+const BUCKETS_MAX: u64 = 560;
 
 /// The requests that were due in one interval.
 #[derive(Debug, Clone, Default)]
-pub struct Piece {
+pub struct Bucket {
     pub from_ms: u64,
     pub to_ms: u64,
     pub good: usize,
@@ -19,34 +19,34 @@ pub struct Piece {
     pub p99_ms: Option<u64>,
 }
 
-impl Piece {
+impl Bucket {
     /// Converts a count in this interval to a rate per second.
-    pub fn each_second(&self, count: usize) -> f64 {
+    pub fn per_second(&self, count: usize) -> f64 {
         count as f64 * 1000.0 / (self.to_ms - self.from_ms).max(1) as f64
     }
 }
 
 /// Divides a run into intervals of a second, or longer ones for a long run.
-pub fn pieces(history: &History) -> Vec<Piece> {
+pub fn buckets(history: &History) -> Vec<Bucket> {
     let seconds = history.length_ms.div_ceil(1000).max(1);
-    let step = seconds.div_ceil(PIECES) * 1000;
+    let step = seconds.div_ceil(BUCKETS_MAX) * 1000;
     let count = (seconds * 1000).div_ceil(step) as usize;
     let mut took = vec![Vec::new(); count];
-    let mut pieces = vec![Piece::default(); count];
+    let mut buckets = vec![Bucket::default(); count];
     for request in &history.requests {
         let at = ((request.due_ms / step) as usize).min(count - 1);
         if is_good(&request.answer) {
             took[at].push(request.ended_ms.saturating_sub(request.due_ms));
-            pieces[at].good += 1;
+            buckets[at].good += 1;
         } else {
-            pieces[at].failed += 1;
+            buckets[at].failed += 1;
         }
     }
-    for (at, piece) in pieces.iter_mut().enumerate() {
-        (piece.from_ms, piece.to_ms) = (at as u64 * step, (at as u64 + 1) * step);
-        piece.p99_ms = quantile(&mut took[at], 99);
+    for (at, bucket) in buckets.iter_mut().enumerate() {
+        (bucket.from_ms, bucket.to_ms) = (at as u64 * step, (at as u64 + 1) * step);
+        bucket.p99_ms = quantile(&mut took[at], 99);
     }
-    pieces
+    buckets
 }
 
 /// The value below which `percent` percent of the values lie. Sorts them.
@@ -73,14 +73,14 @@ mod tests {
     }
 
     #[test]
-    fn pieces_cover_a_run_of_any_length() {
+    fn buckets_cover_a_run_of_any_length() {
         for length_ms in [0, 1, 61_500, 600_000, 36_000_000] {
-            let pieces = pieces(&History {
+            let buckets = buckets(&History {
                 length_ms,
                 ..History::default()
             });
-            assert!(pieces.len() <= PIECES as usize, "{}", pieces.len());
-            assert!(pieces.last().is_some_and(|last| last.to_ms >= length_ms));
+            assert!(buckets.len() <= BUCKETS_MAX as usize, "{}", buckets.len());
+            assert!(buckets.last().is_some_and(|last| last.to_ms >= length_ms));
         }
     }
 }

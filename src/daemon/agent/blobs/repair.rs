@@ -13,9 +13,9 @@ use crate::base::id::NodeId;
 use crate::daemon::agent::moves::within;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::model::blob::{Artifact, Digest};
-use crate::placement::replicas::{self, Shortage};
+use crate::placement::replicas::{self, UnderReplication};
 use crate::proxy::PeerStream;
-use crate::runtime::OnProgress;
+use crate::runtime::ProgressCallback;
 
 /// Timeout for a peer to replicate an artifact. The peer detects stalls itself.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -24,15 +24,17 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const COPIED: &str = "copied";
 
 /// Maximum response size in bytes.
-const ANSWER_MAX: u64 = 4096;
+const MAX_RESPONSE_SIZE: u64 = 4096;
 
 impl ClusterBlobs {
     /// The live nodes that are not being drained.
-    pub(crate) fn staying(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn eligible_nodes(&self) -> BTreeSet<NodeId> {
         let placement = self.view.placement();
         let nodes = self.cluster.live_peers().into_iter().map(|peer| peer.node);
         let nodes = nodes.chain([self.view.me()]);
-        nodes.filter(|node| placement.takes_work(*node)).collect()
+        nodes
+            .filter(|node| placement.is_schedulable(*node))
+            .collect()
     }
 
     /// The artifacts referenced by definitions and releases, with their blob lists where known
@@ -61,20 +63,23 @@ impl ClusterBlobs {
         }
     }
 
-    pub(crate) async fn shortages(
+    pub(crate) async fn replication_deficits(
         &self,
         all: &[(Artifact, Vec<Digest>)],
-    ) -> Vec<(Artifact, Shortage)> {
+    ) -> Vec<(Artifact, UnderReplication)> {
         let digests = BTreeSet::from_iter(all.iter().flat_map(|(_, blobs)| blobs).copied());
         if digests.is_empty() {
             return Vec::new();
         }
-        let (found, staying) = (self.locate(&Vec::from_iter(digests)).await, self.staying());
+        let (found, staying) = (
+            self.locate(&Vec::from_iter(digests)).await,
+            self.eligible_nodes(),
+        );
         let shortage = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
             let holders = found.iter();
             let holders = holders.filter(|(_, has)| blobs.iter().all(|one| has.contains(one)));
             let holders = holders.map(|(node, _)| *node).collect();
-            let shortage = replicas::shortage(artifact.digest(), &holders, &staying);
+            let shortage = replicas::under_replication(artifact.digest(), &holders, &staying);
             (*artifact, shortage)
         };
         all.iter().map(shortage).collect()
@@ -96,12 +101,14 @@ impl ClusterBlobs {
         let blobs = blobs.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
         let all = [(artifact, blobs)];
         let mut problem = None;
-        for (_, shortage) in self.shortages(&all).await {
+        for (_, shortage) in self.replication_deficits(&all).await {
             problem = self.copy(artifact, shortage).await;
         }
-        let is_held = |(_, shortage): &(_, Shortage)| shortage.asker.is_some();
+        let is_held = |(_, shortage): &(_, UnderReplication)| shortage.asker.is_some();
         match problem {
-            Some(problem) if !self.shortages(&all).await.iter().any(is_held) => Err(problem),
+            Some(problem) if !self.replication_deficits(&all).await.iter().any(is_held) => {
+                Err(problem)
+            }
             warning => Ok(warning),
         }
     }
@@ -111,14 +118,20 @@ impl ClusterBlobs {
     pub(crate) async fn copy(
         &self,
         artifact: Artifact,
-        shortage: Shortage,
+        shortage: UnderReplication,
     ) -> Option<TransferError> {
         let (mut missing, mut problem) = (shortage.count, None);
         for node in shortage.candidates {
             if missing == 0 {
                 break;
             }
-            match within(COPY_TIMEOUT, "the copy", self.ask_to_keep(node, artifact)).await {
+            match within(
+                COPY_TIMEOUT,
+                "the copy",
+                self.request_replica(node, artifact),
+            )
+            .await
+            {
                 Ok(()) => missing -= 1,
                 Err(why) => {
                     let name = self.view.status().node_name(node);
@@ -129,13 +142,14 @@ impl ClusterBlobs {
         problem.filter(|_| missing > 0)
     }
 
-    async fn ask_to_keep(&self, node: NodeId, artifact: Artifact) -> Result<(), TransferError> {
+    async fn request_replica(&self, node: NodeId, artifact: Artifact) -> Result<(), TransferError> {
         let peers = self.cluster.live_peers();
         match peers.into_iter().find(|peer| peer.node == node) {
             Some(peer) => {
                 let request = StreamRequest::KeepBlobs(artifact);
                 let stream = request.send(&self.cluster.transport, peer).await?;
-                let (mut answer, mut from) = (String::new(), stream.receive.take(ANSWER_MAX));
+                let (mut answer, mut from) =
+                    (String::new(), stream.receive.take(MAX_RESPONSE_SIZE));
                 from.read_to_string(&mut answer)
                     .await
                     .map_err(TransferError::Disconnected)?;
@@ -149,7 +163,7 @@ impl ClusterBlobs {
     }
 
     async fn fetch_quietly(&self, artifact: Artifact) -> Result<(), TransferError> {
-        let progress: OnProgress = Arc::new(|_| {});
+        let progress: ProgressCallback = Arc::new(|_| {});
         self.fetch_all(artifact, &progress).await
     }
 

@@ -10,7 +10,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 
 use super::error::MoveError;
-use super::{FRAME_MAX, LOOK, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
+use super::{
+    FRAME_MAX, POLL_INTERVAL, STALL_TIMEOUT, STEP_TIMEOUT, read_frame, within, write_frame,
+};
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
@@ -20,8 +22,8 @@ use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::model::volume_move::{Stage, VolumeMove};
 use crate::observe::events::Subject;
-use crate::registry::rows::homes::Group;
-use crate::registry::rows::volume_moves::{self, Numbers};
+use crate::registry::rows::node_bindings::VolumeGroup;
+use crate::registry::rows::volume_moves::{self, MoveSequenceNumbers};
 
 /// Timeout for Docker to remove the containers of stopped instances.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,11 +34,12 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Another move is running, or the registry rejects the edit. Nothing was started.
 pub(crate) async fn begin(
     services: &Arc<Services>,
-    group: Group,
+    group: VolumeGroup,
     to: Peer,
 ) -> Result<(), MoveError> {
-    let turn = services.moves.take_turn().await;
-    let turn = turn.map_err(|why| MoveError::OnNode(services.own_name(), Box::new(why)))?;
+    let move_lock = services.moves.acquire_lock().await;
+    let move_lock =
+        move_lock.map_err(|why| MoveError::OnNode(services.own_name(), Box::new(why)))?;
     let (services, (reply, begun)) = (Arc::clone(services), oneshot::channel());
     telemetry::spawn("volume move", async move {
         let edit = volume_moves::begin(group.volumes.clone(), services.me.node, to.node);
@@ -48,17 +51,17 @@ pub(crate) async fn begin(
         let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
         if is_begun {
             let stop = &services.moves.stop;
-            stop.run_until_cancelled(services.carry_out(&group, to))
+            stop.run_until_cancelled(services.execute_move(&group, to))
                 .await;
         }
         sending.send_replace(Default::default());
-        drop(turn);
+        drop(move_lock);
     });
     begun.await.map_err(|_| MoveError::Panicked)?
 }
 
 impl Services {
-    async fn carry_out(&self, group: &Group, to: Peer) {
+    async fn execute_move(&self, group: &VolumeGroup, to: Peer) {
         let target = self.cluster.name(to.node);
         let volumes = Vec::from_iter(group.volumes.iter().cloned()).join(", ");
         let note = |what, text: String| {
@@ -93,14 +96,19 @@ impl Services {
     }
 
     /// Returns when the target has a durable copy.
-    async fn copy(&self, group: &Group, to: Peer, target: &str) -> Result<Numbers, MoveError> {
+    async fn copy(
+        &self,
+        group: &VolumeGroup,
+        to: Peer,
+        target: &str,
+    ) -> Result<MoveSequenceNumbers, MoveError> {
         let copier = self.moves.copier()?;
         let names = Vec::from_iter(group.volumes.iter().cloned());
         let number = |name: &String| {
             let number = self.catalog.read().volume_moves.get(name)?.number;
             Some((name.clone(), number))
         };
-        let numbers: Numbers = names.iter().filter_map(number).collect();
+        let numbers: MoveSequenceNumbers = names.iter().filter_map(number).collect();
         copier.clear().await?;
         for name in &names {
             self.volume_guard.check_not_missing(name).await?;
@@ -114,13 +122,13 @@ impl Services {
         });
         let stream = offer.send(&self.cluster.transport, to).await;
         let mut stream = stream.map_err(MoveError::Io).map_err(at_target)?;
-        let prepared = read_answer(&mut stream.receive);
+        let prepared = read_response(&mut stream.receive);
         let prepared = within(STEP_TIMEOUT, "fetching the images", prepared).await;
         prepared.map_err(at_target)?;
 
         self.advance(numbers.clone(), Stage::Preparing, target)
             .await?;
-        let mut answer = pin!(read_answer(&mut stream.receive));
+        let mut answer = pin!(read_response(&mut stream.receive));
         let sent = async {
             self.until_unused(&numbers).await?;
             self.send(&names, &mut stream.send).await
@@ -130,7 +138,7 @@ impl Services {
             sent = sent => match sent {
                 Ok(()) => {}
                 // If the target closed the stream, prefer its error message.
-                Err(problem) => return Err(match tokio::time::timeout(LOOK, answer).await {
+                Err(problem) => return Err(match tokio::time::timeout(POLL_INTERVAL, answer).await {
                     Ok(Err(why)) => at_target(why),
                     Ok(Ok(())) | Err(_) => problem,
                 }),
@@ -144,7 +152,12 @@ impl Services {
         Ok(numbers)
     }
 
-    async fn advance(&self, numbers: Numbers, stage: Stage, target: &str) -> Result<(), MoveError> {
+    async fn advance(
+        &self,
+        numbers: MoveSequenceNumbers,
+        stage: Stage,
+        target: &str,
+    ) -> Result<(), MoveError> {
         let edit = volume_moves::advance(numbers, stage, target.to_owned());
         self.registry_writer.edit(edit).await?;
         Ok(())
@@ -152,7 +165,7 @@ impl Services {
 
     /// Waits until the volumes have no writers. Instances are checked first, because one that was
     /// starting before the move may have no container yet.
-    async fn until_unused(&self, numbers: &Numbers) -> Result<(), MoveError> {
+    async fn until_unused(&self, numbers: &MoveSequenceNumbers) -> Result<(), MoveError> {
         let stopped = async {
             loop {
                 let group = self.catalog.read().group(numbers.keys().cloned());
@@ -164,7 +177,7 @@ impl Services {
                 if self.catalog.read().volume_moves.all(numbers, may_read) {
                     return Ok::<_, MoveError>(());
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         within(STEP_TIMEOUT, "the stop of the instances", stopped).await?;
@@ -179,7 +192,7 @@ impl Services {
                         node: self.own_name(),
                     });
                 }
-                Some(_) => tokio::time::sleep(LOOK).await,
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -187,7 +200,10 @@ impl Services {
     async fn count_instances(&self, name: ComponentName) -> Result<usize, MoveError> {
         let (component, (reply, answer)) = (Some(name), oneshot::channel());
         // The reply is dropped if the node task has ended.
-        let _ = self.messages.send(Message::Look { component, reply }).await;
+        let _ = self
+            .messages
+            .send(Message::GetStatus { component, reply })
+            .await;
         let statuses = answer.await.map_err(|_| MoveError::SourceStopping)?;
         Ok(statuses.iter().map(|status| status.instances.len()).sum())
     }
@@ -200,7 +216,7 @@ impl Services {
         let archive = self.moves.copier()?.export(names).await?;
         let mut archive = pin!(archive.map_err(MoveError::Copy));
         let what = "reading a part of the volume";
-        while let Some(bytes) = within(STALL, what, archive.try_next()).await? {
+        while let Some(bytes) = within(STALL_TIMEOUT, what, archive.try_next()).await? {
             for frame in bytes.chunks(FRAME_MAX) {
                 write_frame(to, frame).await?;
             }
@@ -222,11 +238,11 @@ impl Services {
     }
 
     fn own_name(&self) -> String {
-        self.homes.name(self.me.node)
+        self.node_bindings.name(self.me.node)
     }
 }
 
-async fn read_answer(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), MoveError> {
+async fn read_response(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), MoveError> {
     match read_frame(receive).await? {
         answer if answer.is_empty() => Ok(()),
         answer => Err(MoveError::Remote(

@@ -10,10 +10,12 @@ use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 
 use super::error::MoveError;
-use super::{LOOK, Moves, STALL, STEP_TIMEOUT, read_frame, within, write_frame};
+use super::{
+    POLL_INTERVAL, STALL_TIMEOUT, STEP_TIMEOUT, VolumeMover, read_frame, within, write_frame,
+};
 use crate::daemon::rpc::stream::VolumeOffer;
 use crate::model::component::Workload;
-use crate::model::volume_move::{Access, VolumeMove};
+use crate::model::volume_move::{VolumeAccess, VolumeMove};
 use crate::proxy::PeerStream;
 
 /// Timeout for the source's move row to replicate here. Usually milliseconds, or one anti-entropy
@@ -25,12 +27,12 @@ const FRAMES: usize = 8;
 
 /// Receives the volumes offered by a peer.
 pub(crate) async fn serve(
-    moves: Arc<Moves>,
+    moves: Arc<VolumeMover>,
     offer: VolumeOffer,
     mut stream: PeerStream,
     abandoned: impl Future<Output = ()>,
 ) {
-    let result = match moves.take_turn().await {
+    let result = match moves.acquire_lock().await {
         Ok(_turn) => {
             let result = tokio::select! {
                 result = moves.receive(&offer, &mut stream) => result,
@@ -50,7 +52,7 @@ pub(crate) async fn serve(
     }
 }
 
-impl Moves {
+impl VolumeMover {
     async fn receive(&self, offer: &VolumeOffer, stream: &mut PeerStream) -> Result<(), MoveError> {
         let (copier, me) = (self.copier()?, self.view.me());
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
@@ -88,7 +90,7 @@ impl Moves {
         let is_known = || self.catalog.read().volume_moves.all(&offer.volumes, &check);
         let wait = async {
             while !is_known() {
-                tokio::time::sleep(LOOK / 10).await;
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
             Ok(())
         };
@@ -112,11 +114,13 @@ impl Moves {
             let definitions = self.catalog.read();
             let last = definitions.volume_moves.get(name);
             return Err(match last.map(|last| last.access(me)) {
-                Some(Access::Stale) => MoveError::StaleCopy {
+                Some(VolumeAccess::Stale) => MoveError::StaleCopy {
                     name: name.clone(),
                     node,
                 },
-                Some(Access::Open | Access::Paused) | None => MoveError::Exists(name.clone()),
+                Some(VolumeAccess::Open | VolumeAccess::Paused) | None => {
+                    MoveError::Exists(name.clone())
+                }
             });
         }
         Ok(())
@@ -135,7 +139,7 @@ async fn pass(
             let _ = frames.send(frame).await;
             read_frame(receive).await
         };
-        frame = within(STALL, "writing a part of the copy", next).await?;
+        frame = within(STALL_TIMEOUT, "writing a part of the copy", next).await?;
     }
     Ok(())
 }

@@ -7,10 +7,10 @@ use tokio::sync::oneshot;
 
 use super::NodeTask;
 use crate::activation::endpoints::Endpoint;
-use crate::activation::{Effect, Fact, Ticket};
+use crate::activation::{ActivationInput, Effect, WaiterId};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::agent::instance_worker::{InstanceWorker, WorkerCommand};
-use crate::daemon::agent::source_workers::Report;
+use crate::daemon::agent::source_workers::WorkerReport;
 use crate::model::component::Singleton;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
@@ -18,7 +18,7 @@ use crate::placement::assignments::Output as Assignment;
 use crate::proxy::admission::WaitResult;
 
 impl NodeTask {
-    pub(crate) fn carry_out_component(&mut self, component: &ComponentName, effect: Effect) {
+    pub(crate) fn execute_effect(&mut self, component: &ComponentName, effect: Effect) {
         let context = &self.context.worker_context;
         match effect {
             Effect::Start(id, component, fingerprint) => self.send_command(
@@ -45,25 +45,28 @@ impl NodeTask {
                 let text = "its component was removed while its node was down";
                 self.context
                     .event_log
-                    .note_instance(EventKind::Stopped, &id, text);
+                    .record_instance_event(EventKind::Stopped, &id, text);
                 self.send_command(&id, WorkerCommand::Stop(None));
                 self.workers.remove(&id);
             }
             Effect::Check(id, component, address) => context.check(id, component, address),
             Effect::Grant(ticket, endpoint) => self.grant(ticket, endpoint),
-            Effect::Refuse(ticket, failure) => drop(self.answer(ticket, Err(failure))),
+            Effect::Reject(ticket, failure) => drop(self.reply_to_waiter(ticket, Err(failure))),
             Effect::Forward(ticket) => {
-                if self.answer(ticket, Ok(None)).is_some() {
+                if self.reply_to_waiter(ticket, Ok(None)).is_some() {
                     // The request was cancelled, so report the end of forwarding on its behalf.
                     let now = self.context.clock.now();
-                    self.node.handle_fact(component, Fact::ForwardEnded, now);
+                    self.node
+                        .handle_input(component, ActivationInput::ForwardEnded, now);
                 }
             }
-            Effect::Note(instance, what, text) => {
+            Effect::Log(instance, what, text) => {
                 context.note(component, instance.as_ref(), &text);
                 let event_log = &self.context.event_log;
                 match (what, &instance) {
-                    (Some(what), Some(instance)) => event_log.note_instance(what, instance, &text),
+                    (Some(what), Some(instance)) => {
+                        event_log.record_instance_event(what, instance, &text)
+                    }
                     (Some(what), None) => {
                         let subject = Subject::Component(component.to_string());
                         event_log.note(what, subject, Some(component), &text);
@@ -82,7 +85,7 @@ impl NodeTask {
     }
 
     /// Replies to a queued event. Returns the result back if the request was cancelled.
-    fn answer(&mut self, ticket: Ticket, answer: WaitResult) -> Option<WaitResult> {
+    fn reply_to_waiter(&mut self, ticket: WaiterId, answer: WaitResult) -> Option<WaitResult> {
         match self.replies.remove(&ticket) {
             Some(reply) => reply.send(answer).err(),
             None => Some(answer),
@@ -90,12 +93,15 @@ impl NodeTask {
     }
 
     /// Delivers the permit, or releases it if the request was cancelled.
-    fn grant(&mut self, ticket: Ticket, endpoint: Arc<Endpoint>) {
-        if let Some(Ok(Some(endpoint))) = self.answer(ticket, Ok(Some(endpoint))) {
+    fn grant(&mut self, ticket: WaiterId, endpoint: Arc<Endpoint>) {
+        if let Some(Ok(Some(endpoint))) = self.reply_to_waiter(ticket, Ok(Some(endpoint))) {
             let now = self.context.clock.now();
             endpoint.release(now.mono);
-            self.node
-                .handle_fact(&endpoint.instance.component(), Fact::Freed, now);
+            self.node.handle_input(
+                &endpoint.instance.component(),
+                ActivationInput::PermitReleased,
+                now,
+            );
         }
     }
 
@@ -105,7 +111,7 @@ impl NodeTask {
             .workers
             .entry(id.clone())
             .or_insert_with(|| InstanceWorker::start(id.clone(), Arc::clone(context)));
-        worker.order(command);
+        worker.send(command);
     }
 
     /// Stops all instances, or only strict singletons. The node is draining by now and starts none.
@@ -136,7 +142,7 @@ impl NodeTask {
 
     // ---- event sources ----
 
-    pub(crate) fn carry_out_assignment(&mut self, assignment: Assignment) {
+    pub(crate) fn execute_assignment(&mut self, assignment: Assignment) {
         let workers = &mut self.context.source_workers;
         match assignment {
             Assignment::Start(name, partition) => {
@@ -153,10 +159,12 @@ impl NodeTask {
         }
     }
 
-    pub(crate) fn handle_report(&mut self, report: Report) {
+    pub(crate) fn handle_report(&mut self, report: WorkerReport) {
         match report {
-            Report::PartitionCount(name, count) => self.node.set_partition_count(&name, count),
-            Report::Ended(name, partition) => {
+            WorkerReport::PartitionCount(name, count) => {
+                self.node.set_partition_count(&name, count)
+            }
+            WorkerReport::Ended(name, partition) => {
                 let now = self.context.clock.now();
                 self.context.source_workers.remove(name.clone(), partition);
                 self.sources_due = Some(now.mono);

@@ -15,7 +15,7 @@ use crate::node::KnownNodes;
 use crate::registry::writer::RegistryWriter;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Notes {
+pub(crate) struct PeerMetadata {
     pub(crate) known: KnownNodes,
     /// The names of the nodes that belong to the cluster.
     pub(crate) names: BTreeMap<NodeId, String>,
@@ -23,7 +23,7 @@ pub(crate) struct Notes {
     pub(crate) peers: Vec<SocketAddr>,
 }
 
-impl Notes {
+impl PeerMetadata {
     /// Spawns the writer task. It persists each update, and confirms changes to known nodes with
     /// [`Message::KnownSaved`].
     pub(crate) fn start(

@@ -12,17 +12,17 @@ use crate::base::{telemetry, wire};
 use crate::crdt::PeerChange;
 use crate::daemon::DaemonError;
 use crate::daemon::cluster::{Members, REMOVED};
-use crate::daemon::monitor::event_log::Publish;
+use crate::daemon::monitor::event_log::PublishMode;
 use crate::daemon::rpc::codec::{self, Envelope};
 use crate::daemon::rpc::server::Responder;
-use crate::gossip::{Event, Evidence, Member, Peer, State};
+use crate::gossip::{DisconnectReason, Event, Member, Peer, State};
 use crate::model::event_kind::EventKind;
 use crate::node::{Output, Request};
 use crate::pki::keyring::LockoutVerdict;
-use crate::transport::{Ending, Incoming};
+use crate::transport::{CloseReason, TransportEvent};
 
 /// Timeout for delivering the leave notification. One round trip, plus margin for slow peers.
-const GOODBYE: Duration = Duration::from_millis(500);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for persisting metadata when leaving.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,24 +39,26 @@ const SEARCH_TIME: Duration = Duration::from_secs(12);
 
 /// Delay before a joining node reports that it found no cluster. Covers several attempts per
 /// address.
-const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Window after a local stall in which a reset may only mean that the peer dropped the connection.
-const RESETS_AFTER_STANDSTILL: Duration = Duration::from_secs(3);
+const POST_STALL_RESET_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maps a connection close reason to failure detector evidence. `awake` is the time since this
 /// node's last stall.
-fn evidence(how: &Ending, awake: Option<Duration>) -> Evidence {
-    let has_just_woken = awake.is_some_and(|time| time < RESETS_AFTER_STANDSTILL);
+fn evidence(how: &CloseReason, awake: Option<Duration>) -> DisconnectReason {
+    let has_just_woken = awake.is_some_and(|time| time < POST_STALL_RESET_WINDOW);
     match how {
-        Ending::Goodbye => Evidence::Leaving,
-        Ending::Reset if !has_just_woken => Evidence::Refused,
-        Ending::Reset | Ending::TimedOut | Ending::Failed(_) => Evidence::Closed,
+        CloseReason::Goodbye => DisconnectReason::Leaving,
+        CloseReason::Reset if !has_just_woken => DisconnectReason::Refused,
+        CloseReason::Reset | CloseReason::TimedOut | CloseReason::Failed(_) => {
+            DisconnectReason::Closed
+        }
     }
 }
 
 /// Timers of periodic and one-shot maintenance actions.
-pub(crate) struct Maintained {
+pub(crate) struct MaintenanceTimers {
     renewed: Wall,
     /// Deadline for warning about unreachable known nodes.
     search_ends: Option<Mono>,
@@ -66,28 +68,28 @@ pub(crate) struct Maintained {
     woke: Option<Mono>,
 }
 
-impl Maintained {
+impl MaintenanceTimers {
     pub(crate) fn new(context: &NodeContext) -> Self {
         let now = context.clock.mono();
         Self {
             renewed: Clock::wall(),
             search_ends: Some(now.after(SEARCH_TIME)),
-            newcomer_until: Some(now.after(NEWCOMER_TIMEOUT)),
+            newcomer_until: Some(now.after(JOIN_TIMEOUT)),
             woke: None,
         }
     }
 }
 
 impl NodeTask {
-    pub(crate) fn receive(&mut self, incoming: Incoming) {
+    pub(crate) fn receive(&mut self, incoming: TransportEvent) {
         let now = self.context.clock.now();
         match incoming {
-            Incoming::Datagram { from, bytes } => {
+            TransportEvent::Datagram { from, bytes } => {
                 if let Err(error) = self.node.handle_packet(from, &bytes, now) {
                     tracing::debug!(%from, %error, "refused a packet of a peer");
                 }
             }
-            Incoming::Push { from, bytes } => {
+            TransportEvent::Push { from, bytes } => {
                 if !self.context.registry_writer.frame(from, bytes) {
                     tracing::debug!(
                         %from,
@@ -95,7 +97,7 @@ impl NodeTask {
                     );
                 }
             }
-            Incoming::Copied { by } => {
+            TransportEvent::DuplicateNodeId { by } => {
                 let reason = format!(
                     "another process with the ID of this node is alive, as the node at {by} says: \
                      the data directory was copied, or this node was replaced while no other node \
@@ -103,9 +105,9 @@ impl NodeTask {
                 );
                 self.context.fatal.send_replace(Some(reason));
             }
-            Incoming::SecretEnded { by } => self.lockout.handle_rejected(by, now.mono),
-            Incoming::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
-            Incoming::Connected { peer } => {
+            TransportEvent::SecretExpired { by } => self.lockout.handle_rejected(by, now.mono),
+            TransportEvent::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
+            TransportEvent::Connected { peer } => {
                 tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
                 self.lockout.handle_accepted(peer.hello.address);
                 if peer.clock_offset_ms.unsigned_abs() > OFFSET_MAX {
@@ -136,17 +138,17 @@ impl NodeTask {
                 self.node.handle_connected(identity, now);
                 self.publish_members();
             }
-            Incoming::Closed { node, how, .. } => {
-                if how == Ending::Reset {
+            TransportEvent::Closed { node, how, .. } => {
+                if how == CloseReason::Reset {
                     self.context.cluster.transport.abandon_data(node);
                 }
                 let awake = self.maintained.woke.map(|at| now.mono.since(at));
                 let evidence = evidence(&how, awake);
                 self.node.handle_closed(node, evidence, now);
             }
-            Incoming::Call { from, bytes, reply } => match Envelope::decode(&bytes) {
+            TransportEvent::Call { from, bytes, reply } => match Envelope::decode(&bytes) {
                 Ok(Envelope::Node(request)) => {
-                    let answer = self.node.answer(from, request, now);
+                    let answer = self.node.handle_request(from, request, now);
                     reply.send(wire::encode(&answer).unwrap_or_default().into());
                 }
                 Ok(Envelope::Rpc(request)) => {
@@ -160,7 +162,7 @@ impl NodeTask {
     }
 
     /// Executes one state machine output. Returns whether membership changed.
-    pub(crate) fn carry_out(&mut self, output: Output) -> bool {
+    pub(crate) fn execute(&mut self, output: Output) -> bool {
         match output {
             Output::Packet { to, bytes } => {
                 let transport = &self.context.cluster.transport;
@@ -187,22 +189,22 @@ impl NodeTask {
                 name,
                 instances,
             } => self.context.event_log.part(node, &name, instances),
-            Output::Component(name, effect) => self.carry_out_component(&name, effect),
+            Output::Component(name, effect) => self.execute_effect(&name, effect),
             Output::LeaseExtended(name, until) => self.context.guards.extend(&name, until),
-            Output::Source(assignment) => self.carry_out_assignment(assignment),
+            Output::Source(assignment) => self.execute_assignment(assignment),
             Output::Planned => {
                 if let Some(planned) = self.planned.take() {
                     let _ = planned.send(());
                 }
             }
-            Output::StoodStill(time) => {
+            Output::Stalled(time) => {
                 self.maintained.woke = Some(self.context.clock.mono());
                 tracing::warn!(
                     ?time,
                     "this node stood still; it fires nothing until it knows what the others did"
                 );
             }
-            Output::Restless => tracing::error!("two parts of this node answer each other"),
+            Output::Livelock => tracing::error!("two parts of this node answer each other"),
         }
         false
     }
@@ -213,7 +215,7 @@ impl NodeTask {
         telemetry::spawn("request to a node", async move {
             let answer = cluster.call_state_machine(to, request, timeout).await;
             let answer = answer.ok().flatten();
-            let _ = messages.send(Message::Answer(number, answer)).await;
+            let _ = messages.send(Message::PeerResponse(number, answer)).await;
         });
     }
 
@@ -226,8 +228,8 @@ impl NodeTask {
         let note = |what, peer: Peer, text| {
             let live = self.node.membership().live_members();
             let live = live.map(|member| member.peer.node);
-            let publish = Publish::membership(self.node.view().me(), peer.node, live);
-            log.note_peer(what, &peer, &name(&peer), text, publish);
+            let publish = PublishMode::membership(self.node.view().me(), peer.node, live);
+            log.record_peer_event(what, &peer, &name(&peer), text, publish);
         };
         match event {
             Event::Up(peer) => {
@@ -241,7 +243,7 @@ impl NodeTask {
                     let text = "back, after it was considered down";
                     note(EventKind::Up, peer, text);
                 }
-                log.ask_for_past(cluster, peer);
+                log.fetch_history(cluster, peer);
             }
             Event::Suspect(peer) => {
                 tracing::info!(node = name(&peer), "node is suspected to be down")
@@ -264,7 +266,7 @@ impl NodeTask {
                 incarnation = peer.incarnation,
                 "this node was taken for dead and has joined again"
             ),
-            Event::Usurped { by } => {
+            Event::DuplicateNodeId { by } => {
                 let reason = format!(
                     "another process with the ID {} of this node runs at {}: the data directory was \
                      copied, or this node was replaced while no other node could reach it",
@@ -286,7 +288,7 @@ impl NodeTask {
     /// the node has never met a peer.
     pub(super) fn stop_if_locked_out(&mut self, now: Now) {
         if !self.lockout.is_pending()
-            || self.node.view().current_since(now).is_none() && !self.node.is_newcomer()
+            || self.node.view().current_since(now).is_none() && !self.node.is_joining()
         {
             return;
         }
@@ -297,7 +299,7 @@ impl NodeTask {
             .poll(&alive, self.node.known().others.len(), now.mono)
         {
             Some(LockoutVerdict::Stop(by)) => {
-                let reason = DaemonError::SecretEnded { by }.to_string();
+                let reason = DaemonError::SecretExpired { by }.to_string();
                 self.context.fatal.send_replace(Some(reason));
             }
             Some(LockoutVerdict::Continue(by)) => tracing::warn!(
@@ -339,7 +341,7 @@ impl NodeTask {
 
     /// Bans the nodes that were removed from the cluster.
     pub(crate) fn ban_removed(&mut self) {
-        let removed = &mut self.context.registry_news.removed;
+        let removed = &mut self.context.registry_watch.removed;
         let removed = removed.borrow_and_update().clone();
         if removed.contains(&self.node.view().me()) {
             self.context.fatal.send_replace(Some(REMOVED.to_owned()));
@@ -363,7 +365,7 @@ impl NodeTask {
         self.registry_changes.push_back(change);
     }
 
-    pub(crate) fn tell_registry(&mut self) {
+    pub(crate) fn flush_peer_changes(&mut self) {
         while let Some(change) = self.registry_changes.pop_front() {
             if let Err(change) = self.context.registry_writer.peer_change(change) {
                 return self.registry_changes.push_front(change);
@@ -378,7 +380,8 @@ impl NodeTask {
         for connection in self.context.cluster.transport.connections() {
             self.node.set_rtt(connection.node, connection.rtt);
         }
-        self.node.meet(self.peers.keys().copied(), now);
+        self.node
+            .record_coexistence(self.peers.keys().copied(), now);
         let membership = self.node.membership();
         let known = self.node.known().others.iter().copied();
         let missing: Vec<NodeId> = known
@@ -400,8 +403,8 @@ impl NodeTask {
         if self.maintained.search_ends.take_if(is_over).is_some() {
             self.warn_missing(&missing);
         }
-        if self.maintained.newcomer_until.take_if(is_over).is_some() && self.node.is_newcomer() {
-            self.report_newcomer();
+        if self.maintained.newcomer_until.take_if(is_over).is_some() && self.node.is_joining() {
+            self.report_join_failure();
         }
         let peers: Vec<SocketAddr> = self.context.discovery.addresses().collect();
         let names = &self.context.names;
@@ -470,7 +473,7 @@ impl NodeTask {
             tokio::time::sleep_until(self.context.clock.instant(due)).await;
             self.settle();
         }
-        self.context.cluster.transport.goodbye(GOODBYE).await;
+        self.context.cluster.transport.goodbye(LEAVE_TIMEOUT).await;
     }
 }
 
@@ -479,10 +482,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reset_right_after_a_standstill_does_not_prove_that_a_process_is_gone() {
-        let after = |millis| evidence(&Ending::Reset, Some(Duration::from_millis(millis)));
-        assert_eq!(after(150), Evidence::Closed);
-        assert_eq!(after(60_000), Evidence::Refused);
-        assert_eq!(evidence(&Ending::Reset, None), Evidence::Refused);
+    fn reset_after_stall_is_not_evidence_of_peer_exit() {
+        let after = |millis| evidence(&CloseReason::Reset, Some(Duration::from_millis(millis)));
+        assert_eq!(after(150), DisconnectReason::Closed);
+        assert_eq!(after(60_000), DisconnectReason::Refused);
+        assert_eq!(
+            evidence(&CloseReason::Reset, None),
+            DisconnectReason::Refused
+        );
     }
 }

@@ -9,13 +9,13 @@ use super::Caller;
 use crate::admin::api::{ApiError, Role};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::{ApiContext, change};
-use crate::deploy::release::Members;
+use crate::deploy::release::ProjectResources;
 use crate::model::cfg::{CfgKey, CfgName};
 use crate::model::component::{Command, Kind, User, VolumeKind, Workload};
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::registry::rows::Definitions;
-use crate::registry::rows::releases::Content;
+use crate::registry::rows::releases::ProjectSnapshot;
 
 /// Well-known container engine socket paths.
 const ENGINES: [&str; 3] = [
@@ -25,7 +25,7 @@ const ENGINES: [&str; 3] = [
 ];
 
 /// The lowest unprivileged port.
-const FIRST_FREE_PORT: u16 = 1024;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 fn program(component: &Component) -> Option<&Command> {
     match &component.workload {
@@ -63,7 +63,7 @@ impl ApiContext {
             };
         }
         self.check_host_access(new, old)?;
-        self.catalog.seal_login(new).map_err(change::refusal)
+        self.catalog.seal_login(new).map_err(change::to_api_error)
     }
 
     /// Rejects a new host mount that would compromise the cluster, unless the definition opts in.
@@ -101,7 +101,7 @@ impl ApiContext {
         Ok(())
     }
 
-    fn may_have(&self, caller: &Caller, component: &Component) -> Result<(), ApiError> {
+    fn check_privileges(&self, caller: &Caller, component: &Component) -> Result<(), ApiError> {
         let has_users = self
             .view
             .status()
@@ -119,7 +119,7 @@ impl ApiContext {
             None => "that needs the role admin".to_owned(),
         };
         Err(caller
-            .refuse(&format!("change or run component {name} with {privilege}"))
+            .deny(&format!("change or run component {name} with {privilege}"))
             .hint(hint))
     }
 
@@ -128,7 +128,9 @@ impl ApiContext {
     pub(super) fn may_use(&self, caller: &Caller, name: &ComponentName) -> Result<(), ApiError> {
         caller.require("component", name.as_str())?;
         let current = self.catalog.read().component(name).cloned();
-        current.map_or(Ok(()), |current| self.may_have(caller, &current.value))
+        current.map_or(Ok(()), |current| {
+            self.check_privileges(caller, &current.value)
+        })
     }
 
     /// Like `may_use` for the current caller. Admins are always allowed.
@@ -156,7 +158,7 @@ impl ApiContext {
             return Ok(());
         }
         Err(caller
-            .refuse(&format!(
+            .deny(&format!(
                 "enter instance {id}, which is of an earlier revision"
             ))
             .hint("name an instance of the current one; `maelctl ps` lists them"))
@@ -172,7 +174,7 @@ impl ApiContext {
     ) -> Result<(), ApiError> {
         let all = definitions.components().map(|entry| &*entry.value);
         let mut users = all.filter(|one| one.volumes.iter().any(|mount| mount.source == volume));
-        users.try_for_each(|user| self.may_have(caller, user))
+        users.try_for_each(|user| self.check_privileges(caller, user))
     }
 
     pub(super) fn may_use_setting(
@@ -188,7 +190,7 @@ impl ApiContext {
         let users = Vec::from_iter(self.catalog.read().settings.named_by(&name).cloned());
         match owner {
             None if !caller.has_all() => Err(caller
-                .refuse("use a setting for all components")
+                .deny("use a setting for all components")
                 .hint("add --component NAME")),
             None if method != Method::GET => {
                 users.iter().try_for_each(|user| self.may_use(caller, user))
@@ -197,7 +199,7 @@ impl ApiContext {
             Some(owner)
                 if method == Method::DELETE && !caller.has_all() && users.contains(owner) =>
             {
-                Err(caller.refuse(&format!("remove {name} while component {owner} names it")))
+                Err(caller.deny(&format!("remove {name} while component {owner} names it")))
             }
             None | Some(_) => Ok(()),
         }
@@ -221,7 +223,7 @@ impl ApiContext {
             return Ok(());
         }
         self.may_use(caller, &new.name)?;
-        self.may_have(caller, new)?;
+        self.check_privileges(caller, new)?;
         // The definition may name a pre-deploy job.
         new.before
             .iter()
@@ -239,7 +241,7 @@ impl ApiContext {
                     new.name
                 );
                 return Err(caller
-                    .refuse("choose the user of a program, also not by its folder")
+                    .deny("choose the user of a program, also not by its folder")
                     .hint(hint));
             }
         }
@@ -274,7 +276,7 @@ impl ApiContext {
             .filter_map(|name| definitions.component(name));
         called
             .filter(|one| one.value.kind == Kind::Job)
-            .try_for_each(|job| self.may_have(caller, &job.value))?;
+            .try_for_each(|job| self.check_privileges(caller, &job.value))?;
         for name in new
             .cfg
             .iter()
@@ -311,7 +313,7 @@ impl ApiContext {
                 )
             };
             return Err(caller
-                .refuse(&format!(
+                .deny(&format!(
                     "use the shared setting {name}, which none of its components has"
                 ))
                 .hint(hint));
@@ -398,7 +400,9 @@ impl ApiContext {
                     &others,
                     &|one| matches!(one, Trigger::Tcp(one) if one.listen == new.listen),
                 );
-                let is_low = new.listen.is_some_and(|port| port.get() < FIRST_FREE_PORT);
+                let is_low = new
+                    .listen
+                    .is_some_and(|port| port.get() < FIRST_UNPRIVILEGED_PORT);
                 ((is_low || is_taken) && !is_own).then(|| "open this port".to_owned())
             }
             Trigger::Sqs(new) => {
@@ -414,7 +418,7 @@ impl ApiContext {
         };
         refused.map_or(Ok(()), |what| {
             Err(caller
-                .refuse(&what)
+                .deny(&what)
                 .hint("an admin can put the source once; then this token may change it"))
         })
     }
@@ -423,8 +427,8 @@ impl ApiContext {
     /// `target` means deletion.
     pub(in crate::daemon::api) fn may_release(
         &self,
-        members: &Members,
-        target: &Content,
+        members: &ProjectResources,
+        target: &ProjectSnapshot,
     ) -> Result<(), ApiError> {
         let caller = Caller::current()?;
         if caller.role() == Role::Admin {

@@ -15,11 +15,11 @@ use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::catalog::Catalog;
-use About::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
+use ResourceScope::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
 
 /// The kind of resource that a request targets, used to enforce a token's name scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum About {
+enum ResourceScope {
     /// An unscoped resource, or a list that the handler filters.
     Cluster,
     Component,
@@ -36,7 +36,7 @@ enum About {
 
 /// Rows of (methods, path below `/v1/`, minimum role, resource scope).
 #[rustfmt::skip]
-const ENDPOINTS: &[(&str, &str, Role, About)] = &[
+const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("GET", "alerts", View, Cluster),
     ("PUT DELETE", "alerts/{name}", Admin, Cluster),
     ("POST", "alerts/{name}/test", Admin, Cluster),
@@ -111,16 +111,16 @@ const ENDPOINTS: &[(&str, &str, Role, About)] = &[
 
 /// An audit log entry for a request that changes no definition.
 #[derive(Debug)]
-pub(super) struct Action(Subject, Option<ComponentName>, &'static str);
+pub(super) struct AuditEntry(Subject, Option<ComponentName>, &'static str);
 
-impl Action {
+impl AuditEntry {
     pub(super) fn log(self, event_log: &EventLog) {
         event_log.note(EventKind::Action, self.0, self.1.as_ref(), self.2);
     }
 }
 
 /// Matches a request against `ENDPOINTS`. Returns the pattern, role, scope and `{name}` parameter.
-fn find(method: &Method, path: &str) -> Option<(&'static str, Role, About, String)> {
+fn find(method: &Method, path: &str) -> Option<(&'static str, Role, ResourceScope, String)> {
     let parts = Vec::from_iter(path.strip_prefix("/v1/")?.split('/'));
     let fits = |pattern: &str| {
         pattern.split('/').count() == parts.len()
@@ -145,7 +145,7 @@ pub(super) fn authorize(
     caller: &Caller,
     method: &Method,
     uri: &Uri,
-) -> Result<Option<Action>, ApiError> {
+) -> Result<Option<AuditEntry>, ApiError> {
     let path = uri.path();
     let is_page = method == Method::GET && !path.starts_with("/v1");
     let other = (
@@ -157,7 +157,7 @@ pub(super) fn authorize(
     let (pattern, role, about, name) = find(method, path).unwrap_or(other);
     if caller.role() < role {
         return Err(caller
-            .refuse(&format!("{method} {path:.200}"))
+            .deny(&format!("{method} {path:.200}"))
             .hint(format!("that needs the role {role}")));
     }
     // Safe to collect into a map, because handlers reject duplicate parameters.
@@ -209,13 +209,13 @@ pub(super) fn authorize(
         "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
         _ => return Ok(None),
     };
-    Ok(Some(Action(subject, component, text)))
+    Ok(Some(AuditEntry(subject, component, text)))
 }
 
 /// The component that a request targets.
 fn component_of(
     catalog: &Catalog,
-    about: About,
+    about: ResourceScope,
     name: &str,
     query: &BTreeMap<String, String>,
 ) -> Option<ComponentName> {

@@ -15,21 +15,21 @@ use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
 
 /// A certificate and its SNI name.
-type Named = (String, Arc<CertifiedKey>);
+type NamedCertificate = (String, Arc<CertifiedKey>);
 
-struct Certificates {
+struct CertResolver {
     catalog: Arc<Catalog>,
     /// Certificate cache, keyed by cluster secret.
-    made: Mutex<BTreeMap<[u8; 32], Named>>,
+    made: Mutex<BTreeMap<[u8; 32], NamedCertificate>>,
 }
 
-impl std::fmt::Debug for Certificates {
+impl std::fmt::Debug for CertResolver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Certificates").finish_non_exhaustive()
     }
 }
 
-impl ResolvesServerCert for Certificates {
+impl ResolvesServerCert for CertResolver {
     /// Selects the certificate by SNI, defaulting to that of the newest CA.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let keyring = self.catalog.cluster_key.keyring.borrow().clone();
@@ -57,7 +57,7 @@ pub(in crate::daemon::api) fn server_config(catalog: Arc<Catalog>) -> Arc<rustls
     let mut config = builder
         .unwrap_or_else(|_| unreachable!("ring has TLS 1.3"))
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Certificates {
+        .with_cert_resolver(Arc::new(CertResolver {
             catalog,
             made: Mutex::default(),
         }));

@@ -3,44 +3,44 @@
 
 use std::sync::Arc;
 
-use super::Checked;
-use crate::admin::api::{ApiError, Code};
+use super::ValidatedComponent;
+use crate::admin::api::{ApiError, ErrorCode};
 use crate::base::clock::Clock;
 use crate::base::id::{CallId, ComponentName};
 use crate::daemon::api::projects::check_unlocked;
 use crate::daemon::api::{ApiContext, change};
 use crate::daemon::monitor::event_log::AUTHOR;
-use crate::deploy::release::{Problem, Release, Stage};
-use crate::registry::edit::{EditError, Edited};
-use crate::registry::rows::projects::{Begin, Owner};
-use crate::registry::rows::releases::{Content, Wanted};
+use crate::deploy::release::{Release, ReleaseFailure, Stage};
+use crate::registry::edit::{EditError, EditOutcome};
+use crate::registry::rows::projects::{BeginRelease, Owner};
+use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
 pub(super) async fn run(
     context: &ApiContext,
-    checked: &Checked,
+    checked: &ValidatedComponent,
     job: ComponentName,
     call: Option<CallId>,
     ends_instances: bool,
-) -> Result<Edited, ApiError> {
-    let Checked { new, old, .. } = checked;
+) -> Result<EditOutcome, ApiError> {
+    let ValidatedComponent { new, old, .. } = checked;
     let name = &new.name;
     let Ok(_upgrade_waits) = Arc::clone(&context.deploys).try_read_owned() else {
         return Err(busy(name, "cannot be changed while this node is upgraded"));
     };
-    let mut wanted = Wanted {
+    let mut wanted = DesiredComponent {
         doc: new.to_doc(),
-        ..Wanted::default()
+        ..DesiredComponent::default()
     };
-    if checked.says_kind {
+    if checked.has_explicit_kind {
         wanted.doc["kind"] = serde_json::json!(new.kind);
     }
-    let target = Content {
+    let target = ProjectSnapshot {
         components: [(name.clone(), wanted)].into(),
         jobs: [job.clone()].into(),
         migrations: [(name.clone(), job.clone())].into(),
         call,
         ends_instances,
-        ..Content::default()
+        ..ProjectSnapshot::default()
     };
     let (owner, id) = (Owner::Component(name.clone()), context.admission.random());
     let base = {
@@ -60,15 +60,15 @@ pub(super) async fn run(
         author: AUTHOR.try_with(Clone::clone).ok(),
         ..Release::new(base.0.as_deref(), id, Clock::wall(), context.view.me())
     };
-    let begin = Begin {
+    let begin = BeginRelease {
         name: owner,
         release,
         target,
         base,
     };
     match context.try_edit(begin.into()).await {
-        Err(EditError::Overtaken) => return Err(lost_race(name)),
-        result => result.map_err(change::refusal)?,
+        Err(EditError::Conflict) => return Err(lost_race(name)),
+        result => result.map_err(change::to_api_error)?,
     };
     let problem = outcome(context, name, id).await?;
     let version = context
@@ -76,13 +76,16 @@ pub(super) async fn run(
         .read()
         .component(name)
         .map(|entry| entry.version);
-    let Some(Problem { component, text }) = problem else {
-        return Ok(Edited {
+    let Some(ReleaseFailure { component, text }) = problem else {
+        return Ok(EditOutcome {
             version,
             created: old.is_none(),
             changed: true,
-            warnings: Vec::from_iter(old.as_ref().and_then(|old| new.left_data(&old.value))),
-            ..Edited::default()
+            warnings: Vec::from_iter(
+                old.as_ref()
+                    .and_then(|old| new.orphaned_data_warning(&old.value)),
+            ),
+            ..EditOutcome::default()
         });
     };
     if component.as_ref() == Some(name) {
@@ -97,7 +100,7 @@ pub(super) async fn run(
     let message = format!(
         "nothing was changed, because the job {job}, which runs before a change, failed: {text}"
     );
-    Err(ApiError::new(Code::Upstream, message)
+    Err(ApiError::new(ErrorCode::Upstream, message)
         .hint(format!("`maelctl logs {job}` shows its output")))
 }
 
@@ -106,7 +109,7 @@ async fn outcome(
     context: &ApiContext,
     name: &ComponentName,
     id: u64,
-) -> Result<Option<Problem>, ApiError> {
+) -> Result<Option<ReleaseFailure>, ApiError> {
     let (owner, mut changes) = (Owner::Component(name.clone()), context.catalog.changes());
     loop {
         let row = context.catalog.read().projects.of(&owner).cloned();
@@ -126,7 +129,7 @@ async fn outcome(
         {
             let message =
                 "this node is stopping; the deploy continues on another node or after the restart";
-            return Err(ApiError::new(Code::Unavailable, message).hint(format!(
+            return Err(ApiError::new(ErrorCode::Unavailable, message).hint(format!(
                 "`maelctl comp show {name}` says whether the change was made"
             )));
         }
@@ -141,6 +144,6 @@ fn lost_race(name: &ComponentName) -> ApiError {
 }
 
 fn busy(name: &ComponentName, why: &str) -> ApiError {
-    ApiError::new(Code::Busy, format!("component {name} {why}"))
+    ApiError::new(ErrorCode::Busy, format!("component {name} {why}"))
         .hint("try again later; `maelctl` waits for it")
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::gather;
-use crate::admin::api::{ApiError, Code};
+use crate::admin::api::{ApiError, ErrorCode};
 use crate::base::id::{InstanceId, SourceName};
 use crate::base::time::Wall;
 use crate::daemon::agent::source_logs::{duration_of_run, end_of_run};
 use crate::daemon::api::ApiContext;
 use crate::daemon::api::schedules::run_views;
 use crate::model::component::Kind;
-use crate::runtime::logs::{Selection, Span, Stream};
+use crate::runtime::logs::{LogFilter, LogTimeRange, Stream};
 
 /// Maximum number of attempts per run whose lines are shown.
 const ATTEMPTS_MAX: usize = 100;
@@ -22,7 +22,7 @@ const READ_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn select(
     context: &ApiContext,
     id: &str,
-    selection: &mut Selection,
+    selection: &mut LogFilter,
 ) -> Result<(), ApiError> {
     let schedule = id
         .split_once('/')
@@ -50,12 +50,12 @@ pub(super) async fn select(
         }
     }
     // Each completed attempt also has a completion line, retained as long as its output.
-    let ends = Selection {
+    let ends = LogFilter {
         names: selection.names.clone(),
         stream: Some(Stream::System),
         grep: Some(regex_lite::escape(&end_of_run(id)).replace(r"\-", "-")),
         tail: ATTEMPTS_MAX,
-        ..Selection::default()
+        ..LogFilter::default()
     };
     let ends = gather(context, ends, false).await;
     for line in &ends.lines {
@@ -72,7 +72,7 @@ pub(super) async fn select(
             (false, None) => format!("run {id} does not exist, or its lines are no longer kept"),
             (false, Some(note)) => format!("run {id} was not found, but {}", note.text),
         };
-        let error = ApiError::new(Code::NotFound, message);
+        let error = ApiError::new(ErrorCode::NotFound, message);
         return Err(
             error.hint("`maelctl cron history NAME -o name` lists the last runs of a schedule")
         );
@@ -87,7 +87,7 @@ fn span(
     instance: Option<InstanceId>,
     since: Wall,
     ended: Option<Wall>,
-) -> Span {
+) -> LogTimeRange {
     let component = instance
         .as_ref()
         .and_then(|id| context.event_sender.component(&id.component()));
@@ -95,7 +95,7 @@ fn span(
     let until = ended
         .filter(|_| !is_job)
         .map(|ended| ended.after(READ_DELAY));
-    Span {
+    LogTimeRange {
         instance,
         since: if is_job { Wall(0) } else { since },
         until: until.unwrap_or(Wall(u64::MAX)),

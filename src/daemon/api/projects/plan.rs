@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::admin::api::{Action, ApiError, Code, PlannedChange, ProjectPlan};
+use crate::admin::api::{Action, ApiError, ErrorCode, PlannedChange, ProjectPlan};
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, ProjectName, SourceName};
 use crate::base::time::Wall;
 use crate::daemon::api::ApiContext;
 use crate::daemon::api::components::require_job;
-use crate::deploy::release::{Members, Project, circle};
+use crate::deploy::release::{Project, ProjectResources, find_cycle};
 use crate::model::component::{Kind, RestartOrder, VolumeKind};
 use crate::model::event_kind::EventKind;
 use crate::model::source::Trigger;
@@ -22,7 +22,7 @@ use crate::placement::scheduler::needs;
 use crate::proxy::router::table::conflict;
 use crate::registry::rows::Definitions;
 use crate::registry::rows::releases::dropped_sources;
-use crate::registry::rows::releases::{Content, Wanted};
+use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
 /// Prefixes of the fields whose values are safe to show.
 const SHOWN: [&str; 8] = [
@@ -43,9 +43,9 @@ impl ApiContext {
         &self,
         name: &ProjectName,
         project: Option<&Project>,
-        target: &mut Content,
+        target: &mut ProjectSnapshot,
         is_undo: bool,
-    ) -> Result<(ProjectPlan, Content), ApiError> {
+    ) -> Result<(ProjectPlan, ProjectSnapshot), ApiError> {
         let own = project.map(|one| one.members.clone()).unwrap_or_default();
         let mut members = own.clone();
         members.extend(target.members());
@@ -101,7 +101,7 @@ impl ApiContext {
                     {
                         plan.warnings.push(format!("{name}: the older image may not be able to read the files in its volumes"));
                     }
-                    let left = old.as_ref().and_then(|old| new.left_data(old));
+                    let left = old.as_ref().and_then(|old| new.orphaned_data_warning(old));
                     plan.warnings
                         .extend(left.map(|left| format!("{name}: {left}")));
                     self.describe(
@@ -159,7 +159,7 @@ impl ApiContext {
     pub(super) async fn plan_conflicts(
         &self,
         plan: &ProjectPlan,
-        target: &Content,
+        target: &ProjectSnapshot,
     ) -> BTreeSet<String> {
         let mut changed = Vec::new();
         for (name, wanted) in &target.components {
@@ -196,8 +196,8 @@ impl ApiContext {
     /// Describes a component change: its action, changed fields and effect.
     fn describe(
         &self,
-        old: Option<(&Component, &Wanted)>,
-        (new, wanted): (&Component, &Wanted),
+        old: Option<(&Component, &DesiredComponent)>,
+        (new, wanted): (&Component, &DesiredComponent),
         runs: bool,
     ) -> (Action, Vec<String>, String) {
         let Some((old, was)) = old else {
@@ -300,7 +300,10 @@ fn starts(component: &Component, runs: bool) -> String {
 }
 
 /// The jobs to run: those that changed, and direct dependencies of changed components.
-fn jobs(target: &Content, changes: impl Fn(&ComponentName) -> bool) -> BTreeSet<ComponentName> {
+fn jobs(
+    target: &ProjectSnapshot,
+    changes: impl Fn(&ComponentName) -> bool,
+) -> BTreeSet<ComponentName> {
     let changed = target.components.iter().filter(|(name, _)| changes(name));
     let concerned = changed.flat_map(|(name, wanted)| wanted.after.iter().chain([name]));
     let runs = |name: &&ComponentName| target.components.get(*name).is_some_and(|one| one.runs);
@@ -310,7 +313,7 @@ fn jobs(target: &Content, changes: impl Fn(&ComponentName) -> bool) -> BTreeSet<
 /// The `before` jobs of the changed components. `changed` has their old and new definitions.
 fn migrations(
     definitions: &Definitions,
-    target: &Content,
+    target: &ProjectSnapshot,
     changed: &BTreeMap<ComponentName, (Option<Component>, Component)>,
 ) -> Result<BTreeMap<ComponentName, ComponentName>, ApiError> {
     let mut migrations = BTreeMap::new();
@@ -327,7 +330,7 @@ fn migrations(
             migrations.insert(name.clone(), job.clone());
         }
     }
-    if let Some(names) = circle(&order) {
+    if let Some(names) = find_cycle(&order) {
         let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
         return Err(ApiError::invalid(format!(
             "before: {names} wait for each other"
@@ -372,17 +375,21 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
 }
 
 /// Rejects names that are in use outside this project.
-fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Result<(), ApiError> {
-    let taken = |what: String, is_member: &dyn Fn(&Members) -> bool| {
+fn check_names(
+    definitions: &Definitions,
+    target: &ProjectSnapshot,
+    own: &ProjectResources,
+) -> Result<(), ApiError> {
+    let taken = |what: String, is_member: &dyn Fn(&ProjectResources) -> bool| {
         let mut projects = definitions.projects.iter();
         let whose = match projects.find(|(_, one)| is_member(&one.members)) {
             Some((other, _)) => format!("belongs to project {other}"),
             None => "exists already, and this project has not put it".to_owned(),
         };
         let hint = "give the project another name with --project-name, or rename the service";
-        Err(ApiError::new(Code::Conflict, format!("{what} {whose}")).hint(hint))
+        Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
     };
-    let is_claimed = |is_member: &dyn Fn(&Members) -> bool| {
+    let is_claimed = |is_member: &dyn Fn(&ProjectResources) -> bool| {
         definitions
             .projects
             .values()
@@ -393,7 +400,7 @@ fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Re
         .keys()
         .filter(|name| !own.components.contains(*name))
     {
-        let is_member = |members: &Members| members.components.contains(name);
+        let is_member = |members: &ProjectResources| members.components.contains(name);
         if definitions.component(name).is_some() || is_claimed(&is_member) {
             return taken(format!("component {name}"), &is_member);
         }
@@ -403,7 +410,7 @@ fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Re
         .keys()
         .filter(|name| !own.sources.contains(*name))
     {
-        let is_member = |members: &Members| members.sources.contains(name);
+        let is_member = |members: &ProjectResources| members.sources.contains(name);
         if definitions.sources.contains_key(name) || is_claimed(&is_member) {
             return taken(format!("event source {name}"), &is_member);
         }
@@ -414,8 +421,8 @@ fn check_names(definitions: &Definitions, target: &Content, own: &Members) -> Re
 /// Plans the source changes. Rejects a source whose route or port conflicts with another.
 fn source_changes(
     definitions: &Definitions,
-    before: &Content,
-    target: &Content,
+    before: &ProjectSnapshot,
+    target: &ProjectSnapshot,
 ) -> Result<Vec<PlannedChange>, ApiError> {
     let all = || definitions.sources.values().map(|entry| &*entry.value);
     let own = all().filter(|source| before.sources.contains_key(&source.name));
@@ -448,7 +455,7 @@ fn source_changes(
             } else {
                 "choose another host name with --host, or publish another port"
             };
-            return Err(ApiError::new(Code::Conflict, message).hint(hint));
+            return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
         match before.sources.get(&source.name) {
             None => changes.push(change(Action::Create, source)),

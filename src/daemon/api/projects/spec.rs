@@ -11,13 +11,13 @@ use futures_util::future::try_join_all;
 use crate::admin::api::{ApiError, ComponentSpec, ProjectSpec};
 use crate::base::id::{ComponentName, ProjectName, SourceName};
 use crate::daemon::api::{ApiContext, change};
-use crate::deploy::release::circle;
+use crate::deploy::release::find_cycle;
 use crate::model::cfg::CfgKey;
 use crate::model::component::{Kind, Workload};
 use crate::model::{Component, Source};
 use crate::registry::image_digest::pin;
 use crate::registry::rows::Rows as _;
-use crate::registry::rows::releases::{Content, SettingRow, Wanted};
+use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SettingRow};
 use crate::registry::rows::settings::{Setting, SettingRows};
 use crate::registry::workers;
 
@@ -35,7 +35,7 @@ impl ApiContext {
         &self,
         project: &ProjectName,
         spec: ProjectSpec,
-    ) -> Result<(Content, Vec<String>), ApiError> {
+    ) -> Result<(ProjectSnapshot, Vec<String>), ApiError> {
         if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
             let count = spec.components.len();
             return Err(ApiError::invalid(format!(
@@ -46,7 +46,7 @@ impl ApiContext {
             let name: ComponentName = parsed("components", &name)?;
             Ok::<_, ApiError>((self.check_component(&name, spec).await?, name))
         });
-        let (mut content, mut unresolved) = (Content::default(), BTreeSet::new());
+        let (mut content, mut unresolved) = (ProjectSnapshot::default(), BTreeSet::new());
         for ((wanted, image), name) in try_join_all(checked).await? {
             content.components.insert(name, wanted);
             unresolved.extend(image);
@@ -62,7 +62,7 @@ impl ApiContext {
                 "after: {other} is no component of the project"
             )));
         }
-        if let Some(names) = circle(&after) {
+        if let Some(names) = find_cycle(&after) {
             let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
             return Err(ApiError::invalid(format!(
                 "after: {names} wait for each other"
@@ -96,7 +96,7 @@ impl ApiContext {
         &self,
         name: &ComponentName,
         spec: ComponentSpec,
-    ) -> Result<(Wanted, Option<String>), ApiError> {
+    ) -> Result<(DesiredComponent, Option<String>), ApiError> {
         // Authorize before the stored password is sent to an image registry.
         self.may_change(name)?;
         let mut doc = spec.definition;
@@ -113,10 +113,10 @@ impl ApiContext {
             )));
         }
         let mut canonical = component.to_doc();
-        if workers::says_kind(&doc) {
+        if workers::has_explicit_kind(&doc) {
             canonical["kind"] = serde_json::json!(component.kind);
         }
-        let mut wanted = Wanted {
+        let mut wanted = DesiredComponent {
             service: spec.service,
             doc: canonical,
             after: spec
@@ -169,7 +169,7 @@ impl ApiContext {
         let value = BASE64_STANDARD.decode(value);
         let value =
             value.map_err(|_| ApiError::invalid(format!("secrets: {key} is not base64")))?;
-        let place = SettingRows::key(&key.row_name()).map_err(change::refusal)?;
+        let place = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
         let is_same =
             |row: &_| self.catalog.cluster_key.decrypt(&place, row).as_ref() == Ok(&value);
         match current.filter(is_same) {

@@ -9,7 +9,7 @@ use crate::model::instance::InstanceState;
 use crate::node::ClusterView;
 use crate::placement::scheduler::needs;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::releases::Side;
+use crate::registry::rows::releases::SnapshotKind;
 use crate::registry::rows::revisions;
 
 /// One line per component. Includes unchanged ones: a migration hangs if its database has no node.
@@ -26,7 +26,7 @@ pub(super) fn reasons(
     let target = catalog
         .read()
         .releases
-        .get(name, release.id, Side::Target)
+        .get(name, release.id, SnapshotKind::Target)
         .cloned();
     let Some(target) = target else {
         return vec!["its definitions have not reached this node".to_owned()];
@@ -39,10 +39,10 @@ pub(super) fn reasons(
         .filter_map(|name| {
             let entry = catalog.read().component(name).cloned()?;
             let is_due = target.jobs.contains(name) && !release.ran.contains(name);
-            if entry.value.orders.is_stopped || (entry.value.kind == Kind::Job && !is_due) {
+            if entry.value.overrides.is_stopped || (entry.value.kind == Kind::Job && !is_due) {
                 return None;
             }
-            let revision = revisions::in_force(&catalog.read(), name)?;
+            let revision = revisions::current_revision(&catalog.read(), name)?;
             Some(format!(
                 "{name}: {}",
                 reason(view, &entry.value, &revision)?

@@ -18,31 +18,31 @@ use url::Url;
 
 use super::AcmeController;
 use crate::base::time::Backoff;
-use crate::daemon::config::Acme;
+use crate::daemon::config::AcmeConfig;
 use crate::daemon::controllers::acme::precheck;
 use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::terminal::sanitized;
-use crate::pki::certificates::{Fault, Outcome};
+use crate::pki::certificates::{OrderErrorKind, Outcome};
 use crate::registry::rows::certificates::{seal, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TlsKey as _};
 
 /// Timeout for one request to the CA.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-const ANSWER_MAX: usize = 1 << 20;
+const MAX_RESPONSE_SIZE: usize = 1 << 20;
 
 /// Backoff for polling a pending order.
 const POLL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
 /// Delay before the single precheck retry, so a new name or account can replicate to all nodes.
-const SPREAD: Duration = Duration::from_millis(500);
+const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 
 /// The error of an ACME step.
-pub(super) struct Failed {
-    pub(super) fault: Fault,
+pub(super) struct AcmeError {
+    pub(super) fault: OrderErrorKind,
     pub(super) reason: String,
 }
 
-impl Failed {
+impl AcmeError {
     fn transient(error: impl std::error::Error) -> Self {
         error.to_string().into()
     }
@@ -50,7 +50,7 @@ impl Failed {
 
 /// A record's decrypted `order`. Deliberately does not implement `Debug`.
 #[derive(Serialize, Deserialize)]
-struct Placed {
+struct PendingOrder {
     url: String,
     /// The private key for the certificate being ordered (ECDSA P-256, PKCS #8).
     key: Vec<u8>,
@@ -59,55 +59,55 @@ struct Placed {
 /// Verifies that `name` points at this cluster, then places an order.
 pub(super) async fn order(
     context: &AcmeController,
-    authority: &Acme,
+    authority: &AcmeConfig,
     name: &str,
-) -> Result<Outcome, Failed> {
+) -> Result<Outcome, AcmeError> {
     let addresses = precheck::resolve(name, authority.challenge_port)
         .await
-        .map_err(Failed::transient)?;
+        .map_err(AcmeError::transient)?;
     let account = account(context, authority).await?;
     let probe = || precheck::probe(name, &addresses, account.key_thumbprint());
     if probe().await.is_err() {
-        tokio::time::sleep(SPREAD).await;
-        probe().await.map_err(Failed::transient)?;
+        tokio::time::sleep(PROPAGATION_DELAY).await;
+        probe().await.map_err(AcmeError::transient)?;
     }
-    let key = KeyPair::generate().map_err(Failed::transient)?;
+    let key = KeyPair::generate().map_err(AcmeError::transient)?;
     let identifiers = [Identifier::Dns(name.to_owned())];
     let order = account.new_order(&NewOrder::new(&identifiers)).await?;
-    let placed = Placed {
+    let placed = PendingOrder {
         url: order.url().to_owned(),
         key: key.serialize_der(),
     };
     let plain = serde_json::to_vec(&placed).unwrap_or_default();
     let sealed = seal(&context.catalog.cluster_key, name, &plain);
-    sealed.map(Outcome::Ordered).map_err(Failed::transient)
+    sealed.map(Outcome::Ordered).map_err(AcmeError::transient)
 }
 
 /// Drives an order until its certificate is issued. The caller must apply a timeout.
 pub(super) async fn complete(
     context: &AcmeController,
-    authority: &Acme,
+    authority: &AcmeConfig,
     name: &str,
     order: &str,
-) -> Result<Outcome, Failed> {
-    let failed = |fault| move |reason| Failed { fault, reason };
+) -> Result<Outcome, AcmeError> {
+    let failed = |fault| move |reason| AcmeError { fault, reason };
     let plain = unseal(&context.catalog.cluster_key, name, order)
-        .map_err(|error| failed(Fault::OrderLost)(error.to_string()))?;
+        .map_err(|error| failed(OrderErrorKind::OrderLost)(error.to_string()))?;
     let placed =
         serde_json::from_slice(&plain).map_err(|_| "the stored order cannot be read".to_owned());
-    let Placed { url, key } = placed.map_err(failed(Fault::OrderLost))?;
+    let PendingOrder { url, key } = placed.map_err(failed(OrderErrorKind::OrderLost))?;
     let origin = |url: &str| Url::parse(url).map(|url| url.origin());
     if origin(&url) != origin(&authority.directory) {
-        return Err(failed(Fault::OrderLost)(
+        return Err(failed(OrderErrorKind::OrderLost)(
             "the order is one of another CA".to_owned(),
         ));
     }
     let order = account(context, authority).await?.order(url).await;
-    let mut order = order.map_err(|error| match Failed::from(error) {
-        Failed {
-            fault: Fault::Refused,
+    let mut order = order.map_err(|error| match AcmeError::from(error) {
+        AcmeError {
+            fault: OrderErrorKind::Rejected,
             reason,
-        } => failed(Fault::OrderLost)(reason),
+        } => failed(OrderErrorKind::OrderLost)(reason),
         passing => passing,
     })?;
     let mut looks = 0;
@@ -117,11 +117,11 @@ pub(super) async fn complete(
             OrderStatus::Pending | OrderStatus::Processing => {}
             OrderStatus::Ready => {
                 order
-                    .finalize_csr(&request(name, &key).map_err(Failed::transient)?)
+                    .finalize_csr(&request(name, &key).map_err(AcmeError::transient)?)
                     .await?
             }
             OrderStatus::Valid => break order.certificate().await?.unwrap_or_default(),
-            OrderStatus::Invalid => return Err(refusal(&mut order).await),
+            OrderStatus::Invalid => return Err(order_error(&mut order).await),
         }
         looks += 1;
         tokio::time::sleep(POLL.pause(looks, fastrand::u64(..))).await;
@@ -135,18 +135,18 @@ pub(super) async fn complete(
     );
     certificate
         .map(Outcome::Issued)
-        .map_err(|error| failed(Fault::Refused)(error.to_string()))
+        .map_err(|error| failed(OrderErrorKind::Rejected)(error.to_string()))
 }
 
 /// Marks the HTTP-01 challenge as ready, unless a previous controller already did.
-async fn begin_check(order: &mut Order) -> Result<(), Failed> {
+async fn begin_check(order: &mut Order) -> Result<(), AcmeError> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
         let mut challenge = authorization
             .challenge(ChallengeType::Http01)
-            .ok_or_else(|| Failed {
-                fault: Fault::Refused,
+            .ok_or_else(|| AcmeError {
+                fault: OrderErrorKind::Rejected,
                 reason: "the CA offers no challenge http-01".to_owned(),
             })?;
         if challenge.status == ChallengeStatus::Pending {
@@ -157,7 +157,7 @@ async fn begin_check(order: &mut Order) -> Result<(), Failed> {
 }
 
 /// Builds the error for an invalid order, preferring the more specific challenge error.
-async fn refusal(order: &mut Order) -> Failed {
+async fn order_error(order: &mut Order) -> AcmeError {
     let mut problem = order.state().error.clone();
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -169,11 +169,11 @@ async fn refusal(order: &mut Order) -> Failed {
                 .or(problem);
         }
     }
-    Failed {
-        fault: Fault::Refused,
+    AcmeError {
+        fault: OrderErrorKind::Rejected,
         reason: problem
             .as_ref()
-            .map_or_else(|| "the CA has ended the order".to_owned(), words),
+            .map_or_else(|| "the CA has ended the order".to_owned(), describe_problem),
     }
 }
 
@@ -189,10 +189,10 @@ fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
 
 /// Returns the cluster's ACME account. Registration is idempotent: it finds the key's account or
 /// creates one.
-async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, Failed> {
-    let url = Url::parse(&authority.directory).map_err(Failed::transient)?;
+async fn account(context: &AcmeController, authority: &AcmeConfig) -> Result<Account, AcmeError> {
+    let url = Url::parse(&authority.directory).map_err(AcmeError::transient)?;
     let client = http_client::for_url(&url, authority.roots.clone()).await;
-    let client = Caller(client.map_err(Failed::transient)?);
+    let client = AcmeHttpClient(client.map_err(AcmeError::transient)?);
     let stored = AccountKey::load(&context.catalog);
     let secret = match &stored {
         Some(stored) => PrivatePkcs8KeyDer::from(stored.key.clone()),
@@ -218,9 +218,9 @@ async fn account(context: &AcmeController, authority: &Acme) -> Result<Account, 
 }
 
 /// HTTP client for `instant_acme`, with a timeout and a response size limit.
-struct Caller(reqwest::Client);
+struct AcmeHttpClient(reqwest::Client);
 
-impl HttpClient for Caller {
+impl HttpClient for AcmeHttpClient {
     fn request(
         &self,
         request: http::Request<BodyWrapper<Bytes>>,
@@ -236,12 +236,14 @@ impl HttpClient for Caller {
                 .await
                 .map_err(|_| Error::Other(format!("no answer within {CALL_TIMEOUT:?}").into()))?;
             let answer = http::Response::<reqwest::Body>::from(answer.map_err(failed)?);
-            Ok(answer.map(|body| Limited::new(body, ANSWER_MAX)).into())
+            Ok(answer
+                .map(|body| Limited::new(body, MAX_RESPONSE_SIZE))
+                .into())
         })
     }
 }
 
-fn words(problem: &Problem) -> String {
+fn describe_problem(problem: &Problem) -> String {
     let detail = problem.detail.as_ref().or(problem.r#type.as_ref());
     format!(
         "the CA says: {:.500}",
@@ -249,14 +251,14 @@ fn words(problem: &Problem) -> String {
     )
 }
 
-impl From<String> for Failed {
+impl From<String> for AcmeError {
     fn from(reason: String) -> Self {
-        let fault = Fault::Passing;
+        let fault = OrderErrorKind::Transient;
         Self { fault, reason }
     }
 }
 
-impl From<Error> for Failed {
+impl From<Error> for AcmeError {
     fn from(error: Error) -> Self {
         let Error::Api(problem) = &error else {
             return format!("cannot talk to the CA: {}", cause(&error)).into();
@@ -271,11 +273,11 @@ impl From<Error> for Failed {
         let is_passing = is(":badNonce") || is(":orderNotReady") || problem.status >= Some(500);
         Self {
             fault: if is_passing {
-                Fault::Passing
+                OrderErrorKind::Transient
             } else {
-                Fault::Refused
+                OrderErrorKind::Rejected
             },
-            reason: words(problem),
+            reason: describe_problem(problem),
         }
     }
 }

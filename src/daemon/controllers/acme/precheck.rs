@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of addresses probed.
 const ADDRESSES_MAX: usize = 50;
-const ANSWER_MAX: usize = 16 << 10;
+const MAX_RESPONSE_SIZE: usize = 16 << 10;
 
 /// Why a certificate authority could not validate a name.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +56,7 @@ pub(crate) async fn probe(
         let request = client.get(format!("http://{address}{CHALLENGE}check"));
         let response = request.header(HOST, name).send().await.ok()?;
         let status = response.status();
-        let body = Limited::new(reqwest::Body::from(response), ANSWER_MAX);
+        let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_SIZE);
         let body = body.collect().await.unwrap_or_default().to_bytes();
         let is_ours =
             String::from_utf8_lossy(&body).contains(thumbprint) || status.is_redirection();

@@ -16,13 +16,13 @@ use crate::base::id::AlertName;
 use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::alert::AlertFormat;
 use crate::model::terminal::sanitized;
-use crate::observe::alerts::{Message, SEND_TIMEOUT, Undelivered};
+use crate::observe::alerts::{Message, NotificationError, SEND_TIMEOUT};
 
 /// The longest URL in bytes, as in most browsers and servers.
 const URL_MAX: usize = 2048;
 
 /// Maximum bytes of `sendmail` stderr included in an error.
-const COMPLAINT_MAX: u64 = 200;
+const STDERR_MAX: u64 = 200;
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
 
@@ -101,7 +101,7 @@ impl Receiver {
         &self,
         alert: &AlertName,
         message: &Message,
-    ) -> Result<(), Undelivered> {
+    ) -> Result<(), NotificationError> {
         let send = async {
             let body = match self.format {
                 AlertFormat::Mail => {
@@ -124,7 +124,7 @@ impl Receiver {
 
     /// POSTs the JSON body, or sends a GET without one. Notifications are rare, so each builds its
     /// own client instead of keeping root certificates in memory.
-    async fn call(&self, body: Option<String>) -> Result<(), Undelivered> {
+    async fn call(&self, body: Option<String>) -> Result<(), NotificationError> {
         let client = http_client::for_url(&self.url, None).await;
         let client = client.map_err(|error| error.to_string())?;
         let request = match body {
@@ -142,7 +142,7 @@ impl Receiver {
         }
         let seconds = answer.headers().get(RETRY_AFTER);
         let seconds = seconds.and_then(|value| value.to_str().ok()?.parse().ok());
-        Err(Undelivered {
+        Err(NotificationError {
             reason: format!("the receiver answered {}", answer.status()),
             retry_after: seconds.map(Duration::from_secs),
         })
@@ -168,7 +168,7 @@ impl Receiver {
         }
         let mut complaint = Vec::new();
         if let Some(errors) = errors {
-            let _ = errors.take(COMPLAINT_MAX).read_to_end(&mut complaint).await;
+            let _ = errors.take(STDERR_MAX).read_to_end(&mut complaint).await;
         }
         let complaint = String::from_utf8_lossy(&complaint);
         let words = complaint.split_whitespace();
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_leads_to_the_address_that_its_kind_of_receiver_takes() {
+    fn url_is_normalized_per_receiver_format() {
         let read = |url| Receiver::new(url, AlertFormat::of(url));
         let ntfy = read("https://me:p%40ss@ntfy.example:8443/sub/topic?auth=x").expect("valid");
         let request = http_client::direct()

@@ -14,10 +14,10 @@ use crate::base::id::ComponentName;
 use crate::base::time::Mono;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::{InfoChange, Message};
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::model::component::Workload;
 use crate::model::image::ImageRef;
-use crate::node::status::image_mark;
+use crate::node::status::image_hash;
 use crate::registry::catalog::Catalog;
 use crate::runtime::Runtime;
 
@@ -27,16 +27,16 @@ const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Minimum interval between listings. Short, because users deploy a component right after building
 /// its image.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of images published. Each takes up to 11 bytes of a 64 KiB row.
-const TOLD_MAX: usize = 4096;
+const MAX_PUBLISHED: usize = 4096;
 
 /// Image GC interval.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Retention of an image after its last reference is gone.
-const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct ImageController {
     runtime: Arc<dyn Runtime>,
@@ -44,7 +44,7 @@ pub(crate) struct ImageController {
     changes: watch::Receiver<u64>,
     messages: mpsc::Sender<Message>,
     clock: Clock,
-    leftovers: Leftovers,
+    gc_candidates: GcCandidates,
     next_cleanup: Mono,
 }
 
@@ -56,7 +56,7 @@ impl ImageController {
             changes: services.catalog.changes(),
             messages: services.messages.clone(),
             clock: services.clock,
-            leftovers: Leftovers::default(),
+            gc_candidates: GcCandidates::default(),
             next_cleanup: Mono(0),
         }
     }
@@ -64,19 +64,19 @@ impl ImageController {
 
 impl Controller for ImageController {
     const NAME: &str = "images";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let Some(names) = self.runtime.images().await else {
             return Ok(());
         };
-        let marks: BTreeSet<u32> = names.iter().filter_map(|name| image_mark(name)).collect();
-        let marks = marks.into_iter().take(TOLD_MAX).collect();
+        let marks: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
+        let marks = marks.into_iter().take(MAX_PUBLISHED).collect();
         let change = InfoChange(Box::new(move |info| info.images = marks));
         // The channel is only closed when the daemon stops.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
@@ -85,7 +85,7 @@ impl Controller for ImageController {
             self.next_cleanup = now.after(CLEANUP_INTERVAL);
             let catalog = Arc::clone(&self.catalog);
             let needed = tokio::task::spawn_blocking(move || needed(&catalog)).await?;
-            for name in self.leftovers.due(&names, &needed, now) {
+            for name in self.gc_candidates.due(&names, &needed, now) {
                 remove(&*self.runtime, &name).await;
             }
         }
@@ -93,7 +93,7 @@ impl Controller for ImageController {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_INTERVAL).await;
         _ = tokio::time::timeout(INTERVAL, self.changes.changed()).await;
     }
 }
@@ -134,9 +134,9 @@ fn needed(catalog: &Catalog) -> BTreeSet<String> {
 
 /// Unreferenced images pulled by this node, with the time each was first seen unreferenced.
 #[derive(Debug, Default)]
-struct Leftovers(BTreeMap<String, Mono>);
+struct GcCandidates(BTreeMap<String, Mono>);
 
-impl Leftovers {
+impl GcCandidates {
     /// Returns the images to remove.
     fn due(&mut self, names: &[String], needed: &BTreeSet<String>, now: Mono) -> Vec<String> {
         let is_left = |name: &&String| {
@@ -146,7 +146,7 @@ impl Leftovers {
         let since = |name: &String| self.0.get(name).copied().unwrap_or(now);
         self.0 = left.map(|name| (name.clone(), since(name))).collect();
         let due = self.0.iter();
-        let due = due.filter(|(_, since)| now.since(**since) >= KEPT_FOR);
+        let due = due.filter(|(_, since)| now.since(**since) >= RETENTION);
         due.map(|(name, _)| name.clone()).collect()
     }
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_that_we_fetched_is_removed_a_day_after_the_last_definition_that_named_it() {
+    fn pulled_image_is_removed_a_day_after_last_reference() {
         let names = [
             "app:maelstrom-0000000000000000000000000000000a",
             "app:maelstrom-0000000000000000000000000000000b",
@@ -165,13 +165,16 @@ mod tests {
         let names = names.map(str::to_owned);
         let hours = |hours: u64| Mono(0).after(Duration::from_secs(hours * 3600));
         let (both, one) = (names.clone().into(), [names[0].clone()].into());
-        let mut leftovers = Leftovers::default();
-        assert!(leftovers.due(&names, &both, hours(0)).is_empty());
-        assert!(leftovers.due(&names, &one, hours(100)).is_empty());
-        assert!(leftovers.due(&names, &one, hours(123)).is_empty());
-        assert_eq!(leftovers.due(&names, &one, hours(124)), [names[1].clone()]);
+        let mut gc_candidates = GcCandidates::default();
+        assert!(gc_candidates.due(&names, &both, hours(0)).is_empty());
+        assert!(gc_candidates.due(&names, &one, hours(100)).is_empty());
+        assert!(gc_candidates.due(&names, &one, hours(123)).is_empty());
+        assert_eq!(
+            gc_candidates.due(&names, &one, hours(124)),
+            [names[1].clone()]
+        );
         // A rollback references the image again.
-        assert!(leftovers.due(&names, &both, hours(125)).is_empty());
-        assert!(leftovers.due(&names, &one, hours(126)).is_empty());
+        assert!(gc_candidates.due(&names, &both, hours(125)).is_empty());
+        assert!(gc_candidates.due(&names, &one, hours(126)).is_empty());
     }
 }

@@ -10,31 +10,31 @@ use crate::base::id::NodeName;
 use crate::base::time::Mono;
 use crate::daemon::agent::Services;
 use crate::daemon::config::Config;
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
 use crate::observe::events::Subject;
 use crate::registry::catalog::Catalog;
-use crate::runtime::logs::{LogBook, Pruned};
-use crate::runtime::reserve::Reserve;
+use crate::runtime::ballast::BallastFile;
+use crate::runtime::logs::{LogStore, PruneSummary};
 
 /// Poll interval for free disk space. Only a flood could fill the last gigabyte faster.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sweep interval without disk pressure. A sweep visits every file: 400,000 for a thousand full
 /// logs.
-const SWEEP: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Minimum interval between events about a full disk.
-const TELL: Duration = Duration::from_secs(3600);
+const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(crate) struct LogController {
     catalog: Arc<Catalog>,
     clock: Clock,
     node: NodeName,
-    logs: Arc<LogBook>,
-    reserve: Reserve,
+    logs: Arc<LogStore>,
+    reserve: BallastFile,
     event_log: Arc<EventLog>,
     swept_at: Option<Mono>,
     reported_at: Option<Mono>,
@@ -47,14 +47,14 @@ impl LogController {
             clock: services.clock,
             node: config.name.clone(),
             logs: Arc::clone(&services.logs),
-            reserve: Reserve::new(&config.data_dir),
+            reserve: BallastFile::new(&config.data_dir),
             event_log: Arc::clone(&services.event_log),
             swept_at: None,
             reported_at: None,
         }
     }
 
-    fn tell(&self, pruned: Pruned, has_room: bool) {
+    fn report_pruned(&self, pruned: PruneSummary, has_room: bool) {
         let why = if has_room {
             "logs take more than a tenth of the disk"
         } else {
@@ -72,19 +72,22 @@ impl LogController {
 
 impl Controller for LogController {
     const NAME: &str = "logs";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let logs = Arc::clone(&self.logs);
-        let room = on_disk(move || logs.room()).await.flatten();
-        let (now, period) = (self.clock.mono(), self.logs.retention().period().min(SWEEP));
+        let room = on_disk(move || logs.disk_space()).await.flatten();
+        let (now, period) = (
+            self.clock.mono(),
+            self.logs.retention().period().min(SWEEP_INTERVAL),
+        );
         let passed = self.swept_at.map(|at| now.since(at));
-        let has_room = room.is_none_or(|room| room.lack() == 0);
+        let has_room = room.is_none_or(|room| room.shortfall() == 0);
         if has_room && passed.is_some_and(|passed| passed < period) {
             return Ok(());
         }
@@ -97,15 +100,17 @@ impl Controller for LogController {
             pruned
         };
         if let Some(pruned) = on_disk(sweep).await.transpose()?.flatten()
-            && self.reported_at.is_none_or(|at| now.since(at) >= TELL)
+            && self
+                .reported_at
+                .is_none_or(|at| now.since(at) >= REPORT_INTERVAL)
         {
             self.reported_at = Some(now);
-            self.tell(pruned, has_room);
+            self.report_pruned(pruned, has_room);
         }
         Ok(())
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.logs.retention().period().min(LOOK)).await;
+        tokio::time::sleep(self.logs.retention().period().min(POLL_INTERVAL)).await;
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::runtime::Runtime;
 
 pub(crate) struct OrphanController {
@@ -29,14 +29,14 @@ impl OrphanController {
 
 impl Controller for OrphanController {
     const NAME: &str = "orphans";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let removed = self.removed.borrow_and_update().clone();
         Ok(self.runtime.remove_left_by(&removed).await?)
     }

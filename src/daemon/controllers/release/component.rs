@@ -7,32 +7,32 @@ use serde_json::Value;
 
 use super::ReleaseController;
 use crate::base::id::ComponentName;
-use crate::crdt::Expect;
+use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::AUTHOR;
 use crate::deploy::ChangeReason;
 use crate::deploy::release::Stage;
 use crate::model::Component;
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::Seen;
-use crate::registry::rows::releases::Content;
+use crate::registry::rows::projects::ObservedRelease;
+use crate::registry::rows::releases::ProjectSnapshot;
 use crate::registry::rows::{Definitions, components, revisions};
 
 pub(super) async fn commit(
     context: &ReleaseController,
-    seen: &Seen,
+    seen: &ObservedRelease,
     name: &ComponentName,
-    before: &Content,
-    target: &Content,
+    before: &ProjectSnapshot,
+    target: &ProjectSnapshot,
 ) -> Result<(), EditError> {
     let (new, expect) = resolve(&context.catalog.read(), name, before, target)?;
     let (component, home) = context
-        .homes
+        .node_bindings
         .bind(&context.catalog, new, &[])
-        .map_err(|error| EditError::Refused(error.to_string()))?;
-    let put = components::Put {
+        .map_err(|error| EditError::Rejected(error.to_string()))?;
+    let put = components::PutComponent {
         component,
-        says_kind: true,
+        has_explicit_kind: true,
         expect,
         ends: target.ends_instances,
         home,
@@ -44,7 +44,7 @@ pub(super) async fn commit(
     });
     let author = seen.project.release.author.clone().unwrap_or_default();
     match AUTHOR.scope(author, context.writer.edit(edit)).await {
-        Err(EditError::Stale(_)) => Err(EditError::Overtaken),
+        Err(EditError::Stale(_)) => Err(EditError::Conflict),
         result => result.map(drop),
     }
 }
@@ -54,11 +54,11 @@ pub(super) async fn commit(
 fn resolve(
     definitions: &Definitions,
     name: &ComponentName,
-    before: &Content,
-    target: &Content,
-) -> Result<(Component, Expect), EditError> {
-    let conflict = || EditError::Refused("somebody else has changed it meanwhile".to_owned());
-    let parse = |content: &Content| {
+    before: &ProjectSnapshot,
+    target: &ProjectSnapshot,
+) -> Result<(Component, WritePrecondition), EditError> {
+    let conflict = || EditError::Rejected("somebody else has changed it meanwhile".to_owned());
+    let parse = |content: &ProjectSnapshot| {
         let wanted = content.components.get(name);
         wanted
             .map(|wanted| definitions.wanted(name, wanted))
@@ -67,13 +67,13 @@ fn resolve(
     };
     let new = parse(target)?.ok_or_else(conflict)?;
     let (old, current) = match (parse(before)?, definitions.component(name)) {
-        (None, None) => return Ok((new, Expect::Absent)),
+        (None, None) => return Ok((new, WritePrecondition::Absent)),
         (Some(old), Some(current)) => (old, current),
         (None, Some(_)) | (Some(_), None) => return Err(conflict()),
     };
-    let expect = Expect::Version(current.version);
+    let expect = WritePrecondition::Version(current.version);
     if current.value.is_new_version_of(&old) {
-        let why = revisions::in_force(definitions, name).map(|revision| revision.why);
+        let why = revisions::current_revision(definitions, name).map(|revision| revision.why);
         let is_rollback = matches!(why, Some(ChangeReason::Rollback { .. }));
         return is_rollback.then_some((new, expect)).ok_or_else(conflict);
     }

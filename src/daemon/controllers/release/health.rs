@@ -8,7 +8,7 @@ use super::ReleaseController;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Mono;
-use crate::daemon::agent::cron_store::WARM;
+use crate::daemon::agent::cron_store::PREWARM_TIMEOUT;
 use crate::deploy::release::{Health, Release};
 use crate::deploy::{ChangeReason, Outcome, Revision, progress};
 use crate::model::Component;
@@ -19,11 +19,11 @@ use crate::placement::scheduler::needs;
 use crate::registry::rows::revisions;
 
 /// Timeout for a component that no node can run. Long enough to ride out a node restart.
-const NO_NODE: Duration = Duration::from_secs(20);
+const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Health tracking state for one release.
 #[derive(Debug, Default)]
-pub(super) struct Observer {
+pub(super) struct HealthTracker {
     /// Start of the wait for each component. Reset while its image is being pulled.
     pending: BTreeMap<ComponentName, Mono>,
     /// Scale-to-zero components for which a start has been requested.
@@ -31,7 +31,7 @@ pub(super) struct Observer {
     was_ready: BTreeSet<ComponentName>,
 }
 
-impl Observer {
+impl HealthTracker {
     /// The health of a component deployed by the release. `differs` means its definition has
     /// changed since.
     pub(super) fn health(
@@ -45,7 +45,8 @@ impl Observer {
         let component = definitions
             .component(name)
             .map(|entry| Arc::clone(&entry.value));
-        let Some((component, revision)) = component.zip(revisions::in_force(&definitions, name))
+        let Some((component, revision)) =
+            component.zip(revisions::current_revision(&definitions, name))
         else {
             return Health::Pending;
         };
@@ -60,7 +61,7 @@ impl Observer {
             return Health::Failed(problem.clone());
         }
         match component.kind {
-            _ if component.orders.is_stopped => Health::Ready,
+            _ if component.overrides.is_stopped => Health::Ready,
             Kind::Job if component.is_global => global_runs(context, &component, &revision),
             Kind::Job => Health::Ready,
             _ if is_baking && context.view.status().awaits_verdict(name) => Health::Pending,
@@ -86,7 +87,7 @@ impl Observer {
         let fitting = status
             .nodes
             .keys()
-            .filter(|node| placement.refusal(**node, &needs).is_none());
+            .filter(|node| placement.ineligibility_reason(**node, &needs).is_none());
         let fitting = u32::try_from(fitting.count()).unwrap_or(u32::MAX);
         drop(status);
         let ready: u32 = nodes.values().map(|node| node.ready).sum();
@@ -112,7 +113,7 @@ impl Observer {
             let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
             // A failure here is reported like any other start failure.
             telemetry::spawn("start of a release", async move {
-                cron_store.warm(&name, WARM).await
+                cron_store.warm(&name, PREWARM_TIMEOUT).await
             });
         }
         let since = self.pending.entry(name.clone()).or_insert(now);
@@ -120,7 +121,7 @@ impl Observer {
             *since = now;
         }
         let waited = now.since(*since);
-        if waited >= NO_NODE && ready == 0 && fitting == 0 {
+        if waited >= UNSCHEDULABLE_TIMEOUT && ready == 0 && fitting == 0 {
             return Health::Failed(format!(
                 "no node can run it: {}",
                 placement.explain_no_fit(&needs)
@@ -152,7 +153,9 @@ fn global_runs(context: &ReleaseController, job: &Component, revision: &Revision
             Some(run) if let Some(problem) = &run.problem => {
                 return Health::Failed(format!("on node {}: {problem}", info.name));
             }
-            None if placement.refusal(*node, &needs(job)).is_none() => health = Health::Pending,
+            None if placement.ineligibility_reason(*node, &needs(job)).is_none() => {
+                health = Health::Pending
+            }
             Some(_) | None => {}
         }
     }

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use crate::base::id::ComponentName;
 use crate::daemon::agent::Services;
-use crate::daemon::cluster::homes::HomeFinder;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::deploy::CHECK_INTERVAL;
 use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::Edit;
-use crate::registry::rows::homes;
+use crate::registry::rows::node_bindings;
 
 pub(crate) struct BindingController {
     catalog: Arc<Catalog>,
-    homes: HomeFinder,
+    node_bindings: BindingResolver,
     writer: AuditedWriter,
 }
 
@@ -24,13 +24,13 @@ impl BindingController {
     pub(crate) fn new(services: &Services) -> Self {
         Self {
             catalog: Arc::clone(&services.catalog),
-            homes: services.homes.clone(),
+            node_bindings: services.node_bindings.clone(),
             writer: services.audited_writer(),
         }
     }
 
     /// Binds a component to the node that holds its data or is named in its definition.
-    fn find_home(&self, name: &ComponentName) -> Option<Edit> {
+    fn resolve_binding(&self, name: &ComponentName) -> Option<Edit> {
         let component = Arc::clone(&self.catalog.read().component(name)?.value);
         if component.named_node().is_none()
             && component.volumes.is_empty()
@@ -40,17 +40,17 @@ impl BindingController {
         }
         let (sharers, placement) = (
             self.catalog.read().sharers(&component),
-            self.homes.view.placement(),
+            self.node_bindings.view.placement(),
         );
-        let home = self.homes.with(|places| {
-            let shared = places.shared_home(&component, &sharers, &placement);
+        let home = self.node_bindings.with(|places| {
+            let shared = places.shared_binding(&component, &sharers, &placement);
             shared
                 .ok()
                 .flatten()
-                .or_else(|| places.new_home(&component))
+                .or_else(|| places.new_binding(&component))
         })?;
         let from = component.home.as_ref().map(|home| home.node);
-        Some(homes::bind(name.clone(), from, home))
+        Some(node_bindings::bind(name.clone(), from, home))
     }
 }
 
@@ -60,18 +60,18 @@ impl Controller for BindingController {
     type State = ();
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
-        let mut names = BTreeSet::from_iter(self.homes.view.status().loads.keys().cloned());
+        let mut names = BTreeSet::from_iter(self.node_bindings.view.status().loads.keys().cloned());
         {
             // A component may have no instances precisely because it is not bound.
-            let (definitions, removed) = (self.catalog.read(), self.homes.removed.borrow());
+            let (definitions, removed) = (self.catalog.read(), self.node_bindings.removed.borrow());
             names.extend(
                 definitions
-                    .without_home(|node| removed.contains(&node))
+                    .unbound_components(|node| removed.contains(&node))
                     .cloned(),
             );
-            names.extend(definitions.homes.on(&removed));
+            names.extend(definitions.node_bindings.on(&removed));
         }
-        names.retain(|name| self.find_home(name).is_some());
+        names.retain(|name| self.resolve_binding(name).is_some());
         names
     }
 
@@ -80,7 +80,7 @@ impl Controller for BindingController {
     }
 
     async fn reconcile(&mut self, name: &ComponentName, (): &mut ()) -> Result<(), BoxError> {
-        if let Some(edit) = self.find_home(name) {
+        if let Some(edit) = self.resolve_binding(name) {
             self.writer.edit(edit).await?;
         }
         Ok(())

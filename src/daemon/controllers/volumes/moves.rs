@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::agent::Services;
-use crate::daemon::agent::moves::Moves;
-use crate::daemon::cluster::homes::HomeFinder;
-use crate::daemon::controllers::{BoxError, Controller, Singleton};
+use crate::daemon::agent::moves::VolumeMover;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
+use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::volume_moves;
 use crate::registry::writer::RegistryWriter;
@@ -17,9 +17,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct MoveController {
     catalog: Arc<Catalog>,
-    homes: HomeFinder,
+    node_bindings: BindingResolver,
     registry: RegistryWriter,
-    moves: Arc<Moves>,
+    moves: Arc<VolumeMover>,
     is_cleaned_up: bool,
 }
 
@@ -27,7 +27,7 @@ impl MoveController {
     pub(crate) fn new(services: &Services) -> Self {
         Self {
             catalog: Arc::clone(&services.catalog),
-            homes: services.homes.clone(),
+            node_bindings: services.node_bindings.clone(),
             registry: services.registry_writer.clone(),
             moves: Arc::clone(&services.moves),
             is_cleaned_up: false,
@@ -37,19 +37,19 @@ impl MoveController {
 
 impl Controller for MoveController {
     const NAME: &str = "volume-moves";
-    type Key = Singleton;
+    type Key = SingletonKey;
     type State = ();
 
-    fn keys(&mut self) -> BTreeSet<Singleton> {
-        [Singleton].into()
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
     }
 
-    async fn reconcile(&mut self, _: &Singleton, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         // A running move holds this lock.
-        let _lock = self.moves.turn.lock().await;
-        let me = self.homes.view.me();
+        let _lock = self.moves.move_lock.lock().await;
+        let me = self.node_bindings.view.me();
         let (name, problem) = (
-            self.homes.name(me),
+            self.node_bindings.name(me),
             "the daemon of its node was stopped or replaced",
         );
         let edit = volume_moves::repair(&self.catalog.read(), me, &name, problem);

@@ -10,7 +10,7 @@ use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, Socket
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
 
-use super::{Address, Open, Sockets};
+use super::{Address, BoundSocket, Sockets};
 
 /// Maximum descriptors per message (Linux's `SCM_MAX_FD`).
 const SOCKETS_MAX: usize = 253;
@@ -44,13 +44,13 @@ impl Sockets {
 }
 
 /// Takes the sockets passed on stdin. Later calls return none.
-pub(super) fn given() -> io::Result<Vec<Open>> {
+pub(super) fn take_inherited() -> io::Result<Vec<BoundSocket>> {
     let input = io::stdin();
     let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
         // From systemd (`StandardInput=socket`).
         let listener = std::net::TcpListener::from(input.as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
-        vec![Open {
+        vec![BoundSocket {
             flag: "--http".to_owned(),
             address: Address::Tcp(listener.local_addr()?),
             socket: listener.into(),
@@ -65,7 +65,7 @@ pub(super) fn given() -> io::Result<Vec<Open>> {
     Ok(open)
 }
 
-pub(super) fn receive(input: impl AsFd) -> io::Result<Vec<Open>> {
+pub(super) fn receive(input: impl AsFd) -> io::Result<Vec<BoundSocket>> {
     let mut list = vec![0; LIST_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut rights = RecvAncillaryBuffer::new(&mut space);
@@ -80,7 +80,7 @@ pub(super) fn receive(input: impl AsFd) -> io::Result<Vec<Open>> {
             sockets.extend(given);
         }
     }
-    let open = |((flag, address), socket)| Open {
+    let open = |((flag, address), socket)| BoundSocket {
         flag,
         address,
         socket,

@@ -9,7 +9,7 @@ use super::*;
 
 fn sockets() -> Sockets {
     let address = (Ipv4Addr::LOCALHOST, 0).into();
-    let open = |flag: &str, address, socket| Open {
+    let open = |flag: &str, address, socket| BoundSocket {
         flag: flag.to_owned(),
         address,
         socket,
@@ -30,20 +30,20 @@ fn sockets() -> Sockets {
 }
 
 #[test]
-fn a_process_gets_the_sockets_with_the_settings_that_they_come_from() {
+fn sockets_are_passed_with_their_flags_and_addresses() {
     let sockets = sockets();
     let input = sockets.share().expect("shared");
     let received = receive(&input).expect("received");
-    let known = |open: &Open| {
+    let known = |open: &BoundSocket| {
         let port = net::getsockname(&open.socket).expect("bound");
         (open.flag.clone(), open.address.clone(), port)
     };
-    let all = |open: &[Open]| open.iter().map(known).collect::<Vec<_>>();
+    let all = |open: &[BoundSocket]| open.iter().map(known).collect::<Vec<_>>();
     assert_eq!(all(&received), all(&sockets.open));
 }
 
 #[tokio::test]
-async fn a_new_port_lets_clients_wait_at_once_only_in_a_successor() {
+async fn new_port_listens_immediately_only_in_a_successor() {
     let listener = || Listener {
         flag: "--https",
         what: "requests with TLS",

@@ -15,17 +15,17 @@ use rustix::net::{self, Shutdown, sockopt};
 use tokio::net::TcpListener;
 use tokio_util::sync::DropGuard;
 
-use super::socket_holder::{self, Keeper};
-use super::{Shared, Target, redirect};
+use super::socket_holder::{self, SocketHolderClient};
+use super::{MeshState, Target, redirect};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::daemon::lifecycle::listeners::BACKLOG;
 use crate::model::component::{PORT, Workload};
-use crate::proxy::components::Components as _;
-use crate::runtime::names::{CALL_PORT, Callee, Names};
+use crate::proxy::components::ComponentLookup as _;
+use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames};
 
 /// Interval for polling instance exit and retrying failures.
-const CHECK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Marker file in the instance directory: the [`redirect`] rule is installed in its network
 /// namespace.
@@ -33,17 +33,17 @@ const REDIRECTED: &str = "redirected";
 
 /// Time allowed, on a busy host, between the socket holder's exit and the removal of the instance
 /// directory.
-const KEEPER_GRACE: Duration = Duration::from_secs(10);
+const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 
-const NO_KEEPER: &str = "its process maelstrom-keeper was killed, so its calls will fail after the next \
+const HOLDER_KILLED_MESSAGE: &str = "its process maelstrom-keeper was killed, so its calls will fail after the next \
                          restart or upgrade of maelstromd; `maelctl restart` mends that";
 
 struct Caller {
-    shared: Arc<Shared>,
+    shared: Arc<MeshState>,
     id: InstanceId,
     folder: PathBuf,
-    names: Names,
-    keeper: Option<Keeper>,
+    names: MeshNames,
+    holder: Option<SocketHolderClient>,
     is_redirected: bool,
     /// Bound sockets, each with the drop guard of its accept task while listening.
     bound: BTreeMap<SocketAddrV4, (OwnedFd, Option<DropGuard>)>,
@@ -51,11 +51,16 @@ struct Caller {
     /// Whether a retry is needed: a port failed to open, or an image's ports are not known yet.
     is_incomplete: bool,
     /// Messages already written to the instance log.
-    told: BTreeSet<String>,
+    logged: BTreeSet<String>,
 }
 
 /// Serves an instance until it exits or the mesh stops accepting.
-pub(super) async fn serve(shared: Arc<Shared>, id: InstanceId, folder: PathBuf, names: Names) {
+pub(super) async fn serve(
+    shared: Arc<MeshState>,
+    id: InstanceId,
+    folder: PathBuf,
+    names: MeshNames,
+) {
     let stop = shared.stop.clone();
     let mut caller = Caller {
         is_redirected: folder.join(REDIRECTED).exists(),
@@ -63,17 +68,17 @@ pub(super) async fn serve(shared: Arc<Shared>, id: InstanceId, folder: PathBuf, 
         id,
         folder,
         names,
-        keeper: None,
+        holder: None,
         bound: BTreeMap::new(),
         unbound: Vec::new(),
         is_incomplete: false,
-        told: BTreeSet::new(),
+        logged: BTreeSet::new(),
     };
     stop.run_until_cancelled(async {
         while caller.folder.exists() {
             if let Err(error) = caller.run().await {
-                caller.tell(format!("its calls cannot be served yet: {error}"));
-                tokio::time::sleep(CHECK).await;
+                caller.log_once(format!("its calls cannot be served yet: {error}"));
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     })
@@ -82,7 +87,7 @@ pub(super) async fn serve(shared: Arc<Shared>, id: InstanceId, folder: PathBuf, 
 
 impl Caller {
     async fn run(&mut self) -> io::Result<()> {
-        self.keeper = None;
+        self.holder = None;
         let listener = socket_holder::listen(&self.folder)?;
         let services = &self.shared.services;
         let (mut changes, mut yielded) = (
@@ -90,34 +95,34 @@ impl Caller {
             services.host_ports.yielded.subscribe(),
         );
         while self.folder.exists() {
-            let next_keeper = async {
-                match &mut self.keeper {
-                    Some(keeper) => keeper.ended().await,
+            let next_holder = async {
+                match &mut self.holder {
+                    Some(holder) => holder.ended().await,
                     None => return listener.accept().await.map(|(stream, _)| Some(stream)),
                 }
                 Ok(None)
             };
             tokio::select! {
-                stream = next_keeper => {
+                stream = next_holder => {
                     // Sockets already received stay usable without the holder.
-                    self.keeper = None;
+                    self.holder = None;
                     if let Some(stream) = stream? {
-                        self.welcome(Keeper(stream)).await?;
+                        self.attach_holder(SocketHolderClient(stream)).await?;
                     } else {
                         // Usually the whole instance is exiting.
-                        self.until_gone(KEEPER_GRACE).await;
-                        self.tell(NO_KEEPER.to_owned());
+                        self.until_gone(HOLDER_EXIT_GRACE).await;
+                        self.log_once(HOLDER_KILLED_MESSAGE.to_owned());
                     }
                     continue;
                 }
                 // The senders live as long as the daemon.
                 _ = changes.changed(), if !self.is_redirected => {}
                 _ = yielded.changed(), if self.names.is_on_host => {}
-                () = tokio::time::sleep(CHECK) => if !self.is_incomplete {
+                () = tokio::time::sleep(POLL_INTERVAL) => if !self.is_incomplete {
                     continue;
                 },
             }
-            if self.keeper.is_some() || !self.bound.is_empty() {
+            if self.holder.is_some() || !self.bound.is_empty() {
                 self.open_ports().await?;
             }
         }
@@ -127,15 +132,15 @@ impl Caller {
     async fn until_gone(&self, limit: Duration) {
         let gone = async {
             while self.folder.exists() {
-                tokio::time::sleep(CHECK / 10).await;
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
         };
         let _ = tokio::time::timeout(limit, gone).await;
     }
 
     /// Receives the sockets of a newly connected holder, then lets the application start.
-    async fn welcome(&mut self, mut keeper: Keeper) -> io::Result<()> {
-        let held = keeper.held().await?;
+    async fn attach_holder(&mut self, mut holder: SocketHolderClient) -> io::Result<()> {
+        let held = holder.held().await?;
         (self.bound, self.unbound) = Default::default();
         for socket in held {
             let address = net::getsockname(&socket).ok();
@@ -147,21 +152,21 @@ impl Caller {
         }
         let has_names = !self.names.callees.is_empty();
         if has_names && !self.names.is_on_host && !self.is_redirected {
-            match redirect::add(keeper.pid().unwrap_or(0)).await {
+            match redirect::add(holder.pid().unwrap_or(0)).await {
                 Ok(()) => {
                     self.is_redirected = true;
                     std::fs::write(self.folder.join(REDIRECTED), "")?;
                 }
-                Err(error) => self.tell(format!(
+                Err(error) => self.log_once(format!(
                     "it reaches only the known ports of other components, because maelstromd cannot \
                      add a rule to its network, which needs root: {error}"
                 )),
             }
         }
-        self.keeper = Some(keeper);
+        self.holder = Some(holder);
         self.open_ports().await?;
-        match &mut self.keeper {
-            Some(keeper) => keeper.go().await,
+        match &mut self.holder {
+            Some(holder) => holder.go().await,
             None => Ok(()),
         }
     }
@@ -179,7 +184,7 @@ impl Caller {
             if !self.is_redirected {
                 let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
                 let all = all.collect::<Vec<_>>().join(", ");
-                self.tell(format!(
+                self.log_once(format!(
                     "it reaches {name} at port {all}; `--uses {name}:PORT` adds one"
                 ));
             }
@@ -199,7 +204,7 @@ impl Caller {
             if let Err(error) = self.open(address, target).await? {
                 self.is_incomplete = true;
                 let port = address.port();
-                self.tell(format!(
+                self.log_once(format!(
                     "the node cannot listen for calls to {name}:{port}: {error}. Whoever listens \
                      on this port of every address gets them, whichever it is; {name}:{CALL_PORT} always \
                      reaches the component"
@@ -246,7 +251,7 @@ impl Caller {
         for port in self.names.own_ports.clone() {
             if port != CALL_PORT && ports.remove(&port) {
                 let name = &callee.name;
-                self.tell(format!(
+                self.log_once(format!(
                     "it cannot call {name}:{port}, because it has this port itself; call \
                      {name}:{CALL_PORT}, or give one of the two another port"
                 ));
@@ -258,8 +263,8 @@ impl Caller {
     /// Listens on one address. The outer error is a socket holder failure.
     async fn open(&mut self, address: SocketAddrV4, target: Target) -> io::Result<io::Result<()>> {
         if !self.bound.contains_key(&address) {
-            if let (true, Some(keeper)) = (self.unbound.is_empty(), &mut self.keeper) {
-                self.unbound.extend(keeper.new_socket().await?);
+            if let (true, Some(holder)) = (self.unbound.is_empty(), &mut self.holder) {
+                self.unbound.extend(holder.new_socket().await?);
             }
             let Some(socket) = self.unbound.pop() else {
                 return Ok(Err(io::Error::other("the instance makes no more sockets")));
@@ -283,8 +288,8 @@ impl Caller {
     }
 
     /// Writes a message to the instance log, suppressing duplicates.
-    fn tell(&mut self, text: String) {
-        if self.folder.exists() && self.told.insert(text.clone()) {
+    fn log_once(&mut self, text: String) {
+        if self.folder.exists() && self.logged.insert(text.clone()) {
             self.shared.note(&self.id, text);
         }
     }

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::runtime::names::{CALL_PORT, CONTAINER_RANGE};
+use crate::runtime::mesh_names::{CALL_PORT, CONTAINER_RANGE};
 
 /// Adds the rule in a process's network namespace. Requires root and `iptables`, as Docker does.
 pub(super) async fn add(pid: i32) -> io::Result<()> {

@@ -29,9 +29,9 @@ pub(super) fn listen(folder: &Path) -> io::Result<UnixListener> {
 /// Connection to a socket holder; unusable after an error. Operations have no timeout: a frozen
 /// instance's holder responds once thawed, and blocks only that instance.
 #[derive(Debug)]
-pub(super) struct Keeper(pub(super) UnixStream);
+pub(super) struct SocketHolderClient(pub(super) UnixStream);
 
-impl Keeper {
+impl SocketHolderClient {
     /// Receives the sockets that the holder sends on connecting.
     pub(super) async fn held(&mut self) -> io::Result<Vec<OwnedFd>> {
         let mut all = Vec::new();

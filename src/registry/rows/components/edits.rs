@@ -3,40 +3,40 @@
 use super::ComponentRows;
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
-use crate::crdt::{Expect, Write};
+use crate::crdt::{Write, WritePrecondition};
 use crate::deploy::{ChangeReason, Outcome};
 use crate::model::Component;
 use crate::model::cfg::CfgKey;
-use crate::model::component::Home;
+use crate::model::component::NodeBinding;
 use crate::model::event_kind::EventKind;
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
-use crate::registry::edit::{Edit, EditError, Edited};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::{
-    Definitions, OrderRows, RevisionRows, Rows as _, SettingRows, homes, json_row, orders,
-    projects, revisions, sources, volume_claims, volume_moves,
+    Definitions, OverrideRows, RevisionRows, Rows as _, SettingRows, json_row, node_bindings,
+    overrides, projects, revisions, sources, volume_claims, volume_moves,
 };
 use crate::registry::workers;
 
 /// A new definition of a component.
 #[derive(Debug)]
-pub(crate) struct Put {
+pub(crate) struct PutComponent {
     pub(crate) component: Component,
     /// Whether `kind` was set explicitly.
-    pub(crate) says_kind: bool,
-    pub(crate) expect: Expect,
+    pub(crate) has_explicit_kind: bool,
+    pub(crate) expect: WritePrecondition,
     /// Whether to terminate the running instances.
     pub(crate) ends: bool,
     /// The new node binding, if the definition requires one.
-    pub(crate) home: Option<Home>,
+    pub(crate) home: Option<NodeBinding>,
     /// Whether instances of the current definition are serving.
     pub(crate) serves: bool,
     pub(crate) why: ChangeReason,
 }
 
-impl From<Put> for Edit {
-    fn from(new: Put) -> Self {
+impl From<PutComponent> for Edit {
+    fn from(new: PutComponent) -> Self {
         Self::new(move |definitions, now| {
-            let component = workers::checked(definitions, new.component, new.says_kind)?;
+            let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
             let name = &component.name;
             let mut writes = put(
                 definitions,
@@ -47,27 +47,27 @@ impl From<Put> for Edit {
                 now,
             )?;
             if let Some(home) = &new.home {
-                writes.splice(..0, definitions.homes.replaced(name, home)?);
+                writes.splice(..0, definitions.node_bindings.replaced(name, home)?);
                 writes.splice(
                     ..0,
                     volume_claims::follow(definitions, &component, home.node)?,
                 );
                 writes.splice(..0, volume_moves::revived(definitions, &component, home)?);
             }
-            let orders = orders::write(name, definitions.orders.of(name).end(now))?;
-            if new.ends && writes.iter().all(|write| write.key != orders.key) {
-                writes.insert(0, orders);
+            let overrides = overrides::write(name, definitions.overrides.of(name).end(now))?;
+            if new.ends && writes.iter().all(|write| write.key != overrides.key) {
+                writes.insert(0, overrides);
             }
             let before = definitions.component(name).map(|entry| &*entry.value);
-            let warnings = before.and_then(|before| component.left_data(before));
+            let warnings = before.and_then(|before| component.orphaned_data_warning(before));
             let created = before.is_none();
             let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
             let text = format!("{}{}", verb(created), fields.unwrap_or_default());
             let entry = AuditEntry::put(definitions, name, text);
-            Ok(Edited {
+            Ok(EditOutcome {
                 created,
                 warnings: warnings.into_iter().collect(),
-                ..Edited::of(writes).logged(entry)
+                ..EditOutcome::of(writes).logged(entry)
             })
         })
     }
@@ -81,13 +81,13 @@ pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
             Some(to) => format!("undone to revision {to}"),
             None => "undone to the previous revision".to_owned(),
         };
-        let writes = go_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
-        Ok(Edited::of(writes).logged(AuditEntry::put(definitions, &name, text)))
+        let writes = roll_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
+        Ok(EditOutcome::of(writes).logged(AuditEntry::put(definitions, &name, text)))
     })
 }
 
 /// Records a revision's outcome and, on failure, rolls back to `back_to` if given.
-pub(crate) fn judge(
+pub(crate) fn record_outcome(
     name: ComponentName,
     number: u32,
     outcome: Outcome,
@@ -95,10 +95,10 @@ pub(crate) fn judge(
 ) -> Edit {
     Edit::new(move |definitions, now| {
         let Some(revision) =
-            revisions::in_force(definitions, &name).filter(|one| one.number == number)
+            revisions::current_revision(definitions, &name).filter(|one| one.number == number)
         else {
             // Lost the race to another node.
-            return Ok(Edited::default());
+            return Ok(EditOutcome::default());
         };
         let release = match outcome.problem() {
             Some(problem) if definitions.require_component(&name)?.rollout.rollback => {
@@ -106,18 +106,18 @@ pub(crate) fn judge(
             }
             Some(_) | None => None,
         };
-        let event = judged(number, &outcome, back_to);
+        let event = outcome_event(number, &outcome, back_to);
         let mut edited = match outcome {
             Outcome::Failed { problem } | Outcome::Errors { problem } if back_to.is_some() => {
                 let of = number;
                 let why = |to| ChangeReason::Rollback { of, to, problem };
-                Edited::of(go_back(definitions, &name, back_to, why, now)?)
+                EditOutcome::of(roll_back(definitions, &name, back_to, why, now)?)
             }
             Outcome::Failed { .. }
             | Outcome::Errors { .. }
             | Outcome::Healthy
             | Outcome::Proven => {
-                Edited::of(revisions::marked(definitions, &name, number, outcome)?)
+                EditOutcome::of(revisions::marked(definitions, &name, number, outcome)?)
             }
         };
         edited.writes.extend(release);
@@ -129,7 +129,11 @@ pub(crate) fn judge(
 }
 
 /// Returns the event log entry for an outcome. `Proven` is not logged.
-fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> Option<(EventKind, String)> {
+fn outcome_event(
+    number: u32,
+    outcome: &Outcome,
+    back_to: Option<u32>,
+) -> Option<(EventKind, String)> {
     Some(match (outcome.problem(), back_to) {
         (None, _) if *outcome == Outcome::Proven => return None,
         (None, _) => (
@@ -149,20 +153,21 @@ fn judged(number: u32, outcome: &Outcome, back_to: Option<u32>) -> Option<(Event
 
 /// Reclassifies a service that never listened on a port as a worker, unless there is evidence that
 /// it is a server.
-pub(crate) fn take_for_worker(name: ComponentName) -> Edit {
+pub(crate) fn reclassify_as_worker(name: ComponentName) -> Edit {
     Edit::new(move |definitions, _| {
-        let Some(worker) = workers::taken(definitions, definitions.require_component(&name)?)
+        let Some(worker) =
+            workers::infer_worker(definitions, definitions.require_component(&name)?)
         else {
-            return Ok(Edited::default());
+            return Ok(EditOutcome::default());
         };
         let write = ComponentRows::write(&name, Some(json_row(&worker.to_doc())))?;
         let text = "it runs and listens on no port, so it is a worker now";
-        Ok(Edited::of([write]).logged(AuditEntry::put(definitions, &name, text)))
+        Ok(EditOutcome::of([write]).logged(AuditEntry::put(definitions, &name, text)))
     })
 }
 
 /// Removes a component with its sources, revisions and own settings.
-pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
+pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
         let users = definitions.components().map(|entry| &entry.value);
@@ -171,15 +176,19 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
         if !users.is_empty() {
             return Err(EditError::RunsBefore { users });
         }
-        let mut edited = Edited::default();
+        let mut edited = EditOutcome::default();
         let (writes, mut along) = (&mut edited.writes, Vec::new());
         for source in definitions.sources.of(&name) {
-            writes.extend(sources::removed(definitions, source, Expect::Any)?);
+            writes.extend(sources::removed(
+                definitions,
+                source,
+                WritePrecondition::Any,
+            )?);
             edited.sources.push(source.clone());
             along.push(format!("source {source}"));
         }
         writes.push(RevisionRows::write(&name, None)?);
-        writes.push(OrderRows::write(&name, None)?);
+        writes.push(OverrideRows::write(&name, None)?);
         let owner = projects::Owner::Component(name.clone());
         // An open release keeps its lock until its job has exited, and then fails with a conflict.
         if definitions
@@ -190,8 +199,8 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
             writes.extend(projects::remove_rows(definitions, &owner)?);
         }
         // Volumes outlive their component, and another one may use them.
-        if (definitions.homes.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
-            writes.push(homes::write(&name, None)?);
+        if (definitions.node_bindings.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
+            writes.push(node_bindings::write(&name, None)?);
         }
         writes.extend(volume_claims::orphan(definitions, &name)?);
         for setting in definitions.settings.own(&name) {
@@ -214,24 +223,31 @@ pub(crate) fn remove(name: ComponentName, expect: Expect) -> Edit {
 }
 
 /// Builds the writes that roll back to an earlier revision. `why` receives its number.
-fn go_back(
+fn roll_back(
     definitions: &Definitions,
     name: &ComponentName,
     to: Option<u32>,
     why: impl FnOnce(u32) -> ChangeReason,
     now: Wall,
 ) -> Result<Vec<Write>, EditError> {
-    let (to, doc) = revisions::earlier(definitions, name, to)?;
+    let (to, doc) = revisions::rollback_target(definitions, name, to)?;
     let declared = definitions.image_volumes.of(name);
     let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
-    put(definitions, &component, Expect::Any, why(to), false, now)
+    put(
+        definitions,
+        &component,
+        WritePrecondition::Any,
+        why(to),
+        false,
+        now,
+    )
 }
 
 /// The writes for a new definition, with the revision that it replaces.
 fn put(
     definitions: &Definitions,
     component: &Component,
-    expect: Expect,
+    expect: WritePrecondition,
     why: ChangeReason,
     serves: bool,
     now: Wall,
@@ -240,18 +256,18 @@ fn put(
     let before = before.map(|entry| &*entry.value);
     let mut component = before.map_or_else(|| component.clone(), |one| component.bound_like(one));
     if let Some(before) = before.filter(|_| why != ChangeReason::Put) {
-        component.take_login(before);
+        component.inherit_credentials(before);
     }
     let replaced = revisions::replaced(definitions, &component, why, serves, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
     // Terminate instances with per-instance volumes, which would otherwise keep writing ephemeral
     // data.
-    let keeps_volumes = |one: &Component| one.kept_image_volumes().next().is_some();
+    let keeps_volumes = |one: &Component| one.persistent_image_volumes().next().is_some();
     let had_own = before.is_some_and(|one| one.max_instances.get() > 1);
     let name = &component.name;
     let ends = (had_own && keeps_volumes(&component))
-        .then(|| orders::write(name, definitions.orders.of(name).end(now)));
+        .then(|| overrides::write(name, definitions.overrides.of(name).end(now)));
     Ok(ends
         .transpose()?
         .into_iter()
@@ -278,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_max_warns_of_the_volume_of_an_image_and_max_1_brings_the_instances_back_to_it() {
+    fn raising_max_warns_about_image_volume_and_max_1_remounts_it() {
         let name: ComponentName = "db".parse().expect("a name");
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         let put = |registry: &mut Registry, max: u32| {
@@ -287,18 +303,18 @@ mod tests {
                 json!({"image": "db", "max": max}),
             );
             let component = Component::parse_with(&name, &doc, before.image_volumes.of(&name));
-            let put = Put {
+            let put = PutComponent {
                 component: component.expect("valid"),
-                says_kind: false,
-                expect: Expect::Any,
+                has_explicit_kind: false,
+                expect: WritePrecondition::Any,
                 ends: false,
                 home: None,
                 serves: false,
                 why: ChangeReason::Put,
             };
             let warnings = make(registry, put.into()).concat();
-            let orders = Definitions::of(registry).orders.of(&name);
-            (warnings, orders != before.orders.of(&name))
+            let overrides = Definitions::of(registry).overrides.of(&name);
+            (warnings, overrides != before.overrides.of(&name))
         };
         put(&mut registry, 1);
         let declared = [("/data".to_owned(), "db-data".to_owned())];

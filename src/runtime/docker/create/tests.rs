@@ -18,7 +18,7 @@ fn body_with(
     let Workload::Image(image) = &spec.component.workload else {
         panic!("it has an image")
     };
-    let owner = Owner {
+    let owner = InstanceOwner {
         node: NodeId(1),
         cluster: ClusterId(2),
     };
@@ -72,7 +72,7 @@ fn a_user_cannot_override_our_labels_but_chooses_the_port() {
 }
 
 #[test]
-fn files_of_dockers_own_log_are_bounded_unless_the_user_says_otherwise() {
+fn docker_log_files_are_bounded_by_default() {
     let config = |made: ContainerCreateBody| made.host_config.and_then(|host| host.log_config);
     let options = config(made(|_| {}))
         .and_then(|log| log.config)
@@ -86,7 +86,7 @@ fn files_of_dockers_own_log_are_bounded_unless_the_user_says_otherwise() {
 }
 
 #[test]
-fn on_a_network_of_the_user_an_instance_has_the_name_of_its_component() {
+fn user_defined_network_gets_component_alias() {
     let names = |network: Option<&str>| {
         let body = made(|component| component.network = network.map(str::to_owned));
         let networks = body.networking_config?.endpoints_config?;

@@ -10,11 +10,11 @@ use crate::model::Source;
 use crate::model::source::Trigger;
 use crate::source::cron::history::RunKey;
 
-const A: Holder = Holder {
+const A: NodeIncarnation = NodeIncarnation {
     node: NodeId(1),
     incarnation: 1,
 };
-const B: Holder = Holder {
+const B: NodeIncarnation = NodeIncarnation {
     node: NodeId(2),
     incarnation: 1,
 };
@@ -22,7 +22,7 @@ const B: Holder = Holder {
 /// Noon on an arbitrary day, in Unix milliseconds.
 const NOON: u64 = 1_790_000_000_000 / 86_400_000 * 86_400_000 + 12 * 3_600_000;
 
-fn rules(doc: Value) -> Runs {
+fn rules(doc: Value) -> SchedulePolicy {
     let mut cron = json!({"schedule": "* * * * *", "path": "/"});
     cron.as_object_mut()
         .expect("an object")
@@ -32,24 +32,24 @@ fn rules(doc: Value) -> Runs {
     let Trigger::Cron(cron) = source.trigger else {
         panic!("a schedule")
     };
-    Runs::new(&name, &cron).expect("rules")
+    SchedulePolicy::new(&name, &cron).expect("rules")
 }
 
 /// A simulated node with its policy, run history and clock.
-struct World {
-    rules: Runs,
-    ledger: Ledger,
+struct Fixture {
+    rules: SchedulePolicy,
+    ledger: RunHistory,
     kind: Kind,
-    me: Holder,
+    me: NodeIncarnation,
     mine: BTreeSet<RunKey>,
-    gone: Vec<Holder>,
+    gone: Vec<NodeIncarnation>,
     now: u64,
 }
 
-impl World {
+impl Fixture {
     /// Starts at noon, with a schedule that was defined then.
     fn new(doc: Value) -> Self {
-        let ledger = Ledger::starting_at(Wall(NOON));
+        let ledger = RunHistory::starting_at(Wall(NOON));
         Self {
             rules: rules(doc),
             ledger,
@@ -62,14 +62,14 @@ impl World {
     }
 
     /// Ticks at `second` seconds after noon and returns the scheduled seconds of the fired runs.
-    fn turn(&mut self, second: u64) -> Vec<u64> {
+    fn tick(&mut self, second: u64) -> Vec<u64> {
         self.now = NOON + second * 1000;
         let is_lost = |run: &Run| match run.held {
             Some((holder, _)) if holder == self.me => !self.mine.contains(&run.key()),
             held => held.is_some_and(|(holder, _)| self.gone.contains(&holder)),
         };
         let now = Wall(self.now);
-        let turn = self.rules.turn(&mut self.ledger, now, self.me, &is_lost);
+        let turn = self.rules.tick(&mut self.ledger, now, self.me, &is_lost);
         self.mine.extend(turn.fire.iter().map(Run::key));
         turn.fire
             .iter()
@@ -99,7 +99,7 @@ impl World {
 
     /// Finished attempts by scheduled second.
     fn ended(&self) -> Vec<(u64, u32, Status)> {
-        let shown = |ended: &crate::source::cron::history::Ended| {
+        let shown = |ended: &crate::source::cron::history::FinishedAttempt| {
             (
                 (ended.id().planned.0 - NOON) / 1000,
                 ended.attempt,
@@ -110,94 +110,95 @@ impl World {
     }
 
     /// Fails over to another node with the same history.
-    fn moves_to(&mut self, holder: Holder) {
+    fn moves_to(&mut self, holder: NodeIncarnation) {
         self.me = holder;
         self.mine.clear();
     }
 }
 
 #[test]
-fn a_planned_time_is_fired_once_and_a_new_schedule_makes_up_for_nothing() {
-    let mut world = World::new(json!({"missed": "all"}));
-    assert_eq!(world.turn(0), [0; 0]);
-    assert_eq!(world.turn(59), [0; 0]);
-    assert_eq!(world.turn(60), [60]);
-    assert_eq!(world.turn(61), [0; 0]);
+fn scheduled_time_fires_once_and_new_schedule_does_not_catch_up() {
+    let mut world = Fixture::new(json!({"missed": "all"}));
+    assert_eq!(world.tick(0), [0; 0]);
+    assert_eq!(world.tick(59), [0; 0]);
+    assert_eq!(world.tick(60), [60]);
+    assert_eq!(world.tick(61), [0; 0]);
     world.end(60, Status::Ok);
     world.moves_to(B);
-    assert_eq!(world.turn(62), [0; 0]);
-    assert_eq!(world.turn(120), [120]);
+    assert_eq!(world.tick(62), [0; 0]);
+    assert_eq!(world.tick(120), [120]);
     assert_eq!(world.ended(), [(60, 1, Status::Ok)]);
 }
 
 #[test]
-fn missed_times_are_made_up_for_as_the_rule_says() {
+fn catch_up_follows_missed_policy() {
     for (missed, fired) in [
         ("none", vec![]),
         ("latest", vec![600]),
         ("all:3", vec![480, 540, 600]),
         ("all", vec![60, 120, 180, 240, 300, 360, 420, 480, 540, 600]),
     ] {
-        let mut world = World::new(json!({"missed": missed}));
-        assert_eq!(world.turn(630), fired, "{missed}");
+        let mut world = Fixture::new(json!({"missed": missed}));
+        assert_eq!(world.tick(630), fired, "{missed}");
         let skipped = world
             .ended()
             .iter()
             .filter(|(_, _, status)| *status == Status::Skipped)
             .count();
         assert_eq!(skipped, usize::from(missed != "all"), "{missed}");
-        assert_eq!(world.turn(631), [0; 0], "{missed}");
+        assert_eq!(world.tick(631), [0; 0], "{missed}");
     }
     // A run is still on time after another node took over.
-    assert_eq!(World::new(json!({"missed": "none"})).turn(604), [600]);
+    assert_eq!(Fixture::new(json!({"missed": "none"})).tick(604), [600]);
     // Nothing starts after its deadline.
     assert_eq!(
-        World::new(json!({"missed": "all", "start_deadline": "2m"})).turn(630),
+        Fixture::new(json!({"missed": "all", "start_deadline": "2m"})).tick(630),
         [540, 600]
     );
-    let mut daily = World::new(json!({"schedule": "0 13 * * *"}));
-    assert_eq!(daily.turn(7201), [0; 0]);
+    let mut daily = Fixture::new(json!({"schedule": "0 13 * * *"}));
+    assert_eq!(daily.tick(7201), [0; 0]);
     assert_eq!(daily.ended(), [(3600, 1, Status::Skipped)]);
 }
 
 #[test]
-fn a_long_absence_of_a_dense_schedule_ends_in_a_bounded_number_of_runs() {
-    let mut world =
-        World::new(json!({"schedule": "* * * * * *", "missed": "all:7", "start_deadline": "168h"}));
-    assert_eq!(world.turn(300 * 3600).len(), 7);
+fn catch_up_after_long_outage_is_bounded() {
+    let mut world = Fixture::new(
+        json!({"schedule": "* * * * * *", "missed": "all:7", "start_deadline": "168h"}),
+    );
+    assert_eq!(world.tick(300 * 3600).len(), 7);
     assert_eq!(world.ledger.ended().len(), 1);
     // Runs beyond the limit on open runs are skipped individually.
-    let mut world = World::new(json!({"schedule": "* * * * * *", "missed": "all"}));
-    assert_eq!(world.turn(3000).len(), OPEN_MAX);
+    let mut world = Fixture::new(json!({"schedule": "* * * * * *", "missed": "all"}));
+    assert_eq!(world.tick(3000).len(), OPEN_MAX);
 }
 
 #[test]
-fn a_clock_that_steps_back_fires_nothing_twice_and_one_that_was_ahead_stops_nothing() {
-    let mut world = World::new(json!({"missed": "all:5"}));
-    assert_eq!(world.turn(60), [60]);
-    assert_eq!(world.turn(0), [0; 0]);
-    assert_eq!(world.turn(60), [0; 0]);
+fn clock_jumps_neither_duplicate_nor_block_runs() {
+    let mut world = Fixture::new(json!({"missed": "all:5"}));
+    assert_eq!(world.tick(60), [60]);
+    assert_eq!(world.tick(0), [0; 0]);
+    assert_eq!(world.tick(60), [0; 0]);
     // The clock briefly jumps an hour ahead; runs fired during the jump do not count.
-    assert_eq!(world.turn(3600).len(), 5);
-    assert_eq!(world.turn(120), [120]);
-    assert_eq!(world.turn(3660), [3420, 3480, 3540, 3600, 3660]);
+    assert_eq!(world.tick(3600).len(), 5);
+    assert_eq!(world.tick(120), [120]);
+    assert_eq!(world.tick(3660), [3420, 3480, 3540, 3600, 3660]);
 }
 
 #[test]
-fn overlap_is_decided_on_what_all_nodes_run() {
-    let mut allow = World::new(json!({}));
-    assert_eq!((allow.turn(60), allow.turn(120)), (vec![60], vec![120]));
+fn overlap_policy_is_cluster_wide() {
+    let mut allow = Fixture::new(json!({}));
+    assert_eq!((allow.tick(60), allow.tick(120)), (vec![60], vec![120]));
 
-    let mut forbid = World::new(json!({"overlap": "forbid"}));
-    assert_eq!(forbid.turn(60), [60]);
+    let mut forbid = Fixture::new(json!({"overlap": "forbid"}));
+    assert_eq!(forbid.tick(60), [60]);
     forbid.moves_to(B);
-    assert_eq!(forbid.turn(120), [0; 0]);
+    assert_eq!(forbid.tick(120), [0; 0]);
     assert_eq!(forbid.ended(), [(120, 1, Status::Skipped)]);
     // The other node died. Its run is marked lost, is retried once its job has had time to exit,
     // and blocks other runs until it completes.
     forbid.gone.push(A);
     assert_eq!(
-        (forbid.turn(130), forbid.turn(140), forbid.turn(141)),
+        (forbid.tick(130), forbid.tick(140), forbid.tick(141)),
         (vec![], vec![], vec![60])
     );
     assert_eq!(
@@ -205,43 +206,43 @@ fn overlap_is_decided_on_what_all_nodes_run() {
         [(60, 1, Status::Lost), (120, 1, Status::Skipped)]
     );
     forbid.end(60, Status::Ok);
-    assert_eq!(forbid.turn(180), [180]);
+    assert_eq!(forbid.tick(180), [180]);
 
-    let mut replace = World::new(json!({"overlap": "replace"}));
-    assert_eq!((replace.turn(60), replace.turn(120)), (vec![60], vec![120]));
+    let mut replace = Fixture::new(json!({"overlap": "replace"}));
+    assert_eq!((replace.tick(60), replace.tick(120)), (vec![60], vec![120]));
     assert_eq!(replace.ended(), [(60, 1, Status::Replaced)]);
 
-    let mut again = World::new(json!({"overlap": "replace", "retries": 3}));
-    assert_eq!(again.turn(60), [60]);
+    let mut again = Fixture::new(json!({"overlap": "replace", "retries": 3}));
+    assert_eq!(again.tick(60), [60]);
     again.now += 59_500;
     again.end(60, Status::Failed);
     assert_eq!(
-        (again.turn(120), again.turn(121)),
+        (again.tick(120), again.tick(121)),
         (vec![120], vec![]),
         "what is tried again replaces nothing later"
     );
 
-    let mut queue = World::new(json!({"overlap": "queue"}));
+    let mut queue = Fixture::new(json!({"overlap": "queue"}));
     assert_eq!(
-        (queue.turn(60), queue.turn(120), queue.turn(180)),
+        (queue.tick(60), queue.tick(120), queue.tick(180)),
         (vec![60], vec![], vec![])
     );
     assert_eq!(queue.ended(), [(180, 1, Status::Skipped)]);
     queue.end(60, Status::Ok);
-    assert_eq!(queue.turn(200), [120]);
+    assert_eq!(queue.tick(200), [120]);
 }
 
 #[test]
-fn a_failed_run_is_tried_again_later_and_later_within_its_identity() {
-    let mut world = World::new(json!({"retries": 2}));
-    assert_eq!(world.turn(60), [60]);
+fn failed_run_retries_with_backoff_and_same_id() {
+    let mut world = Fixture::new(json!({"retries": 2}));
+    assert_eq!(world.tick(60), [60]);
     world.end(60, Status::Failed);
-    assert_eq!(world.turn(60), [0; 0]);
-    assert_eq!(world.turn(61), [60]);
+    assert_eq!(world.tick(60), [0; 0]);
+    assert_eq!(world.tick(61), [60]);
     world.end(60, Status::Failed);
-    assert_eq!((world.turn(62), world.turn(63)), (vec![], vec![60]));
+    assert_eq!((world.tick(62), world.tick(63)), (vec![], vec![60]));
     world.end(60, Status::Failed);
-    assert_eq!(world.turn(119), [0; 0]);
+    assert_eq!(world.tick(119), [0; 0]);
     assert_eq!(
         world.ended(),
         [
@@ -260,10 +261,10 @@ fn a_failed_run_of_a_function_is_tried_three_times_unless_its_schedule_says_othe
         (json!({"delivery": "at-most-once"}), Kind::Function, 1),
         (json!({}), Kind::Job, 1),
     ] {
-        let mut world = World::new(doc);
+        let mut world = Fixture::new(doc);
         world.kind = kind;
         let fired = [60, 61, 63, 67, 75].map(|second| {
-            let fired = !world.turn(second).is_empty();
+            let fired = !world.tick(second).is_empty();
             if fired {
                 world.end(60, Status::Failed);
             }
@@ -275,77 +276,79 @@ fn a_failed_run_of_a_function_is_tried_three_times_unless_its_schedule_says_othe
 }
 
 #[test]
-fn what_was_to_be_tried_again_before_a_long_pause_is_not_tried_after_it() {
+fn pending_retry_expires_during_long_pause() {
     let mut world =
-        World::new(json!({"schedule": "0 12 * * *", "retries": 2, "start_deadline": "10m"}));
-    assert_eq!(world.turn(86_400), [86_400]);
+        Fixture::new(json!({"schedule": "0 12 * * *", "retries": 2, "start_deadline": "10m"}));
+    assert_eq!(world.tick(86_400), [86_400]);
     world.end(86_400, Status::Failed);
-    assert_eq!(world.turn(86_400 + 700), [0; 0]);
+    assert_eq!(world.tick(86_400 + 700), [0; 0]);
     let ended = [(86_400, 1, Status::Failed), (86_400, 2, Status::Skipped)];
     assert_eq!(world.ended(), ended);
 }
 
 #[test]
-fn a_run_whose_node_died_is_begun_again_unless_that_may_be_once_too_often() {
+fn lost_run_is_retried_unless_at_most_once() {
     for (delivery, fired) in [("at-least-once", vec![60]), ("at-most-once", vec![])] {
-        let mut world = World::new(json!({"delivery": delivery}));
-        assert_eq!(world.turn(60), [60]);
+        let mut world = Fixture::new(json!({"delivery": delivery}));
+        assert_eq!(world.tick(60), [60]);
         world.moves_to(B);
-        assert_eq!(world.turn(61), [0; 0], "{delivery}: it may be alive");
+        assert_eq!(world.tick(61), [0; 0], "{delivery}: it may be alive");
         world.gone.push(A);
-        assert_eq!(world.turn(62), fired, "{delivery}");
+        assert_eq!(world.tick(62), fired, "{delivery}");
         assert_eq!(world.ended(), [(60, 1, Status::Lost)], "{delivery}");
-        assert_eq!(world.turn(63), [0; 0], "{delivery}");
+        assert_eq!(world.tick(63), [0; 0], "{delivery}");
     }
     // An earlier incarnation of the same node is gone as well.
-    let mut world = World::new(json!({}));
-    assert_eq!(world.turn(60), [60]);
-    world.moves_to(Holder {
+    let mut world = Fixture::new(json!({}));
+    assert_eq!(world.tick(60), [60]);
+    world.moves_to(NodeIncarnation {
         incarnation: 2,
         ..A
     });
     world.gone.push(A);
-    assert_eq!(world.turn(61), [60]);
+    assert_eq!(world.tick(61), [60]);
 }
 
 #[test]
-fn a_run_that_was_lost_with_the_node_that_had_its_request_is_tried_again_without_retries() {
+fn lost_run_is_retried_despite_zero_retries() {
     for (delivery, fired) in [("at-least-once", vec![60]), ("at-most-once", vec![])] {
-        let mut world = World::new(json!({"delivery": delivery}));
-        assert_eq!(world.turn(60), [60]);
+        let mut world = Fixture::new(json!({"delivery": delivery}));
+        assert_eq!(world.tick(60), [60]);
         world.end(60, Status::Lost);
-        assert_eq!(world.turn(61), fired, "{delivery}");
+        assert_eq!(world.tick(61), fired, "{delivery}");
         assert_eq!(world.ended(), [(60, 1, Status::Lost)], "{delivery}");
     }
 }
 
 #[test]
-fn jitter_shifts_the_beginning_and_not_the_identity() {
-    let mut world = World::new(json!({"jitter": "50s"}));
+fn jitter_shifts_start_but_not_run_id() {
+    let mut world = Fixture::new(json!({"jitter": "50s"}));
     let shift = world.rules.start_delay().as_secs() + 1;
     assert!((1..=50).contains(&shift));
     assert_eq!(
-        (world.turn(60 + shift - 2), world.turn(60 + shift)),
+        (world.tick(60 + shift - 2), world.tick(60 + shift)),
         (vec![], vec![60])
     );
 }
 
 #[test]
-fn who_asks_by_hand_gets_a_run_at_once_and_not_a_minute_later() {
-    let mut world = World::new(json!({}));
-    let ask = |world: &mut World, second: u64| {
+fn manual_run_starts_immediately_or_expires() {
+    let mut world = Fixture::new(json!({}));
+    let ask = |world: &mut Fixture, second: u64| {
         let id = RunId {
             planned: Wall(NOON + second * 1000),
             is_manual: true,
         };
-        world.ledger.set(Run::new(id, Cause::Manual, id.planned));
+        world
+            .ledger
+            .set(Run::new(id, RunTrigger::Manual, id.planned));
     };
     ask(&mut world, 10);
-    assert_eq!(world.turn(11), [10]);
+    assert_eq!(world.tick(11), [10]);
     ask(&mut world, 20);
-    assert_eq!(world.turn(59), [20]);
+    assert_eq!(world.tick(59), [20]);
     ask(&mut world, 60);
-    assert_eq!(world.turn(121), [120]);
+    assert_eq!(world.tick(121), [120]);
     let skipped: Vec<_> = world
         .ended()
         .into_iter()
@@ -359,15 +362,15 @@ fn who_asks_by_hand_gets_a_run_at_once_and_not_a_minute_later() {
 }
 
 #[test]
-fn a_run_that_went_well_on_the_other_side_of_a_broken_network_is_in_nobodys_way() {
-    let mut world = World::new(json!({"overlap": "forbid"}));
-    assert_eq!(world.turn(60), [60]);
+fn run_completed_across_partition_does_not_block() {
+    let mut world = Fixture::new(json!({"overlap": "forbid"}));
+    assert_eq!(world.tick(60), [60]);
     let mut cut_off = world.ledger.clone();
     let first = cut_off.open()[0].clone();
     // The other side marks the run as lost and retries it, then learns that it had succeeded.
     world.gone.push(A);
     world.moves_to(B);
-    assert_eq!((world.turn(62), world.turn(73)), (vec![], vec![60]));
+    assert_eq!((world.tick(62), world.tick(73)), (vec![], vec![60]));
     let outcome = Outcome {
         status: Status::Ok,
         http: None,
@@ -384,58 +387,60 @@ fn a_run_that_went_well_on_the_other_side_of_a_broken_network_is_in_nobodys_way(
         Kind::Service,
         0,
     );
-    world.ledger = Ledger::merge([world.ledger.clone(), cut_off]);
+    world.ledger = RunHistory::merge([world.ledger.clone(), cut_off]);
     world.gone.clear();
     world.moves_to(A);
-    assert_eq!(world.turn(120), [120], "{:?}", world.ledger);
+    assert_eq!(world.tick(120), [120], "{:?}", world.ledger);
 }
 
 #[test]
-fn a_run_that_was_asked_for_by_hand_waits_for_as_long_as_the_one_before_it_takes() {
-    let mut world = World::new(json!({"overlap": "queue", "schedule": "0 13 * * *"}));
-    let ask = |world: &mut World, second: u64| {
+fn queued_manual_run_waits_for_predecessor() {
+    let mut world = Fixture::new(json!({"overlap": "queue", "schedule": "0 13 * * *"}));
+    let ask = |world: &mut Fixture, second: u64| {
         let id = RunId {
             planned: Wall(NOON + second * 1000),
             is_manual: true,
         };
-        world.ledger.set(Run::new(id, Cause::Manual, id.planned));
+        world
+            .ledger
+            .set(Run::new(id, RunTrigger::Manual, id.planned));
     };
-    assert_eq!(world.turn(3600), [3600]);
+    assert_eq!(world.tick(3600), [3600]);
     ask(&mut world, 3610);
-    assert_eq!((world.turn(3611), world.turn(3900)), (vec![], vec![]));
+    assert_eq!((world.tick(3611), world.tick(3900)), (vec![], vec![]));
     world.end(3600, Status::Ok);
-    assert_eq!(world.turn(3901), [3610]);
+    assert_eq!(world.tick(3901), [3610]);
 }
 
 #[test]
-fn what_a_clock_decided_that_was_far_ahead_is_forgotten_when_it_is_right_again() {
+fn future_decisions_are_discarded_after_clock_correction() {
     const DAY: u64 = 24 * 3600;
-    let mut world = World::new(json!({}));
-    assert_eq!(world.turn(60), [60]);
+    let mut world = Fixture::new(json!({}));
+    assert_eq!(world.tick(60), [60]);
     world.end(60, Status::Ok);
     // The clock briefly jumps thirty days ahead.
-    assert_eq!(world.turn(30 * DAY + 5), [30 * DAY]);
+    assert_eq!(world.tick(30 * DAY + 5), [30 * DAY]);
     world.end(30 * DAY, Status::Ok);
     assert_eq!(
         world.rules.next_fire(&world.ledger, Wall(NOON + 125_000)),
         Some(Wall(NOON + 180_000))
     );
     // Times that were missed meanwhile are caught up, and the schedule continues.
-    assert_eq!(world.turn(125), [120]);
+    assert_eq!(world.tick(125), [120]);
     world.end(120, Status::Ok);
-    assert_eq!(world.turn(180), [180]);
+    assert_eq!(world.tick(180), [180]);
     // A run that was fired early by less than a period is not fired again.
-    let mut daily = World::new(json!({"schedule": "0 13 * * *"}));
-    assert_eq!(daily.turn(3600), [3600]);
+    let mut daily = Fixture::new(json!({"schedule": "0 13 * * *"}));
+    assert_eq!(daily.tick(3600), [3600]);
     daily.end(3600, Status::Ok);
-    assert_eq!(daily.turn(1800), [0; 0]);
-    assert_eq!(daily.turn(3600), [0; 0]);
+    assert_eq!(daily.tick(1800), [0; 0]);
+    assert_eq!(daily.tick(3600), [0; 0]);
 }
 
 #[test]
-fn a_schedule_that_was_resumed_with_a_clock_far_ahead_fires_when_it_is_right_again() {
-    let mut world = World::new(json!({}));
+fn schedule_resumed_with_fast_clock_fires_after_correction() {
+    let mut world = Fixture::new(json!({}));
     world.ledger.since = Wall(NOON + 30 * 24 * 3_600_000);
-    assert_eq!(world.turn(30), [0; 0]);
-    assert_eq!(world.turn(60), [60]);
+    assert_eq!(world.tick(30), [0; 0]);
+    assert_eq!(world.tick(60), [60]);
 }

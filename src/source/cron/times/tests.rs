@@ -23,7 +23,7 @@ const ZONES: [(&str, [i8; 2]); 6] = [
     ("Asia/Tehran", [0, 23]),
 ];
 
-fn times(doc: Value) -> Times {
+fn times(doc: Value) -> FireTimes {
     let mut cron = json!({"path": "/"});
     cron.as_object_mut()
         .expect("an object")
@@ -33,7 +33,7 @@ fn times(doc: Value) -> Times {
     let Trigger::Cron(cron) = source.trigger else {
         panic!("a schedule")
     };
-    Times::new(&cron).expect("times")
+    FireTimes::new(&cron).expect("times")
 }
 
 fn wall(text: &str) -> Wall {
@@ -50,7 +50,7 @@ fn check(doc: Value, after: &str, expected: &[&str]) {
 }
 
 #[test]
-fn fields_words_intervals_and_single_moments_have_their_times() {
+fn supports_fields_macros_intervals_and_one_shots() {
     let after = "2026-11-27T23:30:00Z";
     check(
         json!({"schedule": "*/20 * * * *"}),
@@ -97,7 +97,7 @@ fn fields_words_intervals_and_single_moments_have_their_times() {
 }
 
 #[test]
-fn weekdays_count_from_sunday_and_one_of_day_and_weekday_is_enough_if_neither_is_a_star() {
+fn weekdays_start_on_sunday_and_restricted_day_fields_are_ored() {
     let after = "2026-11-27T23:30:00Z";
     let sunday = "2026-11-29T00:00:00Z";
     for schedule in ["0 0 * * 0", "0 0 * * 7", "0 0 * * sun", "0 0 * * 7-7"] {
@@ -160,7 +160,7 @@ fn aws_expressions_have_aws_semantics() {
 }
 
 #[test]
-fn what_never_comes_again_ends_the_search() {
+fn search_terminates_without_future_match() {
     assert_eq!(
         times(json!({"schedule": "0 0 29 2 *"}))
             .following(wall("2026-01-01T00:00:00Z"))

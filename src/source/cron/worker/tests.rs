@@ -6,7 +6,7 @@ use super::*;
 use crate::base::time::Wall;
 use crate::model::Source;
 use crate::model::source::Trigger;
-use crate::source::cron::history::Cause;
+use crate::source::cron::history::RunTrigger;
 
 /// Noon on an arbitrary day, in Unix milliseconds.
 const NOON: u64 = 1_790_000_000_000 / 86_400_000 * 86_400_000 + 12 * 3_600_000;
@@ -21,9 +21,9 @@ fn id(second: u64) -> RunId {
 
 struct Node {
     worker: Worker,
-    facts: Facts,
+    facts: WorkerContext,
     /// The runs that the worker wants to record.
-    new: Option<Ledger>,
+    new: Option<RunHistory>,
 }
 
 impl Node {
@@ -37,15 +37,15 @@ impl Node {
         let Trigger::Cron(cron) = Source::parse(&name, &doc).expect("a source").trigger else {
             panic!("a schedule")
         };
-        let me = Holder {
+        let me = NodeIncarnation {
             node: NodeId(1),
             incarnation: 1,
         };
         let mut node = Self {
             worker: Worker::new(me, Mono(0), Rng::from_seed(1)),
-            facts: Facts {
+            facts: WorkerContext {
                 now: Now::default(),
-                ledger: Some(Ledger::starting_at(Wall(NOON))),
+                ledger: Some(RunHistory::starting_at(Wall(NOON))),
                 members: [(NodeId(2), Some(1)), (NodeId(3), None)].into(),
                 known: [2, 3].map(NodeId).into(),
                 kind: Kind::Service,
@@ -54,7 +54,7 @@ impl Node {
             },
             new: None,
         };
-        let rules = Runs::new(&name, &cron).expect("rules");
+        let rules = SchedulePolicy::new(&name, &cron).expect("rules");
         assert_eq!(node.at(0, Input::Define(Some(rules))), [""; 0]);
         assert_eq!(node.at(0, Input::Start), ["fetch from 2"]);
         node
@@ -70,16 +70,16 @@ impl Node {
         let second = |id: RunId| (id.planned.0 - NOON) / 1000;
         let outputs = std::iter::from_fn(|| self.worker.poll_output());
         let texts = outputs.map(|output| match output {
-            Output::Call(Call::FetchRuns(node)) => format!("fetch from {}", node.0),
-            Output::Call(Call::Record { new, .. }) => {
+            Output::Call(AsyncOperation::FetchRuns(node)) => format!("fetch from {}", node.0),
+            Output::Call(AsyncOperation::Record { new, .. }) => {
                 self.new = Some(new);
                 "record".to_owned()
             }
-            Output::Call(Call::Grant(id)) => format!("grant {}", second(id)),
-            Output::Call(Call::RequestGrant(node, id)) => {
+            Output::Call(AsyncOperation::Grant(id)) => format!("grant {}", second(id)),
+            Output::Call(AsyncOperation::RequestGrant(node, id)) => {
                 format!("ask {} for {}", node.0, second(id))
             }
-            Output::Call(Call::StartInstance) => "start".to_owned(),
+            Output::Call(AsyncOperation::StartInstance) => "start".to_owned(),
             Output::Send(run) => format!("send {}", second(run.id())),
             Output::Await(run) => format!("await {}", second(run.id())),
             Output::Cancel((id, _)) => format!("cancel {}", second(id)),
@@ -155,14 +155,14 @@ fn a_run_starts_without_its_record_if_no_other_node_takes_over_and_starts_once()
 fn nothing_is_decided_before_other_nodes_have_sent_their_recorded_runs() {
     let mut node = Node::new(json!({"missed": "all"}));
     assert_eq!(node.at(90_000, Input::Tick), [""; 0]);
-    let mut theirs = Ledger::starting_at(Wall(NOON));
+    let mut theirs = RunHistory::starting_at(Wall(NOON));
     theirs.decided = Wall(NOON + 60_000);
     assert_eq!(node.at(90_010, Input::Fetched(Some(theirs))), ["record"]);
     assert_eq!(node.recorded(90_020), [""; 0], "that run is over");
 }
 
 #[test]
-fn what_others_fired_while_this_node_stood_still_is_not_fired_again() {
+fn runs_fired_by_peers_during_stall_are_not_refired() {
     let mut node = Node::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
@@ -185,7 +185,7 @@ fn what_others_fired_while_this_node_stood_still_is_not_fired_again() {
 }
 
 #[test]
-fn a_run_that_has_failed_elsewhere_while_this_node_stood_still_is_not_fired_again() {
+fn run_failed_elsewhere_during_stall_is_not_refired() {
     let mut node = Node::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
@@ -203,7 +203,7 @@ fn a_run_that_has_failed_elsewhere_while_this_node_stood_still_is_not_fired_agai
 }
 
 #[test]
-fn a_write_that_hung_does_not_take_a_run_from_the_node_that_has_sent_it_meanwhile() {
+fn stalled_write_does_not_steal_run_from_new_holder() {
     // The result must not depend on node ID order.
     for other in [0, 2].map(NodeId) {
         let mut node = Node::new(json!({}));
@@ -211,7 +211,7 @@ fn a_write_that_hung_does_not_take_a_run_from_the_node_that_has_sent_it_meanwhil
         assert_eq!(node.at(59_900, Input::Tick), ["record"]);
         node.facts.members = [(other, Some(1))].into();
         assert_eq!(node.recorded(74_000), [format!("fetch from {}", other.0)]);
-        let other = Holder {
+        let other = NodeIncarnation {
             node: other,
             incarnation: 1,
         };
@@ -227,7 +227,7 @@ fn a_write_that_hung_does_not_take_a_run_from_the_node_that_has_sent_it_meanwhil
 }
 
 #[test]
-fn a_node_that_stood_still_while_it_released_the_partition_asks_before_it_sends() {
+fn stall_during_release_forces_fetch_before_send() {
     let mut node = Node::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
@@ -240,7 +240,7 @@ fn a_node_that_stood_still_while_it_released_the_partition_asks_before_it_sends(
     // The new owner marked the run lost and restarted it.
     let mut again = node.run(60);
     again.attempt += 1;
-    let other = Holder {
+    let other = NodeIncarnation {
         node: NodeId(2),
         incarnation: 1,
     };
@@ -263,7 +263,7 @@ fn a_run_that_ended_elsewhere_is_not_sent_even_if_its_result_is_no_longer_kept()
     let mut theirs = node.facts.ledger.clone().expect("recorded runs");
     for second in (60..=1740).step_by(60) {
         let at = id(second).planned;
-        let run = Run::new(id(second), Cause::Schedule, at);
+        let run = Run::new(id(second), RunTrigger::Schedule, at);
         theirs.end(&run, at, Outcome::with_problem(Status::Ok, ""));
         theirs.decided = at;
     }
@@ -275,7 +275,7 @@ fn a_run_that_ended_elsewhere_is_not_sent_even_if_its_result_is_no_longer_kept()
 }
 
 #[test]
-fn a_node_whose_disk_hung_asks_before_it_sends_what_was_recorded() {
+fn disk_stall_forces_fetch_before_send() {
     let mut node = Node::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
@@ -293,7 +293,7 @@ fn a_node_whose_disk_hung_asks_before_it_sends_what_was_recorded() {
 }
 
 #[test]
-fn a_run_that_must_not_start_twice_needs_this_node_and_a_majority_of_the_known_ones() {
+fn at_most_once_run_needs_own_vote_and_majority() {
     let mut node = Node::new(json!({"delivery": "at-most-once"}));
     node.at(10, Input::Fetched(None));
     let id = |node: &Node, second| node.run(second).id();
@@ -322,10 +322,10 @@ fn a_run_that_must_not_start_twice_needs_this_node_and_a_majority_of_the_known_o
 }
 
 #[test]
-fn a_run_is_lost_at_once_if_its_node_is_down_and_later_if_nobody_knows_that_node() {
+fn run_is_lost_immediately_if_holder_is_down_and_after_timeout_if_unknown() {
     for (holder, is_lost_at) in [(2, None), (3, Some(10)), (4, Some(31_000))] {
         let mut node = Node::new(json!({"schedule": "@yearly"}));
-        let holder = Holder {
+        let holder = NodeIncarnation {
             node: NodeId(holder),
             incarnation: 1,
         };
@@ -333,7 +333,7 @@ fn a_run_is_lost_at_once_if_its_node_is_down_and_later_if_nobody_knows_that_node
             planned: Wall(NOON),
             is_manual: true,
         };
-        let mut run = Run::new(id, Cause::Manual, Wall(NOON));
+        let mut run = Run::new(id, RunTrigger::Manual, Wall(NOON));
         run.held = Some((holder, Wall(NOON)));
         let ledger = node.facts.ledger.as_mut().expect("recorded runs");
         ledger.set(run);
@@ -358,7 +358,7 @@ fn the_run_of_a_job_whose_node_is_gone_is_taken_over_and_has_its_own_result() {
         for (result, attempts) in [(Status::Ok, 1), (Status::Lost, 2)] {
             let mut node = Node::new(json!({"schedule": "@yearly", "delivery": delivery}));
             node.facts.kind = Kind::Job;
-            let holder = Holder {
+            let holder = NodeIncarnation {
                 node: NodeId(3),
                 incarnation: 1,
             };
@@ -366,7 +366,7 @@ fn the_run_of_a_job_whose_node_is_gone_is_taken_over_and_has_its_own_result() {
                 planned: Wall(NOON),
                 is_manual: true,
             };
-            let mut run = Run::new(id, Cause::Manual, Wall(NOON));
+            let mut run = Run::new(id, RunTrigger::Manual, Wall(NOON));
             run.held = Some((holder, Wall(NOON)));
             let ledger = node.facts.ledger.as_mut().expect("recorded runs");
             ledger.set(run.clone());
@@ -415,7 +415,7 @@ fn a_run_that_another_node_has_started_again_is_cancelled() {
     node.recorded(60_000);
     let mut again = node.run(60);
     again.attempt += 1;
-    let other = Holder {
+    let other = NodeIncarnation {
         node: NodeId(2),
         incarnation: 1,
     };

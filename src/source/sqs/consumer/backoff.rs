@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_waits_twice_as_long_each_time_up_to_a_quarter_of_an_hour() {
+    fn message_backoff_doubles_up_to_15_minutes() {
         let mut rng = Rng::from_seed(1);
         for (receives, seconds) in [
             (0, 10),

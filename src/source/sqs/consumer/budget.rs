@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_queue_goes_before_those_behind_it() {
+    fn busy_queue_preempts_lower_priority_queues() {
         assert_eq!(
             divide(
                 20,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_queue_does_not_keep_a_busy_one_from_its_turn() {
+    fn idle_queue_does_not_starve_busy_one() {
         let polled = |last, is_busy| QueueUsage {
             last: Mono(last),
             ..queue(0, 0, is_busy)
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn never_more_is_given_than_there_is() {
+    fn limits_never_exceed_total() {
         let mut rng = crate::base::rng::Rng::from_seed(4);
         for _ in 0..10_000 {
             let total = usize::try_from(rng.below(60)).expect("small");

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_go_at_once_and_fewer_after_the_linger() {
+    fn flushes_when_full_or_after_linger() {
         let mut outbox = Outbox::new(Duration::from_millis(100));
         for key in 0..12 {
             outbox.push(Mono(key), key);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_goes_by_itself_when_its_time_comes() {
+    fn failed_entry_is_retried_alone_when_due() {
         let mut outbox = Outbox::new(Duration::ZERO);
         outbox.push_alone(Mono(5), 1);
         outbox.push_alone(Mono(5), 2);

@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::budget::{QueueUsage, divide};
-use super::polls::Need;
+use super::polls::ScalingHint;
 use super::throttle::Throttle;
 use super::{
-    Consumer, Effect, EntryResult, FoundQueue, Message, Options, Outcome, QueueAttributes,
-    ReceiveError,
+    Consumer, Effect, EntryResult, Message, Options, Outcome, QueueAttributes, ReceiveError,
+    ResolvedQueue,
 };
 use crate::base::rng::Rng;
 use crate::base::time::{Backoff, Mono};
-use crate::model::source::{Refused, Sqs};
+use crate::model::source::{RejectionPolicy, Sqs};
 
 /// How often queues with a prefix are listed: a new queue is found within a minute, at the cost of
 /// one call.
@@ -49,7 +49,7 @@ pub enum Output {
     /// [`Poller::handle_listed`] or [`Poller::handle_list_failed`].
     List,
     /// Read the attributes of a queue. Report a success to [`Poller::handle_attributes`].
-    ReadAttributes(FoundQueue),
+    ReadAttributes(ResolvedQueue),
     /// Execute an effect for the named queue.
     Effect(String, Effect),
     /// The source should have this many partitions.
@@ -62,10 +62,10 @@ pub enum Output {
 
 /// The queues of a source.
 #[derive(Debug)]
-pub struct Listing {
-    pub found: Vec<FoundQueue>,
+pub struct QueueListing {
+    pub found: Vec<ResolvedQueue>,
     /// Queues not yet polled. Attributes may be missing if permissions allow only receiving.
-    pub new: Vec<(FoundQueue, Option<QueueAttributes>)>,
+    pub new: Vec<(ResolvedQueue, Option<QueueAttributes>)>,
     /// Whether attributes are missing due to a transient error.
     pub is_incomplete: bool,
 }
@@ -73,7 +73,7 @@ pub struct Listing {
 /// A queue that is polled.
 #[derive(Debug)]
 pub struct Queue {
-    pub found: FoundQueue,
+    pub found: ResolvedQueue,
     pub attributes: Option<QueueAttributes>,
     pub consumer: Consumer,
     /// When each delivery in progress began, and how many messages it has.
@@ -142,7 +142,7 @@ impl Poller {
 
     /// Starts polling new queues and drains unlisted ones. Returns false if the listing was
     /// discarded.
-    pub fn handle_listed(&mut self, now: Mono, mut listing: Listing) -> bool {
+    pub fn handle_listed(&mut self, now: Mono, mut listing: QueueListing) -> bool {
         self.find_failures = None;
         let prefix = self.settings.prefix;
         // A consumer started now would miss the stop signal. Also, a queue with unknown attributes
@@ -218,7 +218,7 @@ impl Poller {
 
     /// Handles the result of [`Effect::Deliver`]. `pause` is the backoff requested by the
     /// component, or the retry delay for [`Outcome::Unserved`].
-    pub fn handle_answered(
+    pub fn handle_delivery_outcome(
         &mut self,
         now: Mono,
         queue: &str,
@@ -231,7 +231,9 @@ impl Poller {
         {
             self.throttle.handle(now, begun, count, outcome, pause);
             queue.consumer.set_pause(now, self.throttle.paused());
-            queue.consumer.handle_answered(now, delivery, outcome);
+            queue
+                .consumer
+                .handle_delivery_outcome(now, delivery, outcome);
         }
     }
 
@@ -366,7 +368,7 @@ impl Poller {
         self.throttle.allowed()
     }
 
-    fn add(&mut self, found: FoundQueue, attributes: Option<QueueAttributes>) {
+    fn add(&mut self, found: ResolvedQueue, attributes: Option<QueueAttributes>) {
         let (sqs, name) = (&self.settings, found.name.clone());
         let options = Options {
             fifo: name.ends_with(".fifo"),
@@ -375,7 +377,7 @@ impl Poller {
             visibility: sqs.visibility,
             long_poll: sqs.wait,
             backoff: sqs.backoff,
-            dead_letter_rejected: sqs.refused == Refused::DeadLetter,
+            dead_letter_rejected: sqs.refused == RejectionPolicy::DeadLetter,
             max_receives: attributes
                 .as_ref()
                 .and_then(|known| Some(known.redrive.as_ref()?.max_receives)),
@@ -431,9 +433,9 @@ impl Poller {
         }
         let most = (self.settings.concurrency.get() / CONCURRENCY_MIN).clamp(1, POLLERS_MAX);
         let needs = || self.queues().map(|queue| queue.consumer.need(now));
-        let wanted = if needs().any(|need| need == Need::More) {
+        let wanted = if needs().any(|need| need == ScalingHint::More) {
             (self.partitions + 1).min(most)
-        } else if needs().all(|need| need == Need::Fewer) {
+        } else if needs().all(|need| need == ScalingHint::Fewer) {
             self.partitions.saturating_sub(1).max(1)
         } else {
             self.partitions.min(most)
@@ -479,8 +481,8 @@ mod tests {
     }
 
     /// Queues that all have `q-dead` as their dead-letter queue.
-    fn listing(names: &[&str], is_incomplete: bool) -> Listing {
-        let found = names.iter().map(|name| FoundQueue {
+    fn listing(names: &[&str], is_incomplete: bool) -> QueueListing {
+        let found = names.iter().map(|name| ResolvedQueue {
             name: (*name).to_owned(),
             url: String::new(),
         });
@@ -492,7 +494,7 @@ mod tests {
             ..QueueAttributes::default()
         };
         let new = found.clone().map(|one| (one, Some(attributes.clone())));
-        Listing {
+        QueueListing {
             found: found.collect(),
             new: new.collect(),
             is_incomplete,

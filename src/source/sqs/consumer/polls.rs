@@ -14,7 +14,7 @@ use crate::base::time::{Backoff, Mono};
 
 /// Maximum concurrent receives. At 10 ms in-region latency, eight yield 8,000 messages per second,
 /// more than one node can deliver.
-const AT_ONCE: usize = 8;
+const CONCURRENT_RECEIVES_MAX: usize = 8;
 
 /// How long a receive waits until it can request ten messages, while the queue is known to have
 /// more; the same as for deletes.
@@ -37,7 +37,7 @@ const REPEATS_MAX: u32 = 5;
 
 /// Scaling hint for the number of pollers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum ScalingHint {
     /// Scale out: receives are full and concurrency is available.
     More,
     /// No change.
@@ -55,7 +55,7 @@ pub(super) struct Poll {
 }
 
 #[derive(Debug)]
-pub(super) struct Polls {
+pub(super) struct ReceiveScheduler {
     fifo: bool,
     pub(super) long_poll: Duration,
     in_progress: BTreeMap<u64, Poll>,
@@ -75,7 +75,7 @@ pub(super) struct Polls {
     single_until: Option<Mono>,
 }
 
-impl Polls {
+impl ReceiveScheduler {
     pub(super) fn new(fifo: bool, long_poll: Duration) -> Self {
         Self {
             fifo,
@@ -102,7 +102,7 @@ impl Polls {
     }
 
     /// How many messages the receives in progress may return.
-    pub(super) fn asked(&self) -> usize {
+    pub(super) fn requested(&self) -> usize {
         self.in_progress
             .values()
             .chain(&self.lost)
@@ -171,7 +171,7 @@ impl Polls {
     }
 
     /// `free` is how many more messages could have been received when this one returned.
-    pub(super) fn answered(
+    pub(super) fn handle_response(
         &mut self,
         now: Mono,
         call: u64,
@@ -190,7 +190,7 @@ impl Polls {
         } else {
             CALL_MAX
         };
-        let is_at_most = self.parallel >= AT_ONCE.min(limit.div_ceil(each));
+        let is_at_most = self.parallel >= CONCURRENT_RECEIVES_MAX.min(limit.div_ceil(each));
         if self.was_full {
             let has_spare = is_at_most && free >= CALL_MAX;
             self.full_since = if has_spare {
@@ -215,7 +215,7 @@ impl Polls {
         self.not_before = Some(now.after(RETRY.pause(self.failures, rng.next_u64())));
         (self.parallel, self.was_full, self.full_since) = (1, false, None);
         let (attempt, tries) = poll.again.unwrap_or((call, 0));
-        if self.fifo && (error == ReceiveError::Unanswered || tries > 0) && tries < REPEATS_MAX {
+        if self.fifo && (error == ReceiveError::NoResponse || tries > 0) && tries < REPEATS_MAX {
             self.lost.push(Poll {
                 again: Some((attempt, tries + 1)),
                 ..poll
@@ -228,11 +228,11 @@ impl Polls {
             .or_else(|| Some(self.lingers?.after(LINGER)))
     }
 
-    pub(super) fn need(&self, now: Mono) -> Need {
+    pub(super) fn need(&self, now: Mono) -> ScalingHint {
         match self.full_since {
-            Some(since) if now.since(since) >= FULL_FOR => Need::More,
-            None if self.was_empty => Need::Fewer,
-            Some(_) | None => Need::Same,
+            Some(since) if now.since(since) >= FULL_FOR => ScalingHint::More,
+            None if self.was_empty => ScalingHint::Fewer,
+            Some(_) | None => ScalingHint::Same,
         }
     }
 }

@@ -8,7 +8,7 @@ const IN_FLIGHT_MAX: u64 = 120_000 * 9 / 10;
 
 /// A queue's name and resolved URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundQueue {
+pub struct ResolvedQueue {
     pub name: String,
     pub url: String,
 }

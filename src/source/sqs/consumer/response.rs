@@ -9,9 +9,9 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The delivery succeeded, except for the messages listed in the report.
-    Done(Report),
+    Done(BatchReport),
     /// Permanently rejected with a non-retryable 4xx status.
-    Refused,
+    Rejected,
     /// The delivery failed and may be retried.
     Failed,
     /// There was no response in time.
@@ -24,7 +24,7 @@ pub enum Outcome {
 
 /// Per-message results of a delivery (partial batch response).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Report {
+pub enum BatchReport {
     /// All messages succeeded.
     Good,
     /// All messages succeeded except those with these IDs.
@@ -33,7 +33,7 @@ pub enum Report {
     Malformed,
 }
 
-impl Report {
+impl BatchReport {
     /// Whether this message was handled.
     pub fn is_good(&self, id: &str) -> bool {
         match self {
@@ -45,7 +45,7 @@ impl Report {
 }
 
 /// Retryable 4xx status codes.
-const LATER: [u16; 2] = [408, 425];
+const RETRYABLE_STATUSES: [u16; 2] = [408, 425];
 
 #[derive(Deserialize)]
 struct Batch {
@@ -68,9 +68,9 @@ pub fn read(
     ids: Option<&BTreeSet<&str>>,
 ) -> Outcome {
     match status {
-        200..=299 => Outcome::Done(ids.map_or(Report::Good, |ids| report(body, ids))),
+        200..=299 => Outcome::Done(ids.map_or(BatchReport::Good, |ids| report(body, ids))),
         429 | 503 => Outcome::Busy(pause),
-        400..=499 if !LATER.contains(&status) => Outcome::Refused,
+        400..=499 if !RETRYABLE_STATUSES.contains(&status) => Outcome::Rejected,
         _ => Outcome::Failed,
     }
 }
@@ -78,27 +78,29 @@ pub fn read(
 /// Reads a batch report as Lambda does. An empty body, `null`, and an object without failures or
 /// with an empty list mean success. An unknown or empty id, or anything else, makes the report
 /// invalid.
-fn report(body: Option<&[u8]>, ids: &BTreeSet<&str>) -> Report {
+fn report(body: Option<&[u8]>, ids: &BTreeSet<&str>) -> BatchReport {
     let Some(body) = body else {
-        return Report::Malformed;
+        return BatchReport::Malformed;
     };
     if body.trim_ascii().is_empty() {
-        return Report::Good;
+        return BatchReport::Good;
     }
     let failures = match serde_json::from_slice::<Option<Batch>>(body) {
         Ok(batch) => batch.and_then(|batch| batch.failures).unwrap_or_default(),
         // Plain text such as `ok` is not a report; a broken JSON object is a malformed one.
-        Err(_) if !matches!(body.trim_ascii_start().first(), Some(b'{')) => return Report::Good,
-        Err(_) => return Report::Malformed,
+        Err(_) if !matches!(body.trim_ascii_start().first(), Some(b'{')) => {
+            return BatchReport::Good;
+        }
+        Err(_) => return BatchReport::Malformed,
     };
     let failed: BTreeSet<String> = failures.into_iter().map(|item| item.id).collect();
     if failed.is_empty() {
-        return Report::Good;
+        return BatchReport::Good;
     }
     if failed.iter().all(|id| ids.contains(id.as_str())) {
-        Report::Failed(failed)
+        BatchReport::Failed(failed)
     } else {
-        Report::Malformed
+        BatchReport::Malformed
     }
 }
 
@@ -107,17 +109,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_reports_as_for_lambda() {
+    fn batch_report_follows_lambda_semantics() {
         let ids = BTreeSet::from(["a", "b"]);
-        let failed = |ids: &[&str]| Report::Failed(ids.iter().map(|&id| id.to_owned()).collect());
+        let failed =
+            |ids: &[&str]| BatchReport::Failed(ids.iter().map(|&id| id.to_owned()).collect());
         for (body, expected) in [
-            ("", Report::Good),
-            (" \n", Report::Good),
-            ("ok", Report::Good),
-            ("null", Report::Good),
-            ("{}", Report::Good),
-            (r#"{"batchItemFailures":null}"#, Report::Good),
-            (r#"{"batchItemFailures":[]}"#, Report::Good),
+            ("", BatchReport::Good),
+            (" \n", BatchReport::Good),
+            ("ok", BatchReport::Good),
+            ("null", BatchReport::Good),
+            ("{}", BatchReport::Good),
+            (r#"{"batchItemFailures":null}"#, BatchReport::Good),
+            (r#"{"batchItemFailures":[]}"#, BatchReport::Good),
             (
                 r#"{"batchItemFailures":[{"itemIdentifier":"b"}],"more":1}"#,
                 failed(&["b"]),
@@ -128,34 +131,34 @@ mod tests {
             ),
             (
                 r#"{"batchItemFailures":[{"itemIdentifier":""}]}"#,
-                Report::Malformed,
+                BatchReport::Malformed,
             ),
             (
                 r#"{"batchItemFailures":[{"itemIdentifier":"c"}]}"#,
-                Report::Malformed,
+                BatchReport::Malformed,
             ),
             (
                 r#"{"batchItemFailures":[{"itemIdentifier":null}]}"#,
-                Report::Malformed,
+                BatchReport::Malformed,
             ),
-            (r#"{"batchItemFailures":[{}]}"#, Report::Malformed),
-            (r#"{"batchItemFailures":{}}"#, Report::Malformed),
-            (r#"{"batchItemFailures":["#, Report::Malformed),
+            (r#"{"batchItemFailures":[{}]}"#, BatchReport::Malformed),
+            (r#"{"batchItemFailures":{}}"#, BatchReport::Malformed),
+            (r#"{"batchItemFailures":["#, BatchReport::Malformed),
         ] {
             assert_eq!(report(Some(body.as_bytes()), &ids), expected, "{body}");
         }
-        assert_eq!(report(None, &ids), Report::Malformed);
+        assert_eq!(report(None, &ids), BatchReport::Malformed);
     }
 
     #[test]
-    fn the_status_speaks_for_a_single_message() {
+    fn status_determines_single_message_outcome() {
         let asked = Some(Duration::from_secs(7));
         for (status, pause, expected) in [
-            (200, None, Outcome::Done(Report::Good)),
-            (204, asked, Outcome::Done(Report::Good)),
+            (200, None, Outcome::Done(BatchReport::Good)),
+            (204, asked, Outcome::Done(BatchReport::Good)),
             (301, None, Outcome::Failed),
-            (400, None, Outcome::Refused),
-            (404, asked, Outcome::Refused),
+            (400, None, Outcome::Rejected),
+            (404, asked, Outcome::Rejected),
             (408, None, Outcome::Failed),
             (425, None, Outcome::Failed),
             (429, None, Outcome::Busy(None)),

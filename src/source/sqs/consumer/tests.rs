@@ -112,7 +112,7 @@ fn deletes(effects: &[Effect]) -> Vec<(u64, Vec<Arc<str>>)> {
 }
 
 fn good() -> Outcome {
-    Outcome::Done(Report::Good)
+    Outcome::Done(BatchReport::Good)
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn an_idle_queue_has_one_long_poll_for_as_many_messages_as_could_start() {
     assert_eq!(drain(&mut consumer), []);
     consumer.handle_received(at(20_000), 1, Ok(vec![]));
     assert_eq!(receives(&drain(&mut consumer)).len(), 1);
-    assert_eq!(consumer.need(at(20_000)), Need::Fewer);
+    assert_eq!(consumer.need(at(20_000)), ScalingHint::Fewer);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn messages_are_deleted_after_their_success_ten_to_a_call_and_failures_one_by_on
     consumer.handle_received(at(1), receives(&effects)[0].0, Ok(messages(0..10)));
     let started = drain(&mut consumer);
     for (delivery, _) in deliveries(&started) {
-        consumer.handle_answered(at(2), delivery, &good());
+        consumer.handle_delivery_outcome(at(2), delivery, &good());
     }
     let first = deletes(&drain(&mut consumer));
     assert_eq!(
@@ -221,7 +221,7 @@ fn the_response_to_a_message_whose_visibility_timeout_expired_is_ignored_and_rep
     consumer.handle_called(at(12_001), call, &[EntryResult::Gone, EntryResult::Done]);
     assert!(matches!(&drain(&mut consumer)[..], [Effect::Lost(message)] if message.id == "0"));
     for (delivery, _) in deliveries(&started) {
-        consumer.handle_answered(at(13_000), delivery, &good());
+        consumer.handle_delivery_outcome(at(13_000), delivery, &good());
     }
     consumer.handle_tick(at(14_000));
     let deleted: Vec<_> = drain(&mut consumer)
@@ -238,7 +238,7 @@ fn a_message_that_is_deleted_while_its_timeout_is_extended_is_not_lost() {
     let (mut consumer, effects) = new_consumer(options(false), 1);
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(messages(0..1)));
     let delivery = deliveries(&drain(&mut consumer))[0].0;
-    consumer.handle_answered(at(11_000), delivery, &good());
+    consumer.handle_delivery_outcome(at(11_000), delivery, &good());
     consumer.handle_tick(at(11_500));
     let delete = deletes(&drain(&mut consumer))[0].0;
     consumer.handle_tick(at(12_000));
@@ -274,7 +274,7 @@ fn a_message_that_comes_again_while_it_runs_is_not_started_twice() {
         .0;
     consumer.handle_received(at(31_001), call, Ok(vec![message(7, 2, None, 2)]));
     assert_eq!(deliveries(&drain(&mut consumer)), []);
-    consumer.handle_answered(at(32_000), deliveries(&started)[0].0, &good());
+    consumer.handle_delivery_outcome(at(32_000), deliveries(&started)[0].0, &good());
     consumer.handle_tick(at(33_000));
     let effects = drain(&mut consumer);
     assert_eq!(
@@ -296,8 +296,8 @@ fn a_batch_reports_its_failures_and_only_those_come_back() {
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(messages(0..5)));
     let started = drain(&mut consumer);
     assert_eq!(deliveries(&started)[0].1, ["0", "1", "2", "3", "4"]);
-    let failed = Outcome::Done(Report::Failed(BTreeSet::from(["1".to_owned()])));
-    consumer.handle_answered(at(1), deliveries(&started)[0].0, &failed);
+    let failed = Outcome::Done(BatchReport::Failed(BTreeSet::from(["1".to_owned()])));
+    consumer.handle_delivery_outcome(at(1), deliveries(&started)[0].0, &failed);
     consumer.handle_tick(at(200));
     let effects = drain(&mut consumer);
     assert!(
@@ -333,7 +333,7 @@ fn a_batch_waits_for_its_window_and_not_when_it_is_full() {
 }
 
 #[test]
-fn a_message_that_failed_twice_with_a_batch_goes_alone() {
+fn repeatedly_failed_message_is_delivered_alone() {
     let (mut consumer, effects) = new_consumer(
         Options {
             batch: 10,
@@ -354,7 +354,7 @@ fn a_message_that_failed_twice_with_a_batch_goes_alone() {
 }
 
 #[test]
-fn a_failure_holds_back_its_group_from_the_tail_and_no_other() {
+fn failure_releases_only_its_group_tail_first() {
     let (mut consumer, effects) = new_consumer(options(true), 10);
     let grouped = [(1, 1), (2, 1), (3, 1), (4, 2)]
         .map(|(id, group)| message(id, id, Some(group), 1))
@@ -366,7 +366,7 @@ fn a_failure_holds_back_its_group_from_the_tail_and_no_other() {
         .map(|(_, ids)| ids)
         .collect();
     assert_eq!(ids, [vec!["1"], vec!["4"]]);
-    consumer.handle_answered(at(1), deliveries(&started)[0].0, &Outcome::Failed);
+    consumer.handle_delivery_outcome(at(1), deliveries(&started)[0].0, &Outcome::Failed);
     consumer.handle_tick(at(150));
     let (_, back) = changes(&drain(&mut consumer)).remove(0);
     let order: Vec<_> = back.iter().map(|(receipt, _)| receipt.as_str()).collect();
@@ -380,12 +380,12 @@ fn a_failure_holds_back_its_group_from_the_tail_and_no_other() {
 }
 
 #[test]
-fn a_busy_component_gets_nothing_and_its_message_goes_back_for_as_long_as_it_said() {
+fn busy_response_pauses_delivery_and_honors_retry_after() {
     let (mut consumer, effects) = new_consumer(options(false), 2);
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(messages(0..1)));
     let started = drain(&mut consumer);
     consumer.set_pause(at(1), Some(at(7_001)));
-    consumer.handle_answered(
+    consumer.handle_delivery_outcome(
         at(1),
         deliveries(&started)[0].0,
         &Outcome::Busy(Some(Duration::from_secs(7))),
@@ -404,7 +404,7 @@ fn a_busy_component_gets_nothing_and_its_message_goes_back_for_as_long_as_it_sai
 }
 
 #[test]
-fn a_message_that_no_instance_got_stays_here_and_costs_no_receive() {
+fn unserved_message_is_held_without_another_receive() {
     let (mut consumer, effects) = new_consumer(options(true), 5);
     let grouped = (0..3).map(|id| message(id, id, Some(1), 1)).collect();
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(grouped));
@@ -412,13 +412,13 @@ fn a_message_that_no_instance_got_stays_here_and_costs_no_receive() {
         let effects = drain(&mut consumer);
         assert_eq!(deliveries(&effects)[0].1, ["0"], "round {round}");
         consumer.set_pause(at(round), Some(at(round + 1)));
-        consumer.handle_answered(at(round), deliveries(&effects)[0].0, &Outcome::Unserved);
+        consumer.handle_delivery_outcome(at(round), deliveries(&effects)[0].0, &Outcome::Unserved);
         consumer.handle_tick(at(round + 1));
     }
     // Longer than the visibility timeout.
     let effects = drain(&mut consumer);
     consumer.set_pause(at(4), Some(at(90_000)));
-    consumer.handle_answered(at(4), deliveries(&effects)[0].0, &Outcome::Unserved);
+    consumer.handle_delivery_outcome(at(4), deliveries(&effects)[0].0, &Outcome::Unserved);
     consumer.handle_tick(at(13_000));
     let (call, extended) = changes(&drain(&mut consumer)).remove(0);
     assert!(
@@ -440,7 +440,7 @@ fn a_rejected_message_is_deleted_only_after_it_went_to_the_dead_letter_queue() {
     );
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(messages(0..1)));
     let delivery = deliveries(&drain(&mut consumer))[0].0;
-    consumer.handle_answered(at(1), delivery, &Outcome::Refused);
+    consumer.handle_delivery_outcome(at(1), delivery, &Outcome::Rejected);
     let effects = drain(&mut consumer);
     let call = effects.iter().find_map(|effect| {
         let Effect::SendToDeadLetterQueue { call, message } = effect else {
@@ -480,7 +480,7 @@ fn a_message_of_a_rejected_batch_becomes_a_dead_letter_only_after_it_was_deliver
     consumer.handle_received(at(0), receives(&effects)[0].0, Ok(received));
     let started = drain(&mut consumer);
     for (delivery, _) in deliveries(&started) {
-        consumer.handle_answered(at(1), delivery, &Outcome::Refused);
+        consumer.handle_delivery_outcome(at(1), delivery, &Outcome::Rejected);
     }
     let buried = |effect: &Effect| matches!(effect, Effect::SendToDeadLetterQueue { message, .. } if message.id == "2");
     let effects = drain(&mut consumer);
@@ -516,7 +516,7 @@ fn a_fifo_receive_whose_response_was_lost_is_repeated_with_its_attempt_id() {
     else {
         panic!("{effects:?}")
     };
-    consumer.handle_received(at(1), call, Err(ReceiveError::Unanswered));
+    consumer.handle_received(at(1), call, Err(ReceiveError::NoResponse));
     consumer.handle_tick(at(1_000));
     let again = drain(&mut consumer);
     assert!(
@@ -526,11 +526,11 @@ fn a_fifo_receive_whose_response_was_lost_is_repeated_with_its_attempt_id() {
 }
 
 #[test]
-fn a_service_that_rejects_receives_is_polled_less_and_less_often() {
+fn rejected_receives_back_off() {
     let (mut consumer, mut effects) = new_consumer(options(false), 3);
     let (mut now, mut waits) = (at(0), Vec::new());
     for _ in 0..12 {
-        consumer.handle_received(now, receives(&effects)[0].0, Err(ReceiveError::Refused));
+        consumer.handle_received(now, receives(&effects)[0].0, Err(ReceiveError::Rejected));
         let next = consumer.poll_timeout().expect("a next try");
         waits.push(next.since(now).as_millis());
         now = next;
@@ -562,7 +562,7 @@ fn stopping_receives_nothing_new_waits_for_the_poll_and_releases_what_runs_too_l
         "it could start, and a receive is not wasted"
     );
     assert_eq!(receives(&late), []);
-    consumer.handle_answered(at(4), deliveries(&late)[0].0, &good());
+    consumer.handle_delivery_outcome(at(4), deliveries(&late)[0].0, &good());
     let Some(Effect::Delete { call, .. }) = consumer.poll_effect() else {
         panic!("not deleted at once")
     };
@@ -579,7 +579,7 @@ fn stopping_receives_nothing_new_waits_for_the_poll_and_releases_what_runs_too_l
 
 /// A message in the simulated queue.
 #[derive(Debug, Clone, Default)]
-struct Stored {
+struct SimulatedMessage {
     group: Option<u64>,
     visible: u64,
     receives: u32,
@@ -605,21 +605,21 @@ enum Event {
         call: u64,
         results: Vec<EntryResult>,
     },
-    Answered {
+    Delivered {
         delivery: u64,
         outcome: Outcome,
     },
 }
 
 /// A simulated queue and component, determined by a seed.
-struct World {
+struct Simulation {
     now: u64,
     rng: Rng,
     fifo: bool,
     limit: usize,
     /// The percentage of calls that fail, and of those whose response is lost.
     faults: u64,
-    stored: Vec<Stored>,
+    stored: Vec<SimulatedMessage>,
     /// The messages and receipt handles of each lost response.
     attempts: BTreeMap<u64, Vec<(usize, u64)>>,
     events: BTreeMap<(u64, u64), Event>,
@@ -628,7 +628,7 @@ struct World {
     poison: u64,
 }
 
-impl World {
+impl Simulation {
     fn push(&mut self, after: u64, event: Event) {
         self.names += 1;
         self.events.insert((self.now + after, self.names), event);
@@ -640,16 +640,19 @@ impl World {
 
     /// Messages that the queue may return now.
     fn visible(&self, max: usize) -> Vec<usize> {
-        let is_out =
-            |stored: &Stored| !stored.deleted && stored.receives > 0 && stored.visible > self.now;
+        let is_out = |stored: &SimulatedMessage| {
+            !stored.deleted && stored.receives > 0 && stored.visible > self.now
+        };
         let closed: BTreeSet<_> = self
             .stored
             .iter()
             .filter(|s| is_out(s))
             .map(|s| s.group)
             .collect();
-        let may = |stored: &Stored| !(self.fifo && closed.contains(&stored.group));
-        let ready = |stored: &Stored| !stored.deleted && stored.visible <= self.now && may(stored);
+        let may = |stored: &SimulatedMessage| !(self.fifo && closed.contains(&stored.group));
+        let ready = |stored: &SimulatedMessage| {
+            !stored.deleted && stored.visible <= self.now && may(stored)
+        };
         (0..self.stored.len())
             .filter(|&index| ready(&self.stored[index]))
             .take(max)
@@ -674,14 +677,14 @@ impl World {
         given
     }
 
-    fn by_receipt(&mut self, receipt: &str) -> Option<&mut Stored> {
+    fn by_receipt(&mut self, receipt: &str) -> Option<&mut SimulatedMessage> {
         let receipt: u64 = receipt.parse().expect("a number");
         self.stored
             .iter_mut()
             .find(|stored| stored.receipt == receipt && !stored.deleted)
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: Effect) {
         let (latency, long) = (1 + self.rng.below(20), self.rng.below(50) == 0);
         match effect {
             Effect::Receive {
@@ -757,7 +760,7 @@ impl World {
             4 => Outcome::TimedOut,
             5 => Outcome::Busy(Some(Duration::from_secs(3))),
             6 => Outcome::Unserved,
-            7 => Outcome::Done(Report::Failed(BTreeSet::from([ids[0].to_string()]))),
+            7 => Outcome::Done(BatchReport::Failed(BTreeSet::from([ids[0].to_string()]))),
             _ => good(),
         };
         let length = if long {
@@ -769,7 +772,7 @@ impl World {
             self.stored[usize::try_from(*id).expect("small")].given += 1;
         }
         self.running.insert(delivery, ids);
-        self.push(length, Event::Answered { delivery, outcome });
+        self.push(length, Event::Delivered { delivery, outcome });
     }
 
     fn delete(&mut self, receipt: &str) -> EntryResult {
@@ -863,15 +866,15 @@ impl World {
                     self.attempts.insert(attempt, named);
                 }
                 let result = match (refused, lost) {
-                    (true, _) => Err(ReceiveError::Refused),
-                    (_, true) => Err(ReceiveError::Unanswered),
+                    (true, _) => Err(ReceiveError::Rejected),
+                    (_, true) => Err(ReceiveError::NoResponse),
                     _ => Ok(messages),
                 };
                 self.push(1, Event::Received { call, result });
             }
             Event::Received { call, result } => consumer.handle_received(now, call, result),
             Event::Called { call, results } => consumer.handle_called(now, call, &results),
-            Event::Answered { delivery, outcome } => {
+            Event::Delivered { delivery, outcome } => {
                 let Some(ids) = self.running.remove(&delivery) else {
                     return;
                 };
@@ -887,7 +890,7 @@ impl World {
                 if let Outcome::Busy(_) | Outcome::Unserved = outcome {
                     consumer.set_pause(now, Some(now.after(Duration::from_secs(1))));
                 }
-                consumer.handle_answered(now, delivery, &outcome);
+                consumer.handle_delivery_outcome(now, delivery, &outcome);
             }
         }
     }
@@ -899,7 +902,7 @@ impl World {
             turns += 1;
             assert!(turns < 2_000_000, "it turns without end at {}", self.now);
             while let Some(effect) = consumer.poll_effect() {
-                self.carry_out(effect);
+                self.execute(effect);
             }
             let event = self.events.first_key_value().map(|((at, _), _)| *at);
             let timer = consumer.poll_timeout().map(|at| at.0.div_ceil(MS));
@@ -920,14 +923,14 @@ impl World {
 
 /// Totals of all simulations of one kind.
 #[derive(Debug, Default)]
-struct Seen {
+struct SimulationStats {
     worlds: u64,
     messages: u64,
     deliveries: u64,
     lost: u64,
 }
 
-thread_local!(static SEEN: RefCell<Seen> = RefCell::default());
+thread_local!(static SEEN: RefCell<SimulationStats> = RefCell::default());
 
 fn world(seed: u64, fifo: bool) {
     let mut rng = Rng::from_seed(seed);
@@ -940,16 +943,16 @@ fn world(seed: u64, fifo: bool) {
     let limit = batch + usize::try_from(rng.below(30)).expect("small");
     let groups = 1 + rng.below(8);
     let stored = (0..count)
-        .map(|_| Stored {
+        .map(|_| SimulatedMessage {
             group: fifo.then(|| rng.below(groups)),
             visible: rng.below(3) * 1000,
-            ..Stored::default()
+            ..SimulatedMessage::default()
         })
-        .map(|stored| Stored {
+        .map(|stored| SimulatedMessage {
             visible: if fifo { 0 } else { stored.visible },
             ..stored
         });
-    let mut world = World {
+    let mut world = Simulation {
         now: 0,
         fifo,
         limit,
@@ -976,7 +979,7 @@ fn world(seed: u64, fifo: bool) {
         world.attempts.clear();
         consumer.set_limit(at(world.now), limit);
         let is_empty =
-            |world: &World, _: &Consumer| world.stored.iter().all(|stored| stored.deleted);
+            |world: &Simulation, _: &Consumer| world.stored.iter().all(|stored| stored.deleted);
         match phase {
             0 => {
                 let end = rng.below(5_000);
@@ -997,8 +1000,9 @@ fn world(seed: u64, fifo: bool) {
                     consumer.is_done(),
                     "it does not come to its end: {consumer:?}"
                 );
-                let is_held =
-                    |s: &Stored| !s.deleted && s.receives > 0 && s.visible > world.now + 900_000;
+                let is_held = |s: &SimulatedMessage| {
+                    !s.deleted && s.receives > 0 && s.visible > world.now + 900_000
+                };
                 assert!(!world.stored.iter().any(is_held));
                 if world.faults == 0 {
                     // No message waits for its visibility timeout: each invisible one waits for its
@@ -1060,11 +1064,11 @@ fn worlds(fifo: bool) {
 }
 
 #[test]
-fn nothing_is_lost_whatever_fails() {
+fn no_message_is_lost_under_faults() {
     worlds(false);
 }
 
 #[test]
-fn a_group_is_in_order_whatever_fails() {
+fn fifo_order_holds_under_faults() {
     worlds(true);
 }

@@ -12,22 +12,22 @@ use crate::base::time::Mono;
 
 /// Initial concurrency (ten receives), if the source allows it. Slow start doubles it each round,
 /// so it matters only for slow requests.
-const FIRST: u32 = 100;
+const INITIAL_LIMIT: u32 = 100;
 
 /// The maximum backoff that a response can request, equal to the maximum SQS message delay.
 const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Fixed-point scale of the limit; precise enough for additive increase at maximum concurrency.
-const PARTS: u64 = 1_000_000;
+const SCALE: u64 = 1_000_000;
 
 /// The adaptive concurrency of one poller.
 #[derive(Debug)]
 pub(super) struct Throttle {
     max: u32,
-    /// In units of 1 / [`PARTS`].
+    /// In units of 1 / [`SCALE`].
     allowed: u64,
     /// Whether in slow start, doubling each round until the first overload.
-    is_fast: bool,
+    in_slow_start: bool,
     /// Time of the last multiplicative decrease. Earlier deliveries do not trigger another.
     cut: Option<Mono>,
     paused: Option<Mono>,
@@ -39,11 +39,11 @@ pub(super) struct Throttle {
 impl Throttle {
     /// Creates a throttle that allows at most `max` concurrent messages.
     pub(super) fn new(max: u32, rng: Rng) -> Self {
-        let allowed = u64::from(FIRST.min(max).max(1)) * PARTS;
+        let allowed = u64::from(INITIAL_LIMIT.min(max).max(1)) * SCALE;
         Self {
             max,
             allowed,
-            is_fast: true,
+            in_slow_start: true,
             cut: None,
             paused: None,
             refused: 0,
@@ -58,7 +58,7 @@ impl Throttle {
 
     /// How many messages the component may handle at once; at least 1, unless the maximum is 0.
     pub(super) fn allowed(&self) -> u32 {
-        u32::try_from(self.allowed / PARTS)
+        u32::try_from(self.allowed / SCALE)
             .unwrap_or(u32::MAX)
             .max(1)
             .min(self.max)
@@ -82,7 +82,7 @@ impl Throttle {
         let pause = pause.map(|pause| pause.min(PAUSE_MAX));
         let is_new = self.cut.is_none_or(|cut| begun >= cut);
         match outcome {
-            Outcome::Done(_) | Outcome::Refused | Outcome::Failed => {
+            Outcome::Done(_) | Outcome::Rejected | Outcome::Failed => {
                 self.refused = 0;
                 self.grow(count);
                 if let Some(pause) = pause {
@@ -107,20 +107,20 @@ impl Throttle {
     }
 
     fn grow(&mut self, count: u32) {
-        let limit = u64::from(self.max) * PARTS;
-        let more = if self.is_fast {
-            PARTS
+        let limit = u64::from(self.max) * SCALE;
+        let more = if self.in_slow_start {
+            SCALE
         } else {
-            PARTS * PARTS / self.allowed.max(PARTS)
+            SCALE * SCALE / self.allowed.max(SCALE)
         };
-        self.allowed = (self.allowed + more * u64::from(count)).min(limit.max(PARTS));
+        self.allowed = (self.allowed + more * u64::from(count)).min(limit.max(SCALE));
     }
 
     fn cut(&mut self, now: Mono, is_new: bool) {
         if is_new {
-            self.allowed = (self.allowed.min(u64::from(self.max) * PARTS) / 2).max(PARTS);
+            self.allowed = (self.allowed.min(u64::from(self.max) * SCALE) / 2).max(SCALE);
             self.cut = Some(now);
-            self.is_fast = false;
+            self.in_slow_start = false;
         }
     }
 
@@ -132,7 +132,7 @@ impl Throttle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::sqs::consumer::Report;
+    use crate::source::sqs::consumer::BatchReport;
 
     const SECOND: u64 = 1_000_000_000;
 
@@ -141,9 +141,9 @@ mod tests {
     }
 
     #[test]
-    fn it_doubles_until_the_first_bad_answer_and_then_grows_by_one_a_round() {
+    fn slow_start_then_additive_increase() {
         let mut throttle = throttle(1000);
-        let good = Outcome::Done(Report::Good);
+        let good = Outcome::Done(BatchReport::Good);
         assert_eq!(throttle.allowed(), 100);
         throttle.handle(Mono(1), Mono(0), 100, &good, None);
         assert_eq!(throttle.allowed(), 200);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn one_round_cuts_once_and_never_below_one() {
+    fn decreases_once_per_round_and_never_below_one() {
         let mut throttle = throttle(16);
         for _ in 0..10 {
             throttle.handle(Mono(5), Mono(1), 1, &Outcome::TimedOut, None);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_pause_that_was_asked_for_holds_and_has_a_bound() {
+    fn longest_requested_pause_wins_and_is_capped() {
         let mut throttle = throttle(4);
         let mut busy = |seconds| {
             let pause = Some(Duration::from_secs(seconds));
@@ -187,13 +187,13 @@ mod tests {
     }
 
     #[test]
-    fn a_good_answer_may_ask_for_a_pause_too() {
+    fn successful_response_can_request_pause() {
         let mut throttle = throttle(4);
         throttle.handle(
             Mono(0),
             Mono(0),
             1,
-            &Outcome::Done(Report::Good),
+            &Outcome::Done(BatchReport::Good),
             Some(Duration::from_secs(3)),
         );
         assert_eq!(

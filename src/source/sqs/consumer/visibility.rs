@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CALL_MAX, Call, Consumer, Effect, EntryResult, Held, State, backoff};
+use super::{CALL_MAX, Consumer, Effect, EntryResult, HeldMessage, PendingCall, State, backoff};
 use crate::base::time::Mono;
 
 /// Maximum time a message can be held, including extensions: the SQS limit of 12 h, minus a minute
@@ -98,7 +98,7 @@ impl Consumer {
                 }
             }
             if !keys.is_empty() {
-                let call = self.call(Call::Extend(keys, now, self.options.visibility));
+                let call = self.call(PendingCall::Extend(keys, now, self.options.visibility));
                 self.effects.push_back(Effect::Change { call, changes });
             }
         }
@@ -141,7 +141,7 @@ impl Consumer {
 }
 
 /// The new visibility timeout from now on; `None` if it must not or need not be extended.
-fn extension(held: &Held, now: Mono, visibility: Duration) -> Option<Duration> {
+fn extension(held: &HeldMessage, now: Mono, visibility: Duration) -> Option<Duration> {
     if matches!(held.state, State::Releasing(_) | State::Expired(_)) {
         return None;
     }

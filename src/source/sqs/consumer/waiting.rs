@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_goes_on_when_all_of_it_is_done_and_others_do_not_wait_for_it() {
+    fn busy_group_blocks_only_itself() {
         let mut lines = fifo(&[(1, "a"), (2, "a"), (3, "b")]);
         assert_eq!(lines.next(1, |_| false), [1]);
         assert_eq!(lines.next(1, |_| false), [3]);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_gives_its_tail_first_and_stays_closed_until_all_is_back() {
+    fn group_drains_tail_first_and_stays_blocked_until_released() {
         let mut lines = fifo(&[(1, "a"), (2, "a"), (3, "a")]);
         assert_eq!(lines.next(1, |_| false), [1]);
         assert_eq!(lines.take_group(Some(&Arc::from("a"))), [3, 2]);

@@ -3,9 +3,9 @@
 use super::*;
 
 #[tokio::test]
-async fn the_body_of_a_get_reaches_the_instance_whether_or_not_its_length_was_said() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn get_body_is_forwarded_with_or_without_content_length() {
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for body in [
         "Content-Length: 3\r\n\r\nabc",
         "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
@@ -20,8 +20,8 @@ async fn the_body_of_a_get_reaches_the_instance_whether_or_not_its_length_was_sa
 
 #[tokio::test]
 async fn bodies_of_any_size_pass_in_both_directions() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for size in [0_usize, 1, 8191, 65_536, 1_000_003] {
         let mut client = rig.connect().await;
         client
@@ -30,7 +30,7 @@ async fn bodies_of_any_size_pass_in_both_directions() {
             ))
             .await;
         client.send(vec![b'z'; size]).await;
-        has(&client.answer().await, &format!("{size} {{}}"));
+        has(&client.read_response().await, &format!("{size} {{}}"));
         client
             .send(format!(
                 "GET /big?{size} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
@@ -44,11 +44,11 @@ async fn bodies_of_any_size_pass_in_both_directions() {
 #[tokio::test]
 async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
     const SIZE: usize = 50_000_000;
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let mut patient = component();
     // This tests correctness, not speed, and the machine may be slow.
     patient.request_timeout = Duration::from_secs(300);
-    let rig = Rig::with(WAY, patient, Options::default(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, patient, Options::default(), &[instance]).await;
     let mut sender = rig.http2::<Full<Bytes>>().await;
     let body = Full::new(Bytes::from(vec![b'z'; SIZE]));
     let request = Request::post("http://a/count")
@@ -80,15 +80,15 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
 }
 
 #[tokio::test]
-async fn without_buffers_the_slower_side_sets_the_pace() {
+async fn unbuffered_bodies_apply_backpressure() {
     // More than all socket buffers on the path can hold together.
     const SIZE: u64 = 200_000_000;
     const HELD: u64 = 60_000_000;
-    let (instance, seen) = honest().await;
+    let (instance, seen) = well_behaved().await;
     let mut hasty = component();
     hasty.request_timeout = Duration::from_secs(5);
     hasty.buffer = false;
-    let rig = Rig::with(WAY, hasty, Options::default(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, hasty, Options::default(), &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send(format!("GET /big?{SIZE} HTTP/1.1\r\nHost: a\r\n\r\n"))
@@ -106,7 +106,7 @@ async fn without_buffers_the_slower_side_sets_the_pace() {
 
     let instance = scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(STEP_TIMEOUT).await;
     })
     .await;
     rig.set(&[instance]);
@@ -133,8 +133,8 @@ async fn without_buffers_the_slower_side_sets_the_pace() {
 }
 
 #[tokio::test]
-async fn without_buffers_a_client_may_send_and_receive_at_the_same_time() {
-    let (instance, _) = honest().await;
+async fn unbuffered_bodies_are_full_duplex() {
+    let (instance, _) = well_behaved().await;
     let rig = unbuffered(instance).await;
     let mut client = rig.connect().await;
     client
@@ -151,8 +151,8 @@ async fn without_buffers_a_client_may_send_and_receive_at_the_same_time() {
 
 #[tokio::test]
 async fn trailers_pass_in_both_directions_over_http_1() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let answer = {
         let mut client = rig.connect().await;
         client
@@ -174,8 +174,8 @@ async fn trailers_pass_in_both_directions_over_http_1() {
 
 #[tokio::test]
 async fn a_grpc_call_goes_over_http2_with_its_trailers() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut sender = rig.http2::<AnyBody>().await;
     let mut trailers = HeaderMap::new();
     trailers.insert("x-sum", "7".parse().expect("a value"));
@@ -236,8 +236,8 @@ async fn a_grpc_call_goes_over_http2_with_its_trailers() {
 
 #[tokio::test]
 async fn a_plain_http2_request_goes_over_http_1_with_host_and_forwarding_headers() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut sender = rig.http2::<Empty<Bytes>>().await;
     for _ in 0..3 {
         let request = Request::get("http://shop.example/head")
@@ -260,11 +260,11 @@ async fn a_plain_http2_request_goes_over_http_1_with_host_and_forwarding_headers
 }
 
 #[tokio::test]
-async fn a_body_over_the_limit_is_413_whether_or_not_its_length_was_said() {
-    let (instance, _) = honest().await;
+async fn oversized_body_is_413_with_or_without_content_length() {
+    let (instance, _) = well_behaved().await;
     let mut limited = component();
     limited.max_body = Some(1000);
-    let rig = Rig::with(WAY, limited, Options::default(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
     let mut client = rig.connect().await;
     client.send("POST /count HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1001\r\n\r\n").await;
     let answer = client.until("\r\n\r\n").await;
@@ -291,10 +291,10 @@ async fn a_body_over_the_limit_is_413_whether_or_not_its_length_was_said() {
 
 #[tokio::test]
 async fn a_client_that_sends_all_of_a_body_that_is_too_long_before_it_reads_still_gets_413() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let mut limited = component();
     limited.max_body = Some(1000);
-    let rig = Rig::with(WAY, limited, Options::default(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
     // More than all socket buffers on the path can hold together.
     let body = vec![b'y'; 50_000_000];
     let mut client = rig.connect().await;
@@ -305,5 +305,5 @@ async fn a_client_that_sends_all_of_a_body_that_is_too_long_before_it_reads_stil
         ))
         .await;
     client.send(&body).await;
-    has(&client.answer().await, "HTTP/1.1 413");
+    has(&client.read_response().await, "HTTP/1.1 413");
 }

@@ -10,9 +10,9 @@ fn pattern(length: usize) -> String {
 }
 
 #[tokio::test]
-async fn no_instance_is_asked_before_the_whole_body_is_there() {
-    let (instance, seen) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn request_is_dispatched_only_after_the_body_is_buffered() {
+    let (instance, seen) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for (count, body) in [(0, pattern(100)), (2, pattern(1_000_000))] {
         let mut slow = rig.connect().await;
         let (first, last) = body.split_at(body.len() - 1);
@@ -24,15 +24,15 @@ async fn no_instance_is_asked_before_the_whole_body_is_there() {
         has(&rig.ask(GET).await, "HTTP/1.1 200");
         assert_eq!(seen.requests.load(Ordering::SeqCst), count + 1);
         slow.send(last).await;
-        has(&slow.answer().await, &format!("{} {{}}", body.len()));
+        has(&slow.read_response().await, &format!("{} {{}}", body.len()));
     }
     rig.all_released().await;
 }
 
 #[tokio::test]
 async fn a_chunked_body_reaches_the_instance_with_its_length() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let request = "POST /head HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n";
     let answer = rig.ask(request).await;
     has(&answer, "content-length: 3\n");
@@ -40,12 +40,12 @@ async fn a_chunked_body_reaches_the_instance_with_its_length() {
 }
 
 #[tokio::test]
-async fn a_body_that_stands_still_is_408() {
+async fn stalled_body_is_408() {
     let options = Options {
         body_timeout: Duration::from_millis(100),
         ..Options::default()
     };
-    let rig = Rig::with(WAY, component(), options, &[]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[]).await;
     let answer = rig
         .ask("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
         .await;
@@ -71,7 +71,7 @@ async fn a_client_that_reads_nothing_leaves_the_instance_free_and_later_gets_eve
         }
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut slow = rig.connect().await;
     slow.send(GET).await;
     slow.until("\r\n\r\n").await;
@@ -80,8 +80,8 @@ async fn a_client_that_reads_nothing_leaves_the_instance_free_and_later_gets_eve
 }
 
 #[tokio::test]
-async fn bodies_pass_whole_when_the_disk_has_little_room_or_none() {
-    let (instance, _) = honest().await;
+async fn bodies_pass_intact_when_the_disk_is_nearly_or_completely_full() {
+    let (instance, _) = well_behaved().await;
     let body = pattern(1_500_000);
     for (buffer_max, folder) in [
         (600_000, std::env::temp_dir()),
@@ -92,7 +92,7 @@ async fn bodies_pass_whole_when_the_disk_has_little_room_or_none() {
             buffer_folder: Some(folder.into()),
             ..Options::default()
         };
-        let rig = Rig::with(WAY, component(), options, &[instance]).await;
+        let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
         let request = Request::post("http://a/echo").body(Full::new(Bytes::from(body.clone())));
         let answer = rig
             .http2()

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_connection_that_was_idle_for_so_long_that_the_instance_may_close_it_is_not_reused() {
+async fn long_idle_upstream_connection_is_not_reused() {
     // Like gunicorn, close the connection just as the next request arrives.
     let instance = scripted(|_, mut client: Client| async move {
         loop {
@@ -16,7 +16,7 @@ async fn a_connection_that_was_idle_for_so_long_that_the_instance_may_close_it_i
         }
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut clients = Vec::new();
     for _ in 0..32 {
         clients.push(rig.connect().await);
@@ -28,7 +28,7 @@ async fn a_connection_that_was_idle_for_so_long_that_the_instance_may_close_it_i
                 .await;
         }
         for client in &mut clients {
-            has(&client.answer().await, "HTTP/1.1 200");
+            has(&client.read_response().await, "HTTP/1.1 200");
         }
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
@@ -49,19 +49,19 @@ async fn a_server_that_serves_one_connection_after_the_other_answers_all() {
             }
         }
     });
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..3 {
         let mut client = rig.connect().await;
         tasks.spawn(async move {
             for _ in 0..20 {
                 client.send(GET).await;
-                has(&client.answer().await, "HTTP/1.1 200");
+                has(&client.read_response().await, "HTTP/1.1 200");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
     }
-    tokio::time::timeout(PATIENCE, tasks.join_all())
+    tokio::time::timeout(STEP_TIMEOUT, tasks.join_all())
         .await
         .expect("none waits for a connection that rests");
 }
@@ -75,13 +75,13 @@ async fn an_idle_connection_that_the_instance_closed_is_invisible_to_the_client(
         client.send(OK).await;
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     for _ in 0..10 {
         client
             .send("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
             .await;
-        has(&client.answer().await, "HTTP/1.1 200");
+        has(&client.read_response().await, "HTTP/1.1 200");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(rig.core.suspects.lock().expect("no panic").is_empty());
@@ -100,7 +100,7 @@ async fn connections_to_instances_are_reused_and_dropped_when_the_instance_is_fo
         }
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let rests = || rig.forwarder.pool().idle() == 1;
     let connections = || CONNECTIONS.load(Ordering::SeqCst);
     // Connections idle for a second are not reused, so a busy machine may need several attempts.
@@ -134,13 +134,13 @@ async fn connections_to_instances_are_reused_and_dropped_when_the_instance_is_fo
 
 #[tokio::test]
 async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let options = Options {
         head_timeout: Duration::from_millis(200),
         idle_timeout: Duration::from_millis(800),
         ..Options::default()
     };
-    let rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let mut slow = rig.connect().await;
     let head = format!(
         "GET /x HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n",
@@ -155,12 +155,12 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
         }
     };
     // The whole head would take 30 s.
-    tokio::time::timeout(PATIENCE, drip)
+    tokio::time::timeout(STEP_TIMEOUT, drip)
         .await
         .expect("it is cut off");
     let mut second = rig.connect().await;
     second.send(GET).await;
-    has(&second.answer().await, "HTTP/1.1 200");
+    has(&second.read_response().await, "HTTP/1.1 200");
     second.send("GET /x HT").await;
     assert_eq!(second.rest().await, "");
     let mut silent = rig.connect().await;
@@ -171,47 +171,47 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
         .await;
     tokio::time::sleep(Duration::from_millis(1200)).await;
     busy.send("b").await;
-    has(&busy.answer().await, "ab");
+    has(&busy.read_response().await, "ab");
     rig.all_released().await;
 }
 
 #[tokio::test]
 async fn a_connection_without_a_first_request_may_wait_longer_than_the_head_timeout() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let options = Options {
         head_timeout: Duration::from_millis(100),
         ..Options::default()
     };
-    let rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let mut early = rig.connect().await;
     tokio::time::sleep(Duration::from_millis(400)).await;
     early.send(GET).await;
-    has(&early.answer().await, "HTTP/1.1 200");
+    has(&early.read_response().await, "HTTP/1.1 200");
     rig.all_released().await;
 }
 
 #[tokio::test]
-async fn a_connection_beyond_the_limit_takes_the_place_of_an_idle_one() {
-    let (instance, _) = honest().await;
+async fn connection_over_the_limit_evicts_an_idle_one() {
+    let (instance, _) = well_behaved().await;
     let options = Options {
         connections: 1,
         ..Options::default()
     };
-    let rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let mut first = rig.connect().await;
     first.send(GET).await;
-    has(&first.answer().await, "HTTP/1.1 200");
+    has(&first.read_response().await, "HTTP/1.1 200");
     let mut second = rig.connect().await;
     second.send(GET).await;
     assert_eq!(first.rest().await, "");
-    has(&second.answer().await, "HTTP/1.1 200");
+    has(&second.read_response().await, "HTTP/1.1 200");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_requests_from_many_connections_leak_no_permit() {
-    let (one, _) = honest().await;
-    let (two, _) = honest().await;
-    let rig = Rig::new(WAY, &[one, two]).await;
+    let (one, _) = well_behaved().await;
+    let (two, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[one, two]).await;
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..32 {
         let mut client = rig.connect().await;
@@ -221,12 +221,12 @@ async fn thousands_of_requests_from_many_connections_leak_no_permit() {
                     client
                         .send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello")
                         .await;
-                    has(&client.answer().await, "hello");
+                    has(&client.read_response().await, "hello");
                 } else {
                     // Two pipelined requests: the second is answered after the first.
                     client.send(GET.repeat(2)).await;
-                    has(&client.answer().await, "HTTP/1.1 200");
-                    has(&client.answer().await, "HTTP/1.1 200");
+                    has(&client.read_response().await, "HTTP/1.1 200");
+                    has(&client.read_response().await, "HTTP/1.1 200");
                 }
             }
         });

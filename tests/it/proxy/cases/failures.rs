@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_never_looks_complete() {
+async fn truncated_response_never_looks_complete() {
     for head in ["Content-Length: 100", "Transfer-Encoding: chunked"] {
         let may_end = Arc::new(Semaphore::new(0));
         let go_ahead = Arc::clone(&may_end);
@@ -18,7 +18,7 @@ async fn an_answer_that_breaks_off_never_looks_complete() {
             }
         })
         .await;
-        let rig = Rig::new(WAY, &[instance]).await;
+        let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
         let mut client = rig.connect().await;
         client.send(GET).await;
         has(&client.until("hello").await, "HTTP/1.1 200");
@@ -42,9 +42,9 @@ async fn an_answer_that_breaks_off_never_looks_complete() {
 
 #[tokio::test]
 async fn a_request_that_an_instance_refuses_is_answered_by_another() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let refusing = refusing();
-    let rig = Rig::new(WAY, &[refusing, instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[refusing, instance]).await;
     for _ in 0..20 {
         has(
             &rig.ask("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
@@ -70,7 +70,7 @@ async fn when_an_instance_dies_with_a_request_a_post_gets_502_and_a_get_is_retri
         client.until("\r\n\r\n").await;
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let post = rig
         .ask("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
         .await;
@@ -85,10 +85,10 @@ async fn when_an_instance_dies_with_a_request_a_post_gets_502_and_a_get_is_retri
 
 #[tokio::test]
 async fn a_passed_deadline_is_504_and_says_in_which_phase() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let mut hasty = component();
     hasty.request_timeout = Duration::from_secs(2);
-    let rig = Rig::with(WAY, hasty, Options::default(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, hasty, Options::default(), &[instance]).await;
     let answer = rig.ask("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     has(&answer, "HTTP/1.1 504");
     has(&answer, "\"phase\":\"handler\"");
@@ -115,7 +115,7 @@ async fn a_passed_deadline_is_504_and_says_in_which_phase() {
 }
 
 #[tokio::test]
-async fn a_get_does_not_wait_for_an_instance_that_is_given_up_and_a_post_does() {
+async fn get_fails_over_from_an_abandoned_instance_and_post_waits() {
     let go_on = Arc::new(Semaphore::new(0));
     let permits = Arc::clone(&go_on);
     let stuck = scripted(move |_, mut client: Client| {
@@ -129,14 +129,14 @@ async fn a_get_does_not_wait_for_an_instance_that_is_given_up_and_a_post_does() 
         }
     })
     .await;
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[stuck]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[stuck]).await;
     let post = async {
         let mut client = rig.connect().await;
         client
             .send("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n")
             .await;
-        client.answer().await
+        client.read_response().await
     };
     let get = async {
         eventually("both have the instance", || rig.in_flight() == 2).await;

@@ -4,18 +4,22 @@ use super::*;
 
 #[tokio::test]
 async fn a_request_reaches_the_instance_with_our_headers_and_its_host() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let mut patient = component();
     // Some seconds may pass before the instance gets the request.
     patient.request_timeout = Duration::from_secs(20_000);
-    let rig = Rig::with(WAY, patient, Options::default(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, patient, Options::default(), &[instance]).await;
     let answer = rig
         .ask("GET /head?q=1 HTTP/1.1\r\nHost: Example.com:81\r\nAccept: */*\r\n\r\n")
         .await;
     has(&answer, "GET /head?q=1 HTTP/1.1");
     has(&answer, "host: Example.com:81\n");
     has(&answer, "x-forwarded-for: 127.0.0.1\n");
-    let scheme = if WAY == Way::Tls { "https" } else { "http" };
+    let scheme = if TOPOLOGY == Topology::Tls {
+        "https"
+    } else {
+        "http"
+    };
     has(&answer, &format!("x-forwarded-proto: {scheme}\n"));
     has(&answer, "x-forwarded-host: Example.com:81\n");
     has(&answer, "x-forwarded-port: 81\n");
@@ -27,12 +31,12 @@ async fn a_request_reaches_the_instance_with_our_headers_and_its_host() {
 
 #[tokio::test]
 async fn hop_by_hop_and_internal_headers_pass_in_neither_direction() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let options = Options {
         trusted_proxies: "none".parse().expect("a list"),
         ..Options::default()
     };
-    let rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let answer = rig
         .ask(
             "GET /head HTTP/1.1\r\nHost: a\r\nConnection: x-mine, keep-alive\r\nX-Mine: 1\r\nKeep-Alive: 5\r\n\
@@ -65,8 +69,8 @@ async fn hop_by_hop_and_internal_headers_pass_in_neither_direction() {
 
 #[tokio::test]
 async fn forwarding_headers_from_a_proxy_on_this_machine_reach_the_instance() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let answer = rig
         .ask(
             "GET /head HTTP/1.1\r\nHost: shop.example\r\nX-Forwarded-For: 198.51.100.1\r\nX-Forwarded-Proto: https\r\n\
@@ -82,12 +86,12 @@ async fn forwarding_headers_from_a_proxy_on_this_machine_reach_the_instance() {
 
 #[tokio::test]
 async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_trusted_proxies() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let options = Options {
         proxy_protocol: true,
         ..Options::default()
     };
-    let rig = Rig::with(WAY, component(), options.clone(), &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options.clone(), &[instance]).await;
     let mut second = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c".to_vec();
     second.extend([198, 51, 100, 7, 192, 0, 2, 1, 0x10, 0, 0, 80]);
     // The health check of the proxy itself.
@@ -110,7 +114,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
         client_of_proxy
             .send("GET /head HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 6.6.6.6\r\n\r\n")
             .await;
-        let answer = client_of_proxy.answer().await;
+        let answer = client_of_proxy.read_response().await;
         let expected = if client == "127.0.0.1" {
             "6.6.6.6, 127.0.0.1"
         } else {
@@ -122,7 +126,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
         trusted_proxies: "none".parse().expect("a list"),
         ..options
     };
-    let rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let mut stranger = rig.connect().await;
     stranger
         .send("PROXY TCP4 198.51.100.7 192.0.2.1 4096 80\r\nGET /head HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -131,9 +135,9 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
 }
 
 #[tokio::test]
-async fn a_prefix_is_cut_off_and_the_query_stays() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn prefix_is_stripped_and_query_is_preserved() {
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     has(
         &rig.ask("GET /cut/head?a=%2F HTTP/1.1\r\nHost: cut.example\r\n\r\n")
             .await,
@@ -153,8 +157,8 @@ async fn a_prefix_is_cut_off_and_the_query_stays() {
 
 #[tokio::test]
 async fn a_head_of_more_than_64_kib_is_431_and_one_of_60_kib_passes() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let with = |size: usize| {
         format!(
             "GET /x HTTP/1.1\r\nHost: a\r\nX-Big: {}\r\n\r\n",
@@ -167,9 +171,9 @@ async fn a_head_of_more_than_64_kib_is_431_and_one_of_60_kib_passes() {
 }
 
 #[tokio::test]
-async fn requests_whose_end_or_host_is_ambiguous_are_refused_and_the_connection_is_closed() {
-    let (instance, seen) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn ambiguous_framing_or_host_is_rejected_and_closes_the_connection() {
+    let (instance, seen) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for request in [
         "POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\nG",
         "POST /x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nContent-Length: 6\r\n\r\n0\r\n\r\nG",
@@ -194,14 +198,14 @@ async fn requests_whose_end_or_host_is_ambiguous_are_refused_and_the_connection_
 }
 
 #[tokio::test]
-async fn an_ambiguous_request_behind_another_one_on_the_connection_is_refused_too() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn pipelined_ambiguous_request_is_rejected() {
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
         .await;
-    has(&client.answer().await, "HTTP/1.1 200");
+    has(&client.read_response().await, "HTTP/1.1 200");
     client
         .send("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\nG")
         .await;
@@ -210,8 +214,8 @@ async fn an_ambiguous_request_behind_another_one_on_the_connection_is_refused_to
 
 #[tokio::test]
 async fn an_http_1_0_client_is_answered_without_chunks_and_its_connection_closed() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send("GET /big?100000 HTTP/1.0\r\n\r\n").await;
     let answer = client.rest().await;
@@ -222,9 +226,9 @@ async fn an_http_1_0_client_is_answered_without_chunks_and_its_connection_closed
 }
 
 #[tokio::test]
-async fn answers_without_body_keep_the_connection_in_step() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn bodyless_responses_keep_the_connection_in_sync() {
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     for (request, status) in [
         ("HEAD /x", "200"),
@@ -236,7 +240,7 @@ async fn answers_without_body_keep_the_connection_in_step() {
             .send(format!("{request} HTTP/1.1\r\nHost: a\r\n\r\n"))
             .await;
         let answer = if request.starts_with("GET /x") {
-            client.answer().await
+            client.read_response().await
         } else {
             client.until("\r\n\r\n").await
         };
@@ -247,7 +251,7 @@ async fn answers_without_body_keep_the_connection_in_step() {
 }
 
 #[tokio::test]
-async fn informational_answers_are_not_taken_for_the_answer() {
+async fn informational_responses_are_not_treated_as_final() {
     let may_answer = Arc::new(Semaphore::new(0));
     let go_ahead = Arc::clone(&may_answer);
     let instance = scripted(move |_, mut client: Client| {
@@ -263,11 +267,11 @@ async fn informational_answers_are_not_taken_for_the_answer() {
         }
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send(GET).await;
     // Early Hints that arrive with the final response are useless and dropped.
-    if WAY == Way::Hop {
+    if TOPOLOGY == Topology::Hop {
         // Early Hints do not cross a hop, so the client cannot wait for them.
         tokio::time::sleep(Duration::from_millis(100)).await;
     } else {
@@ -276,13 +280,13 @@ async fn informational_answers_are_not_taken_for_the_answer() {
         has(&hints, "link: </a>");
     }
     may_answer.add_permits(1);
-    has(&client.answer().await, "HTTP/1.1 200");
+    has(&client.read_response().await, "HTTP/1.1 200");
 }
 
 #[tokio::test]
 async fn a_request_without_host_reaches_the_instance_with_the_address_that_it_was_sent_to() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send("GET /head HTTP/1.0\r\n\r\n").await;
     has(&client.rest().await, &format!("host: {}\n", rig.way_in()));
@@ -301,7 +305,7 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
         client.rest().await;
     })
     .await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let more = (0..300)
         .map(|number| format!("X-N{number}: 1\r\n"))
         .collect::<String>();
@@ -316,7 +320,7 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
     );
     assert_eq!(answer.to_lowercase().matches("\r\nx-n").count(), 300);
     // Header names between nodes are lower case, so their case is lost there.
-    if WAY != Way::Hop {
+    if TOPOLOGY != Topology::Hop {
         assert!(
             answer.contains("X-API-Version: 3") && answer.contains("X-API-Key: 1"),
             "{answer:.300}"
@@ -325,8 +329,8 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
 }
 
 #[tokio::test]
-async fn the_health_path_wakes_nothing_and_unknown_hosts_are_404_in_the_form_asked_for() {
-    let rig = Rig::new(WAY, &[]).await;
+async fn health_path_starts_nothing_and_unknown_hosts_get_a_negotiated_404() {
+    let rig = ProxyHarness::new(TOPOLOGY, &[]).await;
     has(
         &rig.ask("GET /.well-known/maelstrom/health HTTP/1.1\r\nHost: b\r\n\r\n")
             .await,
@@ -349,10 +353,10 @@ async fn the_health_path_wakes_nothing_and_unknown_hosts_are_404_in_the_form_ask
 
 #[tokio::test]
 async fn a_stream_that_is_not_tcp_is_served_and_the_instance_learns_its_scheme() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let (mut client, stream) = tokio::io::duplex(4096);
-    let ends = Ends {
+    let ends = ConnectionInfo {
         client: ([192, 0, 2, 7], 50_000).into(),
         local: ([192, 0, 2, 1], 8443).into(),
         scheme: Scheme::Https,
@@ -362,7 +366,7 @@ async fn a_stream_that_is_not_tcp_is_served_and_the_instance_learns_its_scheme()
     let request = b"GET /head HTTP/1.1\r\nHost: shop.example\r\nConnection: close\r\n\r\n";
     client.write_all(request).await.expect("room");
     let mut answer = String::new();
-    let read = tokio::time::timeout(PATIENCE, client.read_to_string(&mut answer));
+    let read = tokio::time::timeout(STEP_TIMEOUT, client.read_to_string(&mut answer));
     read.await.expect("it ends").expect("an answer");
     has(&answer, "x-forwarded-for: 192.0.2.7\n");
     has(&answer, "x-forwarded-proto: https\n");

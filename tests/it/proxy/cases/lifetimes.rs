@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn a_websocket_waits_for_a_cold_instance_and_requests_are_answered_beside_it() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[]).await;
     let mut client = rig.connect().await;
     client
         .send("GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -32,8 +32,8 @@ async fn a_websocket_waits_for_a_cold_instance_and_requests_are_answered_beside_
 
 #[tokio::test]
 async fn a_websocket_does_not_keep_an_instance_whose_successor_waits() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send("GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -47,15 +47,15 @@ async fn a_websocket_does_not_keep_an_instance_whose_successor_waits() {
 }
 
 #[tokio::test]
-async fn an_upgrade_that_the_instance_declines_is_an_ordinary_answer() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn declined_upgrade_is_an_ordinary_response() {
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     for _ in 0..2 {
         client
             .send("GET /x HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
             .await;
-        has(&client.answer().await, "HTTP/1.1 200");
+        has(&client.read_response().await, "HTTP/1.1 200");
     }
     rig.all_released().await;
     assert_eq!(rig.forwarder.tunnels(), 0);
@@ -63,8 +63,8 @@ async fn an_upgrade_that_the_instance_declines_is_an_ordinary_answer() {
 
 #[tokio::test]
 async fn an_internal_call_reports_its_timing() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let target = Arc::clone(rig.table.load().lookup("a", "/").expect("a target"));
     let request = Request::post("/head")
         .body(Payload::from(Bytes::from_static(b"abc")))
@@ -109,12 +109,12 @@ async fn a_shutdown_lets_requests_finish_and_closes_idle_connections() {
         }
     })
     .await;
-    let mut rig = Rig::new(WAY, &[slow]).await;
+    let mut rig = ProxyHarness::new(TOPOLOGY, &[slow]).await;
     let mut resting = rig.connect().await;
     resting
         .send("GET /.well-known/maelstrom/health HTTP/1.1\r\nHost: a\r\n\r\n")
         .await;
-    has(&resting.answer().await, "HTTP/1.1 200");
+    has(&resting.read_response().await, "HTTP/1.1 200");
     let mut busy = rig.connect().await;
     busy.send(GET).await;
     let mut http2 = rig.http2::<Empty<Bytes>>().await;
@@ -135,7 +135,7 @@ async fn a_shutdown_lets_requests_finish_and_closes_idle_connections() {
     );
     let mut source = rig.source.take().expect("a listener");
     let drained = source.server.drained();
-    tokio::time::timeout(PATIENCE, drained)
+    tokio::time::timeout(STEP_TIMEOUT, drained)
         .await
         .expect("it drains");
     assert!(tokio::net::TcpStream::connect(rig.address).await.is_err());
@@ -145,16 +145,16 @@ async fn a_shutdown_lets_requests_finish_and_closes_idle_connections() {
 #[tokio::test]
 async fn a_request_that_is_in_transit_when_the_node_stops_is_answered_as_the_last_of_its_connection()
  {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     // The drain must not wait for the rest of this time.
     let options = Options {
-        linger: PATIENCE,
+        linger: STEP_TIMEOUT,
         ..Options::default()
     };
-    let mut rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let mut rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let mut resting = rig.connect().await;
     resting.send(GET).await;
-    has(&resting.answer().await, "HTTP/1.1 200");
+    has(&resting.read_response().await, "HTTP/1.1 200");
     // Connect from this thread without yielding, so that the listener cannot accept the connection
     // before it stops.
     let mut waiting = std::net::TcpStream::connect(rig.address).expect("a connection");
@@ -170,7 +170,7 @@ async fn a_request_that_is_in_transit_when_the_node_stops_is_answered_as_the_las
     }
     let mut source = rig.source.take().expect("a listener");
     let drained = source.server.drained();
-    tokio::time::timeout(PATIENCE, drained)
+    tokio::time::timeout(STEP_TIMEOUT, drained)
         .await
         .expect("it drains");
 }
@@ -183,7 +183,7 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
         drain: hour,
         ..Options::default()
     };
-    let mut rig = Rig::with(WAY, component(), options, &[]).await;
+    let mut rig = ProxyHarness::with(TOPOLOGY, component(), options, &[]).await;
     let mut silent = [rig.connect().await, rig.connect().await];
     let mut source = rig.source.take().expect("a listener");
     // Connections are accepted in order, so the silent ones are open once this one is answered.
@@ -193,7 +193,7 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
     );
     has(&rig.ask(&health).await, "HTTP/1.1 200");
     rig.shutdown.cancel();
-    tokio::time::timeout(PATIENCE, source.server.drained())
+    tokio::time::timeout(STEP_TIMEOUT, source.server.drained())
         .await
         .expect("it drains");
     for silent in &mut silent {
@@ -203,12 +203,12 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
 
 #[tokio::test]
 async fn requests_that_do_not_end_within_the_drain_are_closed() {
-    let (instance, _) = honest().await;
+    let (instance, _) = well_behaved().await;
     let options = Options {
         drain: Duration::from_millis(200),
         ..Options::default()
     };
-    let mut rig = Rig::with(WAY, component(), options, &[instance]).await;
+    let mut rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
     let mut hanging = rig.connect().await;
     hanging.send("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     let mut socket = rig.connect().await;
@@ -221,7 +221,7 @@ async fn requests_that_do_not_end_within_the_drain_are_closed() {
     rig.shutdown.cancel();
     let mut source = rig.source.take().expect("a listener");
     let drained = source.server.drained();
-    tokio::time::timeout(PATIENCE, drained)
+    tokio::time::timeout(STEP_TIMEOUT, drained)
         .await
         .expect("it drains");
     assert_eq!(

@@ -20,24 +20,25 @@ use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, Empty, Full};
 use maelstrom::base::telemetry;
 use maelstrom::proxy::ingress::Options;
-use maelstrom::proxy::{Ends, Payload, Scheme, Timing};
+use maelstrom::proxy::{ConnectionInfo, Payload, Scheme, Timing};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::WAY;
-use crate::proxy::rig::{
-    AnyBody, Client, PATIENCE, Rig, Way, component, eventually, honest, refusing, scripted,
+use super::TOPOLOGY;
+use crate::proxy::harness::{
+    AnyBody, Client, ProxyHarness, STEP_TIMEOUT, Topology, component, eventually, refusing,
+    scripted, well_behaved,
 };
 
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// Creates a harness with `buffer: off`.
-async fn unbuffered(instance: SocketAddr) -> Rig {
+async fn unbuffered(instance: SocketAddr) -> ProxyHarness {
     let mut streaming = component();
     streaming.buffer = false;
-    Rig::with(WAY, streaming, Options::default(), &[instance]).await
+    ProxyHarness::with(TOPOLOGY, streaming, Options::default(), &[instance]).await
 }
 
 fn has(answer: &str, part: &str) {

@@ -3,7 +3,7 @@
 use super::*;
 
 /// An instance that responds with 401 before reading the body.
-async fn refusing() -> SocketAddr {
+async fn rejecting_backend() -> SocketAddr {
     scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
         client
@@ -15,8 +15,8 @@ async fn refusing() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn an_early_answer_over_http2_does_not_cut_the_upload_off() {
-    let rig = unbuffered(refusing().await).await;
+async fn early_http2_response_does_not_abort_the_upload() {
+    let rig = unbuffered(rejecting_backend().await).await;
     for _ in 0..5 {
         let stream = rig.stream().await;
         let (sender, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
@@ -43,7 +43,7 @@ async fn an_early_answer_over_http2_does_not_cut_the_upload_off() {
 }
 
 #[tokio::test]
-async fn an_answer_to_an_upload_that_the_instance_did_not_read_reaches_the_client() {
+async fn response_to_an_unread_upload_reaches_the_client() {
     // As with Node.js, the unread body makes the kernel reset the connection right after the
     // response.
     let instance = scripted(|_, mut client: Client| async move {
@@ -52,7 +52,10 @@ async fn an_answer_to_an_upload_that_the_instance_did_not_read_reaches_the_clien
         client.send(format!("{head}7\r\ntoo big\r\n0\r\n\r\n")).await;
     })
     .await;
-    for rig in [unbuffered(instance).await, Rig::new(WAY, &[instance]).await] {
+    for rig in [
+        unbuffered(instance).await,
+        ProxyHarness::new(TOPOLOGY, &[instance]).await,
+    ] {
         for _ in 0..10 {
             let answer = upload(
                 &rig,
@@ -67,26 +70,26 @@ async fn an_answer_to_an_upload_that_the_instance_did_not_read_reaches_the_clien
 }
 
 #[tokio::test]
-async fn an_answer_before_the_body_has_come_keeps_the_connection_or_says_that_it_ends() {
-    let rig = unbuffered(refusing().await).await;
+async fn early_response_keeps_the_connection_or_announces_close() {
+    let rig = unbuffered(rejecting_backend().await).await;
     let head =
         |length: u32| format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n");
     let mut client = rig.connect().await;
     for _ in 0..3 {
         client.send(head(3)).await;
-        let answer = client.answer().await.to_ascii_lowercase();
+        let answer = client.read_response().await.to_ascii_lowercase();
         has(&answer, "http/1.1 401");
         assert!(!answer.contains("connection: close"), "{answer}");
         client.send("abc").await;
     }
     client.send(head(100_000_000)).await;
-    let answer = client.answer().await.to_ascii_lowercase();
+    let answer = client.read_response().await.to_ascii_lowercase();
     has(&answer, "connection: close");
 }
 
 #[tokio::test]
 async fn a_refused_upload_is_answered_with_the_reason() {
-    let rig = Rig::new(WAY, &[]).await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[]).await;
     for _ in 0..20 {
         has(
             &upload(&rig, "POST /a/../b HTTP/1.1\r\nHost: a\r\n").await,
@@ -96,7 +99,7 @@ async fn a_refused_upload_is_answered_with_the_reason() {
 }
 
 /// Uploads five megabytes, ignoring any early response.
-async fn upload(rig: &Rig, head: &str) -> String {
+async fn upload(rig: &ProxyHarness, head: &str) -> String {
     let stream = rig.stream().await;
     let (mut read, mut write) = tokio::io::split(stream);
     let send = async {
@@ -119,8 +122,8 @@ async fn upload(rig: &Rig, head: &str) -> String {
 
 #[tokio::test]
 async fn a_body_that_is_not_valid_is_400_and_no_fault_of_the_instance() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let answer = rig
         .ask("POST /count HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\nabc")
         .await;
@@ -135,8 +138,8 @@ async fn a_body_that_is_not_valid_is_400_and_no_fault_of_the_instance() {
 
 #[tokio::test]
 async fn a_client_that_expects_100_gets_it_before_it_sends_its_body() {
-    let (instance, _) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+    let (instance, _) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client
         .send(
@@ -145,13 +148,13 @@ async fn a_client_that_expects_100_gets_it_before_it_sends_its_body() {
         .await;
     has(&client.until("\r\n\r\n").await, "HTTP/1.1 100");
     client.send("abc").await;
-    has(&client.answer().await, "3 {}");
+    has(&client.read_response().await, "3 {}");
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_cancels_its_request_at_the_instance() {
-    let (instance, seen) = honest().await;
-    let rig = Rig::new(WAY, &[instance]).await;
+async fn client_disconnect_cancels_the_upstream_request() {
+    let (instance, seen) = well_behaved().await;
+    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut client = rig.connect().await;
     client.send("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     eventually("it arrives", || seen.requests.load(Ordering::SeqCst) == 1).await;
@@ -213,10 +216,10 @@ async fn an_upload_that_is_cancelled_over_http2_never_looks_complete() {
                 .expect("sent");
             body.send_data(Bytes::from(vec![b'a'; 50_000]), false)
                 .expect("sent");
-            let part = tokio::time::timeout(PATIENCE, received.recv()).await;
+            let part = tokio::time::timeout(STEP_TIMEOUT, received.recv()).await;
             part.expect("a part of it").expect("an upload");
             body.send_reset(reason);
-            let upload = tokio::time::timeout(PATIENCE, received.recv())
+            let upload = tokio::time::timeout(STEP_TIMEOUT, received.recv())
                 .await
                 .expect("its end")
                 .expect("an upload");
@@ -249,11 +252,11 @@ async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
     client.send(frame(settings, 0, 0, b"")).await;
     client.send(frame(headers, 4, 1, post)).await;
     client.send(frame(data, 0, 1, b"half of it")).await;
-    let part = tokio::time::timeout(PATIENCE, received.recv()).await;
+    let part = tokio::time::timeout(STEP_TIMEOUT, received.recv()).await;
     part.expect("a part of it").expect("an upload");
     let close = [frame(data, 1, 1, b""), frame(reset, 0, 1, &[0; 4])];
     client.send(close.concat()).await;
-    let upload = tokio::time::timeout(PATIENCE, received.recv()).await;
+    let upload = tokio::time::timeout(STEP_TIMEOUT, received.recv()).await;
     let upload = upload.expect("its end").expect("an upload");
     assert!(
         !upload.ends_with("0\r\n\r\n"),

@@ -1,0 +1,257 @@
+//! Uploads a project's local artifacts: images, files and data directories. Only blobs missing from
+//! the cluster are sent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use maelstrom::admin::ErrorCode;
+use maelstrom::admin::api::{BlobList, ProjectSpec};
+use maelstrom::admin::client::ClientError;
+use maelstrom::compose::{Blob, Docker, LocalImage, Project};
+use maelstrom::model::blob::Digest;
+use maelstrom::model::units::round_bytes;
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::output::transfer_bar;
+
+/// Upload attempts per blob. Connections can break, e.g. when a laptop sleeps.
+const UPLOAD_ATTEMPTS: u32 = 3;
+
+#[derive(Debug)]
+pub(super) struct LocalArtifacts {
+    pub(super) spec: ProjectSpec,
+    docker: Docker,
+    /// CPU architectures of the nodes that run containers.
+    architectures: BTreeSet<String>,
+    blobs: BTreeMap<Digest, Blob>,
+    /// Seed directories by volume name.
+    folders: BTreeMap<String, PathBuf>,
+}
+
+fn failed(error: impl ToString) -> Failure {
+    let text = error.to_string();
+    let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
+    let failure = Failure::new(Exit::Failure, first);
+    if rest.is_empty() {
+        failure
+    } else {
+        failure.hint(rest)
+    }
+}
+
+fn list(sizes: impl IntoIterator<Item = (Digest, u64)>) -> BlobList {
+    let blobs = sizes
+        .into_iter()
+        .map(|(digest, size)| (digest.to_string(), size));
+    BlobList {
+        blobs: blobs.collect(),
+    }
+}
+
+impl LocalArtifacts {
+    /// Builds the images and pins those that exist only locally.
+    pub(super) async fn new(
+        project: Project,
+        docker: Docker,
+        builds: bool,
+        context: &Context,
+    ) -> Result<Self, Failure> {
+        let nodes = context.client.nodes().await?.items.into_iter();
+        let architectures = BTreeSet::from_iter(
+            nodes
+                .map(|node| node.processor)
+                .filter(|one| !one.is_empty()),
+        );
+        let only = architectures.first().filter(|_| architectures.len() == 1);
+        for (image, build) in project.builds.iter().filter(|_| builds) {
+            context.print_status(&format!("building image {image}"));
+            docker
+                .build(image, build, only.map(String::as_str))
+                .map_err(failed)?;
+        }
+        let blobs = project
+            .blobs
+            .into_iter()
+            .map(|blob| (blob.digest, blob))
+            .collect();
+        let (spec, folders) = (project.spec, project.folders);
+        let mut this = Self {
+            spec,
+            docker,
+            architectures,
+            blobs,
+            folders,
+        };
+        for name in this.unpinned_images() {
+            let is_built = project.builds.contains_key(&name);
+            if let Some(image) = this
+                .docker
+                .inspect(&name)
+                .filter(|image| is_built || !image.has_digest())
+            {
+                this.add_image(&name, &image, context).await?;
+            }
+        }
+        Ok(this)
+    }
+
+    /// Images of components that set neither `pinned` nor `pull`.
+    fn unpinned_images(&self) -> BTreeSet<String> {
+        let docs = self.spec.components.values().map(|one| &one.definition);
+        let open = docs.filter(|doc| doc.get("pinned").or_else(|| doc.get("pull")).is_none());
+        open.filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
+            .collect()
+    }
+
+    /// Adds those `images` that exist locally to the upload. Returns whether any was added.
+    pub(super) async fn add_unresolved(
+        &mut self,
+        images: &[String],
+        context: &Context,
+    ) -> Result<bool, Failure> {
+        let mut is_added = false;
+        for name in self
+            .unpinned_images()
+            .iter()
+            .filter(|name| images.contains(name))
+        {
+            if let Some(image) = self.docker.inspect(name) {
+                self.add_image(name, &image, context).await?;
+                is_added = true;
+            }
+        }
+        Ok(is_added)
+    }
+
+    async fn add_image(
+        &mut self,
+        name: &str,
+        image: &LocalImage,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let processor = &image.architecture;
+        let others = Vec::from_iter(
+            self.architectures
+                .iter()
+                .filter(|one| *one != processor)
+                .map(String::as_str),
+        );
+        if let Some(other) = others.first() {
+            let problem = format!(
+                "image {name} is made for {processor}, and nodes have {}",
+                others.join(" and ")
+            );
+            if !self.architectures.contains(processor) {
+                let hint =
+                    format!("nothing was sent; build or pull it with `--platform linux/{other}`");
+                return Err(Failure::new(Exit::Failure, problem).hint(hint));
+            }
+            context.print_status(&format!(
+                "warning: {problem}; keep it from those with `x-maelstrom: {{constraints: [...]}}`"
+            ));
+        }
+        let manifest = match self.docker.remembered(image) {
+            Some((manifest, sizes))
+                if context
+                    .client
+                    .missing_blobs(&list(sizes.clone()))
+                    .await?
+                    .blobs
+                    .is_empty() =>
+            {
+                manifest
+            }
+            Some(_) | None => {
+                let (manifest, blobs) = self.docker.save(image).map_err(failed)?;
+                self.blobs
+                    .extend(blobs.into_iter().map(|blob| (blob.digest, blob)));
+                manifest
+            }
+        };
+        let docs = self
+            .spec
+            .components
+            .values_mut()
+            .map(|one| &mut one.definition);
+        for doc in docs.filter(|doc| {
+            doc["image"] == name && doc.get("pinned").or_else(|| doc.get("pull")).is_none()
+        }) {
+            let plain = name.split('@').next().unwrap_or(name);
+            (doc["image"], doc["pinned"]) = (plain.into(), format!("{plain}@{manifest}").into());
+            doc["pull"] = "cluster".into();
+        }
+        Ok(())
+    }
+
+    /// Uploads missing blobs. With `fills`, includes the seed directories of volumes that do not
+    /// exist yet.
+    pub(super) async fn send(&mut self, fills: bool, context: &Context) -> Result<(), Failure> {
+        if fills && !self.folders.is_empty() {
+            let volumes = context.client.volumes().await?.items;
+            for (name, folder) in &self.folders {
+                if volumes.iter().any(|one| one.name == *name) {
+                    let folder = folder.display();
+                    context.print_status(&format!("note: volume {name} exists and keeps its data; {folder} is not copied again"));
+                    continue;
+                }
+                let blob = Blob::of_volume(name, folder).map_err(|error| {
+                    let hint = "stop the containers that use the folder, and run this as a user who can read it";
+                    failed(format!("cannot fill volume {name}: {error}")).hint(hint)
+                })?;
+                self.spec
+                    .seeds
+                    .insert(name.clone(), blob.digest.to_string());
+                self.blobs.insert(blob.digest, blob);
+            }
+        }
+        let all = list(self.blobs.values().map(|blob| (blob.digest, blob.size)));
+        let missing = context.client.missing_blobs(&all).await?.blobs;
+        let total: u64 = missing.values().sum();
+        if !missing.is_empty() {
+            let (count, of) = (missing.len(), all.blobs.len());
+            context.print_status(&format!(
+                "sending {}: {count} of {of} layers and files",
+                round_bytes(total)
+            ));
+        }
+        let (mut done, bar) = (0, transfer_bar(Some(total)));
+        for blob in self
+            .blobs
+            .values()
+            .filter(|blob| missing.contains_key(&blob.digest.to_string()))
+        {
+            for tries in 1.. {
+                let file = blob
+                    .open()
+                    .map_err(|error| failed(format!("cannot read a temporary file: {error}")))?;
+                let progress = |sent| bar.set_position(done + sent);
+                let sent = context
+                    .client
+                    .put_blob(
+                        (blob.digest, blob.size),
+                        tokio::fs::File::from_std(file),
+                        progress,
+                    )
+                    .await;
+                match sent {
+                    Ok(()) => break,
+                    // `Unavailable` is retried: the node also times out stalled uploads.
+                    Err(ClientError::Api(error)) if error.code != ErrorCode::Unavailable => {
+                        return Err(ClientError::Api(error).into());
+                    }
+                    Err(error) if tries < UPLOAD_ATTEMPTS => {
+                        bar.suspend(|| context.print_status(&format!("{error}; sending again")));
+                    }
+                    Err(error) => {
+                        let hint = "nothing was changed; the next `maelctl apply` sends only what is still missing";
+                        return Err(Failure::from(error).hint(hint));
+                    }
+                }
+                tokio::time::sleep(std::time::Duration::from_secs(tries.into())).await;
+            }
+            done += blob.size;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,743 @@
+//! Simulates partition assignment in 20 ms steps: each node's state machine, stale peer views,
+//! slow-stopping source workers and seeded faults.
+//!
+//! Membership is modelled by its guarantees: an unreachable node is declared down within
+//! [`DETECTION_DELAY`], and status reaches all reachable nodes within [`PROPAGATION_DELAY`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use maelstrom::base::hash::Hash64;
+use maelstrom::base::id::{NodeId, SourceName};
+use maelstrom::base::rng::Rng;
+use maelstrom::base::time::Mono;
+use maelstrom::placement::assignments::{Assignments, HANDOVER, LISTEN, Output, PartitionClaim};
+use maelstrom::placement::{Engine, Node, NodeLiveness, NodeMode};
+
+/// Maximum failure detection delay. The p99 for an unresponsive host among 50 nodes is 1.8 s.
+pub const DETECTION_DELAY: Duration = Duration::from_millis(2_000);
+/// Maximum propagation delay of a status change.
+pub const PROPAGATION_DELAY: Duration = Duration::from_millis(100);
+/// Bound on dual ownership between connected nodes, and on ownership gaps excluding worker shutdown
+/// time. The sum of view staleness ([`DETECTION_DELAY`]), the handover start and end announcements
+/// ([`PROPAGATION_DELAY`] each) and two steps.
+pub const HANDOVER_BOUND: Duration = Duration::from_millis(2_200 + 2 * STEP_MS);
+
+const STEP_MS: u64 = 20;
+const STEP: Duration = Duration::from_millis(STEP_MS);
+
+/// The kinds of faults, which are equally likely.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// A node dies, loses all its state, and restarts after some seconds.
+    Crash,
+    /// A node announces that it leaves, finishes its work, and restarts.
+    Leave,
+    /// The nodes are split into two parts that cannot communicate.
+    Partition,
+    /// An operator drains a node and later makes it active again.
+    Drain,
+    /// A new node joins.
+    Join,
+}
+
+pub const FAULTS: [Fault; 5] = [
+    Fault::Crash,
+    Fault::Leave,
+    Fault::Partition,
+    Fault::Drain,
+    Fault::Join,
+];
+
+/// Durations of ownership overlaps and gaps in milliseconds, with fault and handover counts.
+#[derive(Debug, Default, Clone)]
+pub struct HandoverStats {
+    pub overlaps: Vec<u64>,
+    pub gaps: Vec<u64>,
+    pub faults: BTreeMap<Fault, u64>,
+    pub handed_over: u64,
+}
+
+#[derive(Debug)]
+struct Machine {
+    assignments: Assignments,
+    /// The node's side of the network partition.
+    part: u64,
+    mode: NodeMode,
+    stopping: bool,
+    /// Partitions whose worker is stopping, and when it will have stopped.
+    finishing: BTreeMap<(SourceName, u32), Duration>,
+    held: BTreeSet<(SourceName, u32)>,
+    claims: BTreeMap<SourceName, PartitionClaim>,
+    /// This node's view of peer liveness.
+    beliefs: BTreeMap<u64, LivenessView>,
+    /// Node list last passed to the state machine.
+    sees: Vec<(u64, NodeLiveness, NodeMode)>,
+    is_told: bool,
+    is_ready: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct LivenessView {
+    alive: bool,
+    /// Time at which a stale view is corrected.
+    converges_at: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub struct Simulation {
+    rng: Rng,
+    now: Duration,
+    up: BTreeMap<u64, Machine>,
+    /// Nodes that are down, and when they return.
+    away: BTreeMap<u64, Duration>,
+    parts_until: Option<Duration>,
+    drained_until: BTreeMap<u64, Duration>,
+    /// Claims in transit: arrival time, sender, receiver, source and claim.
+    in_transit: Vec<(Duration, u64, u64, SourceName, Option<PartitionClaim>)>,
+    /// The claims that each node has received from the others.
+    received_claims: BTreeMap<u64, BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>>,
+    /// Nodes that announced that they were leaving before they went down.
+    left: BTreeSet<u64>,
+    /// Nodes that have received new claims.
+    has_new_claims: BTreeSet<u64>,
+    sources: BTreeSet<SourceName>,
+    slowest: Duration,
+    overlap_since: BTreeMap<(u64, u64, SourceName, u32), Duration>,
+    empty_since: BTreeMap<(SourceName, u32), Duration>,
+    /// End of the grace period in which partitions may be unowned, during worker shutdown or
+    /// election.
+    grace_until: Duration,
+    trace: Hash64,
+    seen: HandoverStats,
+}
+
+fn node(id: u64, presence: NodeLiveness, mode: NodeMode) -> Node {
+    Node {
+        name: format!("n{id}").parse().expect("a name"),
+        presence,
+        mode,
+        capacity: 1 << 30,
+        weight: NonZeroU32::new(1024).expect("some"),
+        labels: BTreeMap::new(),
+        keeps_bound: false,
+        lacks_disk: false,
+        engines: [Engine::Process].into(),
+    }
+}
+
+impl Simulation {
+    fn new(seed: u64, slowest: Option<Duration>) -> Self {
+        let mut rng = Rng::from_seed(seed);
+        let sources = (0..1 + rng.below(4))
+            .map(|n| format!("source-{n}").parse().expect("a name"))
+            .collect();
+        let drawn = Duration::from_millis([0, 50, 3_000, 40_000][rng.below(4) as usize]);
+        let slowest = slowest.unwrap_or(drawn);
+        let mut world = Self {
+            rng,
+            now: Duration::ZERO,
+            up: BTreeMap::new(),
+            away: BTreeMap::new(),
+            parts_until: None,
+            drained_until: BTreeMap::new(),
+            in_transit: Vec::new(),
+            received_claims: BTreeMap::new(),
+            left: BTreeSet::new(),
+            has_new_claims: BTreeSet::new(),
+            sources,
+            slowest,
+            overlap_since: BTreeMap::new(),
+            empty_since: BTreeMap::new(),
+            grace_until: Duration::ZERO,
+            trace: Hash64::default(),
+            seen: HandoverStats::default(),
+        };
+        let count = 2 + world.rng.below(6);
+        (0..count).for_each(|id| world.start(id));
+        world
+    }
+
+    /// Runs two minutes of random `faults`, then a fault-free phase that must converge. Source
+    /// workers take up to `slowest` to stop; `None` derives it from the seed.
+    ///
+    /// # Errors
+    /// The violated property and its time.
+    pub fn run(
+        seed: u64,
+        faults: &[Fault],
+        every: Duration,
+        slowest: Option<Duration>,
+    ) -> Result<(u64, HandoverStats), String> {
+        let mut world = Self::new(seed, slowest);
+        let calm_before = LISTEN + HANDOVER_BOUND;
+        let (mut next, end) = (calm_before + every, Duration::from_secs(120));
+        while world.now < end {
+            if world.now >= next && !faults.is_empty() {
+                let fault = faults[world.rng.below(faults.len() as u64) as usize];
+                world.inject_fault(fault);
+                next = world.now + world.between(every / 2, every * 3 / 2);
+            }
+            world.step()?;
+        }
+        world.heal();
+        // A node that leaves may finish its work, return and be elected again, and then the current
+        // worker must finish as well.
+        let rest = world.now + HANDOVER * 2 + Duration::from_secs(10) + LISTEN + HANDOVER_BOUND * 4;
+        while world.now < rest {
+            world.step()?;
+        }
+        world.check_converged()?;
+        Ok((world.trace.finish(), world.seen))
+    }
+
+    fn between(&mut self, low: Duration, high: Duration) -> Duration {
+        let span = u64::try_from((high - low).as_millis())
+            .unwrap_or(u64::MAX)
+            .max(1);
+        low + Duration::from_millis(self.rng.below(span))
+    }
+
+    fn mono(&self) -> Mono {
+        Mono(0).after(self.now)
+    }
+
+    fn start(&mut self, id: u64) {
+        let mut assignments = Assignments::new(NodeId(id), self.mono());
+        assignments.handle_sources(&self.sources);
+        let machine = Machine {
+            assignments,
+            part: 0,
+            mode: NodeMode::Active,
+            stopping: false,
+            finishing: BTreeMap::new(),
+            held: BTreeSet::new(),
+            claims: BTreeMap::new(),
+            beliefs: BTreeMap::new(),
+            sees: Vec::new(),
+            is_told: false,
+            is_ready: false,
+        };
+        // The others notice the new process and drop the claims of the previous one.
+        for (other, known) in &mut self.up {
+            known.beliefs.remove(&id);
+            self.received_claims
+                .entry(*other)
+                .or_default()
+                .values_mut()
+                .for_each(|of| drop(of.remove(&NodeId(id))));
+            self.has_new_claims.insert(*other);
+        }
+        self.left.remove(&id);
+        self.up.insert(id, machine);
+        self.received_claims.insert(id, BTreeMap::new());
+        // Partitions may be unowned while eligible nodes are in their startup listen period.
+        self.extend_grace(LISTEN);
+    }
+
+    /// Allows unowned partitions for another `time`.
+    fn extend_grace(&mut self, time: Duration) {
+        self.grace_until = self.grace_until.max(self.now + time);
+    }
+
+    fn die(&mut self, id: u64, back: Duration) {
+        self.up.remove(&id);
+        self.received_claims.remove(&id);
+        self.in_transit
+            .retain(|(_, by, to, ..)| *by != id && *to != id);
+        self.away.insert(id, self.now + back);
+    }
+
+    fn inject_fault(&mut self, fault: Fault) {
+        let ids: Vec<u64> = self.up.keys().copied().collect();
+        let one = ids[self.rng.below(ids.len() as u64) as usize];
+        match fault {
+            Fault::Crash if ids.len() > 1 => {
+                let back = self.between(Duration::from_millis(100), Duration::from_secs(20));
+                self.die(one, back);
+            }
+            Fault::Leave
+                if ids.len() > 1
+                    && self.up.values().filter(|machine| !machine.stopping).count() > 1 =>
+            {
+                self.up.get_mut(&one).expect("a node").stopping = true;
+            }
+            Fault::Partition if ids.len() > 1 && self.parts_until.is_none() => {
+                let parts: Vec<u64> = ids.iter().map(|_| self.rng.below(2)).collect();
+                for (id, part) in ids.iter().zip(parts) {
+                    self.up.get_mut(id).expect("a node").part = part;
+                }
+                self.parts_until = Some(
+                    self.now + self.between(Duration::from_millis(200), Duration::from_secs(15)),
+                );
+            }
+            Fault::Drain if ids.len() > 1 => {
+                self.up.get_mut(&one).expect("a node").mode = NodeMode::Draining;
+                let until =
+                    self.now + self.between(Duration::from_secs(1), Duration::from_secs(15));
+                self.drained_until.insert(one, until);
+            }
+            Fault::Join if ids.len() + self.away.len() < 9 => {
+                // Always a new id.
+                let id = 100 + self.rng.next_u64() / 2;
+                self.start(id);
+            }
+            Fault::Crash | Fault::Leave | Fault::Partition | Fault::Drain | Fault::Join => return,
+        }
+        *self.seen.faults.entry(fault).or_default() += 1;
+        // The next elected node may also be down, still undetected.
+        self.extend_grace(Duration::ZERO);
+    }
+
+    fn heal(&mut self) {
+        self.parts_until = Some(self.now);
+        self.drained_until
+            .values_mut()
+            .for_each(|until| *until = Duration::ZERO);
+        self.away
+            .values_mut()
+            .for_each(|back| *back = Duration::ZERO);
+    }
+
+    fn reach(&self, a: u64, b: u64) -> bool {
+        match (self.up.get(&a), self.up.get(&b)) {
+            (Some(a), Some(b)) => a.part == b.part,
+            _ => false,
+        }
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now += STEP;
+        let now = self.now;
+        if self.parts_until.is_some_and(|until| until <= now) {
+            self.parts_until = None;
+            self.up.values_mut().for_each(|machine| machine.part = 0);
+        }
+        let over: Vec<u64> = self
+            .drained_until
+            .iter()
+            .filter(|(_, until)| **until <= now)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in over {
+            self.drained_until.remove(&id);
+            self.up
+                .get_mut(&id)
+                .into_iter()
+                .for_each(|machine| machine.mode = NodeMode::Active);
+        }
+        let back: Vec<u64> = self
+            .away
+            .iter()
+            .filter(|(_, back)| **back <= now)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in back {
+            self.away.remove(&id);
+            self.start(id);
+        }
+        self.deliver_claims();
+        let ids: Vec<u64> = self.up.keys().copied().collect();
+        for id in ids {
+            self.step_node(id);
+        }
+        self.check()
+    }
+
+    /// Delivers the claims that have arrived.
+    fn deliver_claims(&mut self) {
+        let now = self.now;
+        if self.in_transit.iter().all(|(at, ..)| *at > now) {
+            return;
+        }
+        // Status deltas are acknowledged and arrive in order. One that cannot arrive now is
+        // delivered when the two nodes reach each other again, and later ones wait for it.
+        let mut waits = BTreeSet::new();
+        for (at, by, to, source, claim) in std::mem::take(&mut self.in_transit) {
+            if at > now || waits.contains(&(by, to)) || !self.reach(by, to) {
+                waits.insert((by, to));
+                self.in_transit.push((at, by, to, source, claim));
+                continue;
+            }
+            self.has_new_claims.insert(to);
+            let received_claims = self
+                .received_claims
+                .entry(to)
+                .or_default()
+                .entry(source)
+                .or_default();
+            match claim {
+                Some(claim) => drop(received_claims.insert(NodeId(by), claim)),
+                None => drop(received_claims.remove(&NodeId(by))),
+            }
+        }
+    }
+
+    fn send_claim(&mut self, by: u64, to: u64, source: &SourceName, claim: Option<PartitionClaim>) {
+        let at = self.now + self.between(Duration::from_millis(1), PROPAGATION_DELAY);
+        // Keep the order, because a later delta includes the earlier ones.
+        let last = self
+            .in_transit
+            .iter()
+            .filter(|(_, from, other, ..)| *from == by && *other == to)
+            .map(|sent| sent.0);
+        let at = last.max().map_or(at, |last| last.max(at));
+        self.in_transit.push((at, by, to, source.clone(), claim));
+    }
+
+    /// Runs one tick of a node.
+    fn step_node(&mut self, id: u64) {
+        let mut greeted = Vec::new();
+        for other in self.stale_views(id) {
+            let truth = self.reach(id, other);
+            let belief = self.up[&id]
+                .beliefs
+                .get(&other)
+                .copied()
+                .unwrap_or(LivenessView {
+                    alive: false,
+                    converges_at: None,
+                });
+            let converges_at = match (belief.alive == truth, belief.converges_at) {
+                (true, _) => None,
+                (false, Some(converges_at)) => Some(converges_at),
+                (false, None) if truth => {
+                    Some(self.now + self.between(Duration::from_millis(1), PROPAGATION_DELAY))
+                }
+                (false, None) => {
+                    Some(self.now + self.between(Duration::from_millis(100), DETECTION_DELAY))
+                }
+            };
+            let mut belief = LivenessView {
+                converges_at,
+                ..belief
+            };
+            if converges_at.is_some_and(|converges_at| converges_at <= self.now) {
+                belief = LivenessView {
+                    alive: truth,
+                    converges_at: None,
+                };
+                if truth {
+                    greeted.push(other);
+                } else {
+                    self.in_transit
+                        .retain(|(_, by, to, ..)| (*by, *to) != (other, id));
+                    self.has_new_claims.insert(id);
+                    self.received_claims
+                        .entry(id)
+                        .or_default()
+                        .values_mut()
+                        .for_each(|of| drop(of.remove(&NodeId(other))));
+                }
+            }
+            self.up
+                .get_mut(&id)
+                .expect("a node")
+                .beliefs
+                .insert(other, belief);
+        }
+        // A node that is reachable again sends and receives all claims, because it knows that it
+        // was declared down.
+        for other in greeted {
+            for (by, to) in [(id, other), (other, id)] {
+                for source in self.sources.clone() {
+                    let claim = self.up[&by].claims.get(&source).cloned();
+                    self.send_claim(by, to, &source, claim);
+                }
+            }
+        }
+        let is_news = !self.sees(id).eq(self.up[&id].sees.iter().copied());
+        let sees: Option<Vec<_>> = is_news.then(|| self.sees(id).collect());
+        let (mono, now) = (self.mono(), self.now);
+        let received_claims = self
+            .has_new_claims
+            .remove(&id)
+            .then(|| self.received_claims[&id].clone());
+        let machine = self.up.get_mut(&id).expect("a node");
+        let done: Vec<_> = machine
+            .finishing
+            .iter()
+            .filter(|(_, at)| **at <= now)
+            .map(|(partition, _)| partition.clone())
+            .collect();
+        for (source, partition) in done {
+            machine.finishing.remove(&(source.clone(), partition));
+            machine.assignments.stopped(&source, partition, mono);
+        }
+        if let Some(sees) = sees {
+            machine.assignments.handle_nodes(
+                sees.iter()
+                    .map(|(id, is, mode)| (NodeId(*id), node(*id, *is, *mode)))
+                    .collect(),
+            );
+            machine.sees = sees;
+        }
+        if let Some(received_claims) = received_claims {
+            machine.assignments.handle_claims(&received_claims);
+        }
+        machine.assignments.settle(mono);
+        while let Some(output) = self
+            .up
+            .get_mut(&id)
+            .expect("a node")
+            .assignments
+            .poll_output()
+        {
+            self.apply_output(id, output);
+        }
+        let machine = &self.up[&id];
+        if machine.stopping && machine.is_told && machine.assignments.is_idle() {
+            let back = self.between(Duration::from_millis(100), Duration::from_secs(10));
+            self.left.insert(id);
+            self.die(id, back);
+        } else if machine.stopping {
+            self.up.get_mut(&id).expect("a node").is_told = true;
+        }
+    }
+
+    /// Returns the peers of which this node's view is stale. Hot path; almost always empty.
+    fn stale_views(&self, id: u64) -> Vec<u64> {
+        let me = &self.up[&id];
+        let is_right = |other: u64, belief: &LivenessView| {
+            belief.converges_at.is_none() && belief.alive == self.reach(id, other)
+        };
+        let known = me
+            .beliefs
+            .iter()
+            .filter(|(other, belief)| !is_right(**other, belief))
+            .map(|(other, _)| *other);
+        let new = self
+            .up
+            .keys()
+            .copied()
+            .filter(|other| *other != id && !me.beliefs.contains_key(other));
+        let mut wrong_beliefs: Vec<u64> = known.chain(new).collect();
+        wrong_beliefs.sort_unstable();
+        wrong_beliefs
+    }
+
+    /// All nodes, as this one sees them. In reality a node mode is part of the replicated status.
+    /// Here every node that believes another alive knows its mode at once, which is the hardest
+    /// case for the claims.
+    fn sees(&self, id: u64) -> impl Iterator<Item = (u64, NodeLiveness, NodeMode)> {
+        let mode = move |id: u64| match self.up.get(&id) {
+            Some(machine) if machine.stopping => NodeMode::Draining,
+            Some(machine) if !machine.is_ready => NodeMode::Cordoned,
+            Some(machine) => machine.mode,
+            None if self.left.contains(&id) => NodeMode::Draining,
+            None => NodeMode::Active,
+        };
+        let beliefs = self.up[&id].beliefs.iter();
+        let others = beliefs.map(move |(other, belief)| {
+            (
+                *other,
+                if belief.alive {
+                    NodeLiveness::Alive
+                } else {
+                    NodeLiveness::Down
+                },
+                mode(*other),
+            )
+        });
+        others.chain([(id, NodeLiveness::Alive, mode(id))])
+    }
+
+    fn apply_output(&mut self, id: u64, output: Output) {
+        self.trace
+            .word(u64::try_from(self.now.as_millis()).unwrap_or(0));
+        self.trace.word(id);
+        match output {
+            Output::Ready => self.up.get_mut(&id).expect("a node").is_ready = true,
+            Output::Start(source, partition) => {
+                self.trace.word(1 + u64::from(partition));
+                self.seen.handed_over += 1;
+                self.up
+                    .get_mut(&id)
+                    .expect("a node")
+                    .held
+                    .insert((source.clone(), partition));
+                if partition == 0 && self.rng.below(3) == 0 {
+                    let partition_count = u32::try_from(1 + self.rng.below(5)).expect("few");
+                    self.up
+                        .get_mut(&id)
+                        .expect("a node")
+                        .assignments
+                        .set_partition_count(&source, partition_count);
+                }
+            }
+            Output::Stop(source, partition) => {
+                self.trace.word(1_000 + u64::from(partition));
+                let takes = self
+                    .between(Duration::ZERO, self.slowest + STEP)
+                    .min(HANDOVER);
+                self.extend_grace(takes);
+                let machine = self.up.get_mut(&id).expect("a node");
+                machine.held.remove(&(source.clone(), partition));
+                machine
+                    .finishing
+                    .insert((source, partition), self.now + takes);
+            }
+            Output::Announce(source, claim) => {
+                let machine = self.up.get_mut(&id).expect("a node");
+                match &claim {
+                    Some(claim) => drop(machine.claims.insert(source.clone(), claim.clone())),
+                    None => drop(machine.claims.remove(&source)),
+                }
+                let others: Vec<u64> = self
+                    .up
+                    .keys()
+                    .copied()
+                    .filter(|other| {
+                        self.up[&id]
+                            .beliefs
+                            .get(other)
+                            .is_some_and(|belief| belief.alive)
+                    })
+                    .collect();
+                for other in others {
+                    self.send_claim(id, other, &source, claim.clone());
+                }
+            }
+            Output::PartitionCount(..) => {}
+        }
+    }
+
+    /// Whether a node is eligible to own a partition.
+    fn can_work(machine: &Machine) -> bool {
+        machine.mode == NodeMode::Active && !machine.stopping && machine.is_ready
+    }
+
+    fn check(&mut self) -> Result<(), String> {
+        let holders: Vec<_> = self
+            .up
+            .iter()
+            .filter(|(_, machine)| !machine.held.is_empty())
+            .collect();
+        let mut twice = BTreeSet::new();
+        for (index, (a, one)) in holders.iter().enumerate() {
+            for (b, other) in holders[index + 1..]
+                .iter()
+                .filter(|(_, other)| other.part == one.part)
+            {
+                let both = one.held.intersection(&other.held);
+                twice
+                    .extend(both.map(|(source, partition)| (**a, **b, source.clone(), *partition)));
+            }
+        }
+        let over: Vec<_> = self
+            .overlap_since
+            .keys()
+            .filter(|key| !twice.contains(*key))
+            .cloned()
+            .collect();
+        for key in over {
+            let since = self.overlap_since.remove(&key).expect("just listed");
+            self.seen.overlaps.push(millis(self.now - since));
+        }
+        for key in twice {
+            let since = *self.overlap_since.entry(key.clone()).or_insert(self.now);
+            if self.now - since > HANDOVER_BOUND {
+                return Err(format!(
+                    "at {:?}: held twice for {:?}: {key:?}",
+                    self.now,
+                    self.now - since
+                ));
+            }
+        }
+        // Check partition 0 of each source cluster-wide, provided an eligible node exists.
+        let can = self.up.values().any(Self::can_work);
+        if !can {
+            self.extend_grace(HANDOVER_BOUND);
+        }
+        for source in &self.sources {
+            let holds = |machine: &Machine| {
+                machine
+                    .held
+                    .iter()
+                    .any(|(of, partition)| *partition == 0 && of == source)
+            };
+            let is_held = self.up.values().any(holds);
+            if is_held && self.empty_since.is_empty() {
+                continue;
+            }
+            let key = (source.clone(), 0);
+            if is_held {
+                // Ignore the time before the first assignment.
+                if let Some(since) = self
+                    .empty_since
+                    .remove(&key)
+                    .filter(|since| *since > LISTEN)
+                {
+                    self.seen.gaps.push(millis(self.now - since));
+                }
+                continue;
+            }
+            let since = *self.empty_since.entry(key.clone()).or_insert(self.now);
+            if self.now > since.max(self.grace_until) + HANDOVER_BOUND {
+                return Err(format!(
+                    "at {:?}: nobody holds {key:?} since {since:?}",
+                    self.now
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each partition has exactly one worker, and that all nodes agree on it.
+    fn check_converged(&self) -> Result<(), String> {
+        for source in &self.sources {
+            let partition_count = self
+                .up
+                .values()
+                .filter(|machine| machine.held.contains(&(source.clone(), 0)))
+                .filter_map(|machine| {
+                    machine
+                        .claims
+                        .get(source)
+                        .and_then(|claim| claim.partitions)
+                })
+                .max();
+            for partition in 0..partition_count.unwrap_or(1) {
+                let key = (source.clone(), partition);
+                let holders: Vec<u64> = self
+                    .up
+                    .iter()
+                    .filter(|(_, machine)| machine.held.contains(&key))
+                    .map(|(id, _)| *id)
+                    .collect();
+                if holders.len() != 1 {
+                    return Err(format!("at rest {key:?} is held by {holders:?}"));
+                }
+            }
+        }
+        let beyond = self
+            .up
+            .values()
+            .flat_map(|machine| machine.finishing.keys())
+            .count();
+        if beyond > 0 {
+            Err(format!(
+                "at rest {beyond} partitions are still being released"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl HandoverStats {
+    /// Merges the statistics of another scenario.
+    pub fn add(&mut self, other: &Self) {
+        self.overlaps.extend(&other.overlaps);
+        self.gaps.extend(&other.gaps);
+        self.handed_over += other.handed_over;
+        for (fault, count) in &other.faults {
+            *self.faults.entry(*fault).or_default() += count;
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Computes the user impact of each fault kind: failures, latency and duration.
+//!
+//! Rendered by `report.rs`.
+
+use std::collections::BTreeMap;
+
+use super::super::check::{RECOVERY_MS, is_good, overlaps_fault};
+use super::super::history::{Fault, History, Request};
+use super::super::timeline::quantile;
+
+/// Formatted response latencies, or dashes without samples.
+#[derive(Debug)]
+pub struct Quantiles {
+    pub p50: String,
+    pub p99: String,
+    pub longest: String,
+}
+
+impl Quantiles {
+    pub fn of<'a>(requests: impl Iterator<Item = &'a Request>) -> Self {
+        let mut took: Vec<u64> = requests
+            .map(|request| request.ended_ms.saturating_sub(request.due_ms))
+            .collect();
+        let mut at = |percent| duration_or_dash(quantile(&mut took, percent));
+        Self {
+            p50: at(50),
+            p99: at(99),
+            longest: at(100),
+        }
+    }
+}
+
+/// The effects of all faults of one kind.
+#[derive(Debug)]
+pub struct Row {
+    pub kind: String,
+    pub times: usize,
+    pub requests: usize,
+    pub failed: usize,
+    pub took: Quantiles,
+    /// The median time until all requests succeeded again.
+    pub felt: String,
+    pub felt_most: String,
+}
+
+/// One row for each kind of fault, the one with the most failures first.
+pub fn rows(history: &History) -> Vec<Row> {
+    let mut kinds = BTreeMap::<&str, Vec<&Fault>>::new();
+    history
+        .faults
+        .iter()
+        .for_each(|fault| kinds.entry(&fault.kind).or_default().push(fault));
+    let mut rows: Vec<Row> = kinds
+        .into_iter()
+        .map(|(kind, faults)| row(history, kind, &faults))
+        .collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(row.failed));
+    rows
+}
+
+fn row(history: &History, kind: &str, faults: &[&Fault]) -> Row {
+    let is_during = |fault: &Fault, request: &Request| {
+        overlaps_fault(fault, request.due_ms, request.due_ms, RECOVERY_MS)
+    };
+    let during = |request: &&Request| faults.iter().any(|fault| is_during(fault, request));
+    let requests: Vec<&Request> = history.requests.iter().filter(during).collect();
+    let failed: Vec<&Request> = requests
+        .iter()
+        .copied()
+        .filter(|request| !is_good(&request.answer))
+        .collect();
+    let felt = |fault: &&Fault| {
+        let last = failed
+            .iter()
+            .filter(|request| is_during(fault, request))
+            .map(|request| request.due_ms)
+            .max();
+        last.map_or(0, |last| last - fault.from_ms)
+    };
+    let mut felt: Vec<u64> = faults.iter().map(felt).collect();
+    Row {
+        kind: kind.to_owned(),
+        times: faults.len(),
+        requests: requests.len(),
+        failed: failed.len(),
+        took: Quantiles::of(
+            requests
+                .into_iter()
+                .filter(|request| is_good(&request.answer)),
+        ),
+        felt: duration_or_dash(quantile(&mut felt, 50)),
+        felt_most: duration_or_dash(quantile(&mut felt, 100)),
+    }
+}
+
+/// Formats a duration in a fitting unit.
+pub fn duration(ms: u64) -> String {
+    match ms {
+        0..1_000 => format!("{ms} ms"),
+        1_000..60_000 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
+        _ => format!("{} min {} s", ms / 60_000, ms / 1000 % 60),
+    }
+}
+
+fn duration_or_dash(ms: Option<u64>) -> String {
+    ms.map_or_else(
+        || "-".to_owned(),
+        |ms| {
+            if ms == 0 {
+                "0".to_owned()
+            } else {
+                duration(ms)
+            }
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::fixtures::{fault, quiet, request};
+    use super::super::super::history::ClientOutcome;
+    use super::*;
+
+    #[test]
+    fn fault_impact_lasts_until_last_failed_request() {
+        let answered = |due_ms, status| {
+            request(
+                "GET",
+                due_ms,
+                ClientOutcome::Status(status, String::new()),
+                1,
+            )
+        };
+        let history = History {
+            faults: vec![
+                fault("kill -9", &[0], 1_000, 6_000),
+                fault("kill -9", &[0], 20_000, 25_000),
+            ],
+            requests: vec![
+                answered(500, 502),
+                answered(1_200, 502),
+                answered(2_500, 502),
+                answered(3_000, 200),
+            ],
+            ..quiet()
+        };
+        let rows = rows(&history);
+        assert_eq!((rows[0].times, rows[0].requests, rows[0].failed), (2, 3, 2));
+        assert_eq!(
+            (rows[0].felt_most.as_str(), rows[0].took.p99.as_str()),
+            ("1.5 s", "10 ms")
+        );
+    }
+
+    #[test]
+    fn durations_are_shown_in_a_fitting_unit() {
+        assert_eq!(
+            [999, 1_250, 61_000].map(duration),
+            ["999 ms", "1.2 s", "1 min 1 s"]
+        );
+    }
+}

@@ -1,0 +1,107 @@
+//! Named coverage counters. A run proves nothing about situations it never reached.
+
+use std::collections::BTreeMap;
+
+/// Coverage points that a long seed search must hit at least once.
+pub const COVERAGE_POINTS: &[&str] = &[
+    "answered",
+    "a request failed",
+    "hop",
+    "sent elsewhere",
+    "retried elsewhere",
+    "broken on its way",
+    "no room",
+    "evicted for its memory",
+    "suspected",
+    "a suspicion was taken back",
+    "came back from the dead",
+    "frozen after a mass loss",
+    "connection timed out",
+    "datagram too long for the way",
+    "sent through a third host",
+    "the disk was full",
+    "several edits were undone",
+    "the disk hung",
+    "fired although no disk had room",
+    "memory lost",
+    "power failed during a write",
+    "power failed after a write",
+    "disk replaced",
+    "disk set back",
+    "instances adopted",
+    "instance crashed",
+    "job ended",
+    "function answered",
+    "stopped in peace",
+    "conflict",
+    "conflict settled",
+    "fetch finished",
+    "delete forgotten",
+    "row of the next release passed",
+    "component replaced",
+    "component removed",
+    "component stopped",
+    "renamed",
+    "volume moved",
+    "move of a volume failed",
+    "copy refused",
+    "drained",
+    "partition handed over",
+    "partition held twice for a moment",
+    "planned time fired",
+    "planned time fired again",
+    "run of a job taken over",
+    "skipped for votes",
+    "message deleted",
+    "message handled again",
+    "lease lost",
+    "answer of the queue lost",
+    "a consent ran out",
+    "stood still",
+    "client returned to its instance",
+    "client returned through another node",
+    "client got another instance",
+    "WebSocket kept an instance awake",
+    "WebSocket closed because its instance left",
+    "retiring instance took its client",
+    "new client passed a retiring instance",
+    "call woke its callee",
+    "call waited for its callee to come back",
+    "revision found healthy",
+    "rolled back",
+    "rolled back at the deadline",
+    "rolled back for its answers",
+    "the standby answered",
+    "no revision to go back to",
+];
+
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct Coverage(pub BTreeMap<&'static str, u64>);
+
+impl Coverage {
+    pub fn note(&mut self, what: &'static str) {
+        self.count(what, 1);
+    }
+
+    pub fn count(&mut self, what: &'static str, times: u64) {
+        if times > 0 {
+            *self.0.entry(what).or_default() += times;
+        }
+    }
+
+    pub fn add(&mut self, other: &Self) {
+        other
+            .0
+            .iter()
+            .for_each(|(what, times)| self.count(what, *times));
+    }
+
+    /// The entries of [`COVERAGE_POINTS`] that never happened.
+    pub fn uncovered(&self) -> Vec<&'static str> {
+        COVERAGE_POINTS
+            .iter()
+            .copied()
+            .filter(|what| !self.0.contains_key(what))
+            .collect()
+    }
+}

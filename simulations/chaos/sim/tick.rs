@@ -1,0 +1,347 @@
+//! One node tick: executes the outputs of the node and the registry writer until both are
+//! quiescent.
+
+use std::time::Duration;
+
+use maelstrom::activation::{ActivationInput, Effect};
+use maelstrom::base::id::ComponentName;
+use maelstrom::base::time::{Mono, Now};
+use maelstrom::gossip::Event;
+use maelstrom::model::component::Kind as ComponentKind;
+use maelstrom::model::failure::Phase;
+use maelstrom::node::Output;
+use maelstrom::placement::assignments::Output as Assignment;
+use maelstrom::placement::lease::{HOLD, TERM};
+use maelstrom::source::cron::worker;
+
+use super::machine::Instance;
+use super::process::Process;
+use super::script::Defect;
+use super::simulation::{SimTask, Simulation};
+use super::wire::{Message, PendingCall, RpcRequest};
+use crate::net::Host;
+
+const MS: Duration = Duration::from_millis(1);
+
+impl Process {
+    /// Earliest timeout of the node and the registry writer.
+    fn due(&self) -> Option<Mono> {
+        let writer = self.writer.poll_timeout();
+        writer.into_iter().chain(self.node.poll_timeout()).min()
+    }
+}
+
+impl Simulation {
+    /// Runs one tick on a host. Re-entrant calls are deferred until it completes.
+    pub fn tick(&mut self, host: Host) {
+        if let Some(deferred) = &mut self.deferred_turns {
+            deferred.insert(host);
+            return;
+        }
+        if self.machines[host].turning.0 {
+            self.machines[host].turning.1 = true;
+            return;
+        }
+        self.machines[host].turning = (true, true);
+        while std::mem::take(&mut self.machines[host].turning.1) {
+            self.settle(host);
+        }
+        self.machines[host].turning = (false, false);
+    }
+
+    fn settle(&mut self, host: Host) {
+        for _ in 0..1_000 {
+            if self.failure.is_some() || self.machines[host].process.is_none() {
+                return;
+            }
+            let mut is_quiet = !self.run_writer(host);
+            let now = self.now(host);
+            let Some(process) = self.process(host) else {
+                return;
+            };
+            process.node.settle(now);
+            let start = process.start;
+            // Power may have failed since the previous output.
+            while let Some(process) = self.process(host).filter(|one| one.start == start)
+                && let Some(output) = process.node.poll_output()
+            {
+                is_quiet = false;
+                self.apply_output(host, output, now);
+            }
+            if is_quiet {
+                return self.rest(host, now);
+            }
+        }
+        self.fail(
+            "every turn comes to an end",
+            format!("host {host} never comes to rest"),
+        );
+    }
+
+    /// Schedules the next wake-up.
+    fn rest(&mut self, host: Host, now: Now) {
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        if std::mem::take(&mut process.shortfall) > 0 && !process.node.membership().is_frozen() {
+            let text = format!("host {host} lost {} within seconds", process.losses.len());
+            return self.fail("after a mass loss nothing is moved", text);
+        }
+        if let Some(due) = process.due().map(|due| due.max(Mono(now.mono.0 + 1_000)))
+            && process.wakes_at.is_none_or(|at| due < at)
+        {
+            process.wakes_at = Some(due);
+            self.net.wake(host, due);
+        }
+    }
+
+    fn apply_output(&mut self, host: Host, output: Output, now: Now) {
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        match output {
+            Output::Packet { to, bytes } => self.send_datagram(host, to, bytes),
+            Output::Call {
+                to,
+                number,
+                request,
+                timeout,
+            } => {
+                let ask = RpcRequest::Node(request);
+                self.call_with_timeout(host, to.node, ask, PendingCall::Node(number), timeout);
+            }
+            Output::Member(event) => self.member_event(host, event, now),
+            Output::Registry(change) => process.writer.handle_peer(change),
+            Output::SaveKnown(known) => {
+                process.node.handle_known_saved(known.clone());
+                self.machines[host].disk.known = known;
+            }
+            Output::Component(name, effect) => self.component_effect(host, &name, effect),
+            Output::LeaseExtended(name, until) => {
+                let guarded = until.after(TERM - HOLD);
+                self.machines[host].permits.insert(name.clone(), guarded);
+                let todo = Message::SimTask(None, SimTask::Fence(name).into());
+                self.net.later(host, guarded, todo);
+            }
+            Output::Source(assignment) => self.assigned(host, assignment, now),
+            Output::Planned => process.is_serving = true,
+            Output::Stalled(_) => self.seen.note("stood still"),
+            Output::Livelock => self.fail(
+                "every turn comes to an end",
+                format!("the cores of host {host} answer each other without end"),
+            ),
+            // The event log is not simulated.
+            Output::EventRows(..) | Output::Gone { .. } => {}
+        }
+    }
+
+    fn member_event(&mut self, host: Host, event: Event, now: Now) {
+        self.note(host, || format!("{event:?}"));
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        match event {
+            Event::Up(_) => {}
+            Event::Down(peer) | Event::Left(peer) => {
+                let is_down = matches!(event, Event::Down(_));
+                if is_down {
+                    process.lose(now.mono);
+                } else {
+                    // This peer left after the losses, so it belongs to the members that `lose` had to count.
+                    process.shortfall = process.shortfall.saturating_sub(1);
+                }
+                process.met.remove(&peer.node);
+                process.epochs.remove(&peer.node);
+                self.lost(host, peer.node);
+                if is_down {
+                    self.check_down_event(host, peer);
+                }
+            }
+            Event::Renewed(_) => self.seen.note("came back from the dead"),
+            Event::Frozen(true) => {
+                process.shortfall = 0;
+                self.seen.note("frozen after a mass loss");
+            }
+            Event::Suspect(_) => self.seen.note("suspected"),
+            Event::Trusted(_) => self.seen.note("a suspicion was taken back"),
+            Event::DuplicateNodeId { by } => self.fail(
+                "an id is that of one node",
+                format!("host {host} was usurped by {by}"),
+            ),
+            Event::Frozen(false) => process.losses.clear(),
+        }
+    }
+
+    fn assigned(&mut self, host: Host, assignment: Assignment, now: Now) {
+        match assignment {
+            Assignment::Start(name, partition) => {
+                self.note(host, || format!("works partition {partition} of {name}"));
+                self.check_takeover(host, &name);
+                self.book.partition(host, &name, true, now.mono);
+                self.start_schedule_worker(host, &name);
+                self.start_poller(host, &name);
+            }
+            Assignment::Stop(name, partition) => {
+                self.note(host, || format!("leaves partition {partition} of {name}"));
+                self.seen.note("partition handed over");
+                self.book.partition(host, &name, false, now.mono);
+                self.work_schedule(host, &name, worker::Input::Stop);
+                if let Some(poller) = self
+                    .process(host)
+                    .and_then(|process| process.pollers.get_mut(&name))
+                {
+                    poller.quits = true;
+                    poller.core.handle_stop(now.mono);
+                    self.run_poller(host, &name);
+                }
+            }
+            Assignment::Ready | Assignment::Announce(..) | Assignment::PartitionCount(..) => {}
+        }
+    }
+
+    // ---- instances ----
+
+    /// Executes a component effect in the simulated runtime or proxy.
+    fn component_effect(&mut self, host: Host, name: &ComponentName, effect: Effect) {
+        let now = self.net.now();
+        let ms = |world: &mut Self, least: u64, most: u64| {
+            now.after(MS * (least + world.chance.below(most - least + 1)) as u32)
+        };
+        let runtime =
+            |name: &ComponentName, fact: ActivationInput| SimTask::Runtime(name.clone(), fact);
+        match effect {
+            Effect::Start(id, component, version) => {
+                self.note(host, || format!("starts {id} ({version})"));
+                if component.overrides.is_stopped {
+                    self.fail(
+                        "nothing starts what was stopped",
+                        format!("{id} on host {host}"),
+                    );
+                }
+                let defect = self.defects.get(&version).copied();
+                let instance = Instance {
+                    id: id.clone(),
+                    component: name.clone(),
+                    kind: component.kind,
+                    version,
+                    memory: component.memory_reserve,
+                    strict: component.singleton == maelstrom::model::component::Singleton::Strict,
+                    is_frozen: false,
+                    woken: 0,
+                    handled: 0,
+                    busy_until: now,
+                };
+                self.started(host, instance);
+                let (started, ready) = (ms(self, 1, 50), ms(self, 50, 900));
+                let bad = self.shape(name).map_or(0, |shape| shape.bad_starts);
+                if defect == Some(Defect::Hangs) {
+                    self.hangs_at_start(host, id);
+                } else if defect.is_some() || (!self.is_calm && self.chance.below(100) < bad) {
+                    let (phase, reason) = (Phase::Start, "it does not start".to_owned());
+                    // The exit is also visible to a restarted daemon.
+                    let exits = SimTask::InstanceExit(id.clone(), false);
+                    self.net
+                        .later(host, ready, Message::SimTask(None, exits.into()));
+                    self.later(
+                        host,
+                        ready,
+                        runtime(
+                            name,
+                            ActivationInput::StartFailed {
+                                id,
+                                phase,
+                                reason,
+                                log: Vec::new(),
+                            },
+                        ),
+                    );
+                } else {
+                    let address = ([127, 0, 0, 1], 1).into();
+                    self.later(
+                        host,
+                        started,
+                        runtime(
+                            name,
+                            ActivationInput::Started(id.clone(), address, "1".into()),
+                        ),
+                    );
+                    self.later(host, ready, runtime(name, ActivationInput::Ready(id)));
+                }
+            }
+            Effect::Watch(id, ..) => {
+                let ready = ms(self, 1, 50);
+                let instance = self.machines[host].instances.get(&id);
+                // A job reports ready only while still waiting for its event.
+                let has_event = |one: &Instance| one.kind == ComponentKind::Job && one.handled > 0;
+                if instance.is_some_and(|one| self.defects.contains_key(&one.version)) {
+                    self.hangs_at_start(host, id);
+                } else if !instance.is_some_and(has_event) {
+                    self.later(host, ready, runtime(name, ActivationInput::Ready(id)));
+                }
+            }
+            Effect::Stop(id, _) => {
+                self.stops(host, name, &id);
+                // Some instances use the full grace period.
+                let slowest = [300, 300, 300, 2_000][self.chance.below(4) as usize];
+                let gone = ms(self, 1, slowest);
+                self.ends_at(host, gone, &id);
+                self.later(
+                    host,
+                    gone,
+                    runtime(name, ActivationInput::Stopped(id, Ok(()))),
+                );
+            }
+            Effect::Discard(id) => {
+                // The component is deleted, so the instance's memory reservation is no longer
+                // tracked.
+                self.forget_memory(host, &id);
+                let gone = ms(self, 1, 300);
+                self.ends_at(host, gone, &id);
+            }
+            Effect::Freeze(id) => {
+                self.set_frozen(host, &id, true);
+                self.later(
+                    host,
+                    now.after(MS),
+                    runtime(name, ActivationInput::Frozen(id, Ok(()))),
+                );
+            }
+            Effect::Thaw(id) => {
+                self.set_frozen(host, &id, false);
+                self.later(
+                    host,
+                    now.after(MS),
+                    runtime(name, ActivationInput::Thawed(id, Ok(()))),
+                );
+            }
+            Effect::Check(id, ..) => {
+                let is_there = self.machines[host].instances.contains_key(&id);
+                let answer = if is_there {
+                    Ok(())
+                } else {
+                    Err("it answers nobody".to_owned())
+                };
+                self.later(
+                    host,
+                    now.after(MS),
+                    runtime(name, ActivationInput::Checked(id, answer)),
+                );
+            }
+            Effect::Grant(ticket, slots) => self.grant(host, ticket, slots),
+            Effect::Reject(ticket, failure) => self.reject(host, ticket, failure),
+            Effect::Forward(ticket) => self.redirect(host, ticket),
+            Effect::Log(id, _, text) => {
+                if text.contains("needs its memory") {
+                    self.seen.note("evicted for its memory");
+                    // Memory is scarce after all: jobs take an instance for each probe.
+                    self.cold.clear();
+                }
+                if text.contains("needs the votes") {
+                    self.seen.note("a consent ran out");
+                }
+                self.note(host, || format!("{name} {id:?}: {text}"));
+            }
+            Effect::RequestLease(_) | Effect::Abandon(_) | Effect::Forget(_) => {}
+        }
+    }
+}

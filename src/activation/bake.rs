@@ -1,0 +1,227 @@
+//! Bake time of the current revision on this node: its stage and the standby.
+//!
+//! The standby is one old instance whose stop is deferred. It gets no regular traffic, but the
+//! proxy retries on it the GET requests that the new revision fails. The client still gets a
+//! response, and the outcome shows whether a rollback would help.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::instance::{Instance, State};
+use super::stop_reason::StopReason;
+use super::{Activation, Effect};
+use crate::activation::endpoints::Endpoint;
+use crate::base::id::InstanceId;
+use crate::base::time::Mono;
+use crate::model::bake::{
+    BAKE_RESPONSES, BAKE_TIME_MAX, BakeReport, BakeStage, ErrorBaseline, is_error_rate_elevated,
+    is_error_rate_significant,
+};
+use crate::model::component::{Kind, Singleton};
+use crate::model::event_kind::EventKind;
+use crate::model::units::format_duration;
+use crate::model::volume_move::VolumeAccess;
+use crate::observe::metrics::Meter;
+
+/// Time from the first response until [`BakeStage::Counting`]. `LONG` is the equivalent for
+/// [`BakeStage::Long`].
+const WARM_UP: Duration = Duration::from_secs(20);
+const LONG: Duration = Duration::from_secs(300);
+
+/// Successful responses required to pass the bake when the error rate is normal.
+const MIN_SUCCESSES: u64 = 5;
+
+/// Maximum standby lifetime, as a multiple of `rollout.trial`, while it serves requests that the
+/// new revision fails.
+const STANDBY_FACTOR: u32 = 5;
+
+#[derive(Debug)]
+pub(super) struct BakeState {
+    /// The meter of the current revision.
+    meter: Arc<Meter>,
+    /// Fingerprint and error rate of the baseline revision.
+    before: (String, ErrorBaseline),
+    first_answer: Option<Mono>,
+    stage: BakeStage,
+    /// The standby instance and the time it was chosen.
+    standby: Option<(InstanceId, Mono)>,
+    /// Whether a standby may still be chosen. Each bake has at most one.
+    may_keep: bool,
+}
+
+impl BakeState {
+    pub(super) fn new(meter: Arc<Meter>) -> Self {
+        meter.reset_tally();
+        Self {
+            meter,
+            before: Default::default(),
+            first_answer: None,
+            stage: BakeStage::WarmUp,
+            standby: None,
+            may_keep: true,
+        }
+    }
+
+    pub(super) fn is_standby(&self, id: &InstanceId) -> bool {
+        self.standby
+            .as_ref()
+            .is_some_and(|(standby, _)| standby == id)
+    }
+
+    /// Releases the standby so that it can be stopped.
+    pub(super) fn release(&mut self) {
+        self.standby = None;
+    }
+}
+
+impl Activation {
+    /// The bake report for the component's owner node. `None` before the first response.
+    pub fn bake_report(&self) -> Option<BakeReport> {
+        let BakeState { meter, stage, .. } = &self.trial;
+        let tally = meter.tally();
+        let is_on = !self.component.rollout.trial.is_zero() && !self.removed;
+        (is_on && tally.responses() > 0).then(|| BakeReport {
+            version: self.fingerprint.clone(),
+            stage: *stage,
+            tally,
+            before: self.trial.before.0.clone(),
+            usual: self.trial.before.1,
+        })
+    }
+
+    /// The time since the current revision's first response. `None` without a ready instance, because no
+    /// timer would then refresh what the caller derives from it.
+    pub fn bake_age(&self, now: Mono) -> Option<Duration> {
+        let first = self
+            .trial
+            .first_answer
+            .filter(|_| self.trial.stage != BakeStage::Over)?;
+        (self.count(|one| one.state == State::Ready) > 0).then(|| now.since(first))
+    }
+
+    /// Starts the bake time of another revision. On a rollback to the standby's revision, the
+    /// standby returns to service.
+    pub(super) fn begin_bake(&mut self, fingerprint: &str, out: &mut Vec<Effect>) {
+        let next = BakeState::new(self.endpoints.meter(fingerprint));
+        let last = std::mem::replace(&mut self.trial, next);
+        let (tally, (before, usual)) = (last.meter.tally(), last.before);
+        let is_in_doubt = last.stage != BakeStage::Over
+            && is_error_rate_elevated(tally.failed, tally.responses(), usual.share());
+        if is_in_doubt && !before.is_empty() {
+            // A failing revision is unfit as baseline or standby, so inherit the ones it had.
+            (self.trial.before, self.trial.may_keep) = ((before, usual), false);
+            self.trial.standby.clone_from(&last.standby);
+        } else {
+            self.trial.before = (last.meter.fingerprint.clone(), last.meter.baseline());
+        }
+        let standby = last.standby.and_then(|(id, _)| self.instances.get_mut(&id));
+        if let Some(standby) =
+            standby.filter(|one| one.fingerprint == fingerprint && is_replaced(one))
+            && let Some(endpoint) = &standby.endpoint
+        {
+            endpoint.open();
+            (standby.state, standby.stop_reason) = (State::Ready, None);
+            let text = "serves again: its revision is back".to_owned();
+            out.push(Effect::Log(
+                Some(standby.id.clone()),
+                Some(EventKind::Ready),
+                text,
+            ));
+        }
+    }
+
+    /// Advances the bake stage and keeps or releases the standby.
+    pub(super) fn advance_bake(&mut self, now: Mono, out: &mut Vec<Effect>) {
+        let (length, usual) = (self.component.rollout.trial, self.trial.before.1);
+        let BakeState {
+            meter,
+            stage,
+            first_answer,
+            standby,
+            ..
+        } = &mut self.trial;
+        let tally = meter.tally();
+        if *stage != BakeStage::Over && tally.responses() > 0 {
+            let age = now.since(*first_answer.get_or_insert(now));
+            let (failed, all, share) = (tally.failed, tally.responses(), usual.share());
+            // The longer the bake, the more likely an unrelated outage is mistaken for a bad
+            // release.
+            let has_passed = (tally.good >= MIN_SUCCESSES
+                && !is_error_rate_elevated(failed, all, share))
+                || (all >= BAKE_RESPONSES && !is_error_rate_significant(failed, all, share));
+            if *stage == BakeStage::WarmUp && age >= WARM_UP.min(length / 2) {
+                *stage = BakeStage::Counting;
+                if tally.good > 0 {
+                    meter.forget_failures();
+                }
+            } else if age >= BAKE_TIME_MAX || (age >= length && standby.is_none() && has_passed) {
+                *stage = BakeStage::Over;
+            } else if age >= LONG {
+                *stage = BakeStage::Long;
+            }
+        }
+        let is_of_use = tally.asked > tally.failed_too;
+        let stays = length.saturating_mul(if is_of_use { STANDBY_FACTOR } else { 1 });
+        let may_keep = self.may_have_standby();
+        self.trial.standby.take_if(|(id, since)| {
+            let is_over = now.since(*since) >= stays;
+            !may_keep || is_over || !self.instances.get(id).is_some_and(is_replaced)
+        });
+        if may_keep && self.trial.may_keep {
+            self.choose_standby(now, out);
+        }
+        let standby = self
+            .trial
+            .standby
+            .as_ref()
+            .and_then(|(id, _)| self.instances.get(id));
+        self.endpoints
+            .set_standby(standby.and_then(|one| one.endpoint.as_ref()));
+    }
+
+    /// Whether an old instance may run beside the new ones, and one of those could fail a request.
+    fn may_have_standby(&self) -> bool {
+        let component = &self.component;
+        let is_alone = component.max_instances.min(component.max_per_node).get() == 1
+            || component.is_global
+            || component.singleton != Singleton::No;
+        let is_ending = self.removed || self.draining || self.target.draining;
+        let is_open =
+            !component.overrides.is_stopped && component.overrides.access == VolumeAccess::Open;
+        component.kind == Kind::Service
+            && !component.rollout.trial.is_zero()
+            && is_open
+            && !(is_alone || is_ending || self.is_exclusive() || self.memory.is_short())
+            && self.instances.values().any(|one| one.state == State::Ready)
+    }
+
+    /// Picks as standby an instance that was just replaced and whose revision served successfully.
+    fn choose_standby(&mut self, now: Mono, out: &mut Vec<Effect>) {
+        let is_good = |endpoint: &Arc<Endpoint>| {
+            let tally = endpoint.meter.tally();
+            endpoint.meter.has_client_traffic() && tally.good >= tally.failed
+        };
+        let is_fit = |one: &&Instance| {
+            matches!(one.state, State::Draining { since, may_be_frozen: false, .. } if since == now)
+                && is_replaced(one)
+                && !(self.is_current(one) || one.is_unhealthy() || one.connections() > 0)
+                && one.endpoint.as_ref().is_some_and(is_good)
+        };
+        if let Some(standby) = self.instances.values().find(is_fit) {
+            let (id, length) = (
+                standby.id.clone(),
+                format_duration(self.component.rollout.trial),
+            );
+            let text = format!(
+                "stays for {length} as a standby, for GET requests that the new revision fails"
+            );
+            out.push(Effect::Log(Some(id.clone()), Some(EventKind::Kept), text));
+            (self.trial.standby, self.trial.may_keep) = (Some((id, now)), false);
+        }
+    }
+}
+
+fn is_replaced(instance: &Instance) -> bool {
+    matches!(instance.state, State::Draining { .. })
+        && instance.stop_reason == Some(StopReason::Replaced)
+}

@@ -1,0 +1,281 @@
+//! Reconciliation. Runs after each input, drives the instances toward the state required by demand,
+//! definition, health and idle timeouts, and schedules the next tick.
+//!
+//! The order of the steps matters: expire, grant permits, thaw, start, replace, scale down, freeze
+//! or stop idle instances, publish.
+
+use std::sync::Arc;
+
+use super::instance::{Instance, State};
+use super::stop_reason::StopReason;
+use super::{Activation, Effect, Headroom, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMORY_WAIT};
+use crate::base::hash::Hash64;
+use crate::base::rng::Rng;
+use crate::base::time::{Mono, Now};
+use crate::model::component::Kind;
+use crate::model::failure::{Failure, Phase};
+use crate::model::volume_move::VolumeAccess;
+
+impl Activation {
+    pub(super) fn reconcile(
+        &mut self,
+        now: Now,
+        room: Headroom,
+        rng: &mut Rng,
+        out: &mut Vec<Effect>,
+    ) {
+        self.expire(now.mono, out);
+        self.memory.forget_missing();
+        self.next_start = None;
+        self.stop_without_lease(now.mono, out);
+        self.set_limits(now.mono);
+        self.publish();
+        self.grant_bound(now.mono, out);
+        self.grant_permits(now.mono, rng, out);
+        self.forward_waiting(out);
+        if self.removed {
+            self.drain_where(now.mono, &StopReason::Removed, out, |_| true);
+        } else if self.component.overrides.is_stopped {
+            self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
+        } else if self.component.overrides.access != VolumeAccess::Open {
+            self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
+        } else if !self.draining {
+            self.scale_up(now, room, rng, out);
+            self.replace(now.mono, out);
+            let in_use = self.scale_down(now.mono, out);
+            self.retire(in_use);
+            self.reap_idle(now.mono, out);
+            self.check(now.mono, out);
+        }
+        self.advance_bake(now.mono, out);
+        self.finish_drains(now.mono, out);
+        self.update_lease_request(out);
+        self.publish();
+        self.schedule_load_check(now.mono);
+    }
+
+    /// The deadline for the next call to `handle` with [`super::ActivationInput::Tick`].
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        let component = &self.component;
+        let mut next = self.queue.next_deadline();
+        let mut at =
+            |moment: Mono| next = Some(next.map_or(moment, |earliest| earliest.min(moment)));
+        self.queue.next_unbound().into_iter().for_each(&mut at);
+        // Skip deadlines that were due at the last tick but not actionable (instance in use or part
+        // of the minimum, or maximum reached), or the caller would busy-loop. They are retried at
+        // the next load check or input.
+        let settled = self.settled;
+        self.lease_ends()
+            .filter(|due| *due > settled)
+            .into_iter()
+            .for_each(&mut at);
+        if self.memory.is_short() {
+            at(settled.after(MEMORY_WAIT));
+        }
+        self.next_start.into_iter().for_each(&mut at);
+        if self.start_cooldown_until > settled && self.is_below_target() {
+            at(self.start_cooldown_until);
+        }
+        if self.starts.next_try() > settled
+            && (!self.queue.is_empty()
+                || self.is_below_target()
+                || self.instances.values().any(|i| self.needs_replacement(i)))
+        {
+            at(self.starts.next_try());
+        }
+        for instance in self.instances.values() {
+            let frozen_at = component
+                .freezes_after()
+                .map(|after| instance.awake_since().after(after));
+            let stopped_at = instance.last_used().after(component.idle_timeout);
+            match instance.state {
+                State::Ready => {
+                    at(self.next_load_check);
+                    if !instance.checking {
+                        at(instance.next_check);
+                    }
+                    if !instance.is_in_use() {
+                        frozen_at
+                            .into_iter()
+                            .chain([stopped_at])
+                            .filter(|&due| due > settled)
+                            .for_each(&mut at);
+                    }
+                }
+                State::Frozen if stopped_at > settled => at(stopped_at),
+                State::Draining { until, .. } if instance.drain_end(until) > settled => {
+                    at(instance.drain_end(until))
+                }
+                State::Starting(_)
+                | State::Freezing { .. }
+                | State::Frozen
+                | State::Thawing
+                | State::Draining { .. }
+                | State::Stopping => {}
+            }
+        }
+        next
+    }
+
+    fn expire(&mut self, now: Mono, out: &mut Vec<Effect>) {
+        let phase = self.waiting_phase();
+        while let Some(waiter) = self.queue.pop_expired(now) {
+            let late = || Failure::Deadline {
+                component: self.component.name.clone(),
+                phase,
+                limit: waiter.deadline.since(waiter.since),
+            };
+            let no_room = self
+                .memory
+                .insufficient_memory()
+                .filter(|_| waiter.waits_for_memory);
+            let failure = no_room.cloned().unwrap_or_else(late);
+            out.push(Effect::Reject(waiter.ticket, failure));
+        }
+    }
+
+    /// The phase blocking queued events: that of the instance closest to ready, or `Queue` if they
+    /// wait for a permit.
+    fn waiting_phase(&self) -> Phase {
+        if self
+            .instances
+            .values()
+            .any(|instance| instance.state == State::Ready)
+        {
+            return Phase::Queue;
+        }
+        let phases = self
+            .instances
+            .values()
+            .filter_map(|instance| match instance.state {
+                State::Starting(phase) => Some(phase),
+                State::Ready
+                | State::Freezing { .. }
+                | State::Frozen
+                | State::Thawing
+                | State::Draining { .. }
+                | State::Stopping => None,
+            });
+        phases.max().unwrap_or(Phase::Queue)
+    }
+
+    fn grant_permits(&mut self, now: Mono, rng: &mut Rng, out: &mut Vec<Effect>) {
+        while self.queue.has_unbound() {
+            let Some(endpoint) = self.endpoints.acquire_waiting(rng.next_u64()) else {
+                break;
+            };
+            match self.queue.pop_unbound(now) {
+                Some(waiter) => out.push(Effect::Grant(waiter.ticket, endpoint)),
+                None => break,
+            }
+        }
+    }
+
+    /// Forwards waiting events for which another node has a free permit.
+    fn forward_waiting(&mut self, out: &mut Vec<Effect>) {
+        let kept = self.awaited_jobs();
+        while self.forwarded < self.target.permits_elsewhere && self.queue.len() > kept {
+            let Some(waiter) = self.queue.pop_forwardable() else {
+                return;
+            };
+            self.forwarded += 1;
+            out.push(Effect::Forward(waiter.ticket));
+        }
+    }
+
+    /// Adjusts concurrency limits. At the maximum instance count, each load check with a backlog
+    /// raises the limit by its default value. Otherwise long-polling requests could hold every
+    /// permit and block the requests that would complete them.
+    fn set_limits(&mut self, now: Mono) {
+        if self.component.kind == Kind::Job {
+            return;
+        }
+        let max = self.component.max_instances.get();
+        let ready = self.count(|instance| instance.state == State::Ready);
+        let is_most = ready > 0 && ready + self.target.serving_elsewhere >= max;
+        let usual = self.component.concurrency.get();
+        if !is_most || !self.component.may_exceed_concurrency() {
+            self.extra_requests = 0;
+        } else if now >= self.next_load_check {
+            if self.queue.has_unbound() {
+                self.extra_requests = self.extra_requests.saturating_add(usual);
+            } else if self.instances.values().all(|one| one.in_flight() <= usual) {
+                self.extra_requests = 0;
+            }
+        }
+        let limit = usual.saturating_add(self.extra_requests);
+        let current = self.instances.values().filter(|one| self.is_current(one));
+        for endpoint in current.filter_map(|one| one.endpoint.as_ref()) {
+            endpoint.set_limit(limit);
+        }
+    }
+
+    fn check(&mut self, now: Mono, out: &mut Vec<Effect>) {
+        for instance in self.instances.values_mut() {
+            let Some(address) = instance.address else {
+                continue;
+            };
+            if instance.state == State::Ready && !instance.checking && now >= instance.next_check {
+                instance.checking = true;
+                out.push(Effect::Check(
+                    instance.id.clone(),
+                    Arc::clone(&instance.component),
+                    address,
+                ));
+            }
+        }
+    }
+
+    /// Publishes the live instances and the queue length to the data plane.
+    fn publish(&mut self) {
+        // A running job stays visible until it exits, so its result can be queried.
+        let is_shown = |one: &&Instance| {
+            one.state == State::Ready
+                || one.is_terminating() && (one.accepts_sticky_sessions() || one.is_running_job())
+        };
+        let live: Vec<_> = self
+            .instances
+            .values()
+            .filter(is_shown)
+            .filter_map(|instance| instance.endpoint.clone())
+            .collect();
+        let shown = self.endpoints.live();
+        if shown.len() != live.len()
+            || !shown
+                .iter()
+                .zip(&live)
+                .all(|(one, other)| Arc::ptr_eq(one, other))
+        {
+            self.endpoints.set_live(live);
+        }
+        self.endpoints.set_waiting(self.queue.len());
+        let mut sum = Hash64::default();
+        for instance in self.instances.values() {
+            sum.bytes(instance.id.as_str().as_bytes());
+            sum.word(instance.shown() as u64);
+        }
+        self.state_hash.0 = sum.finish();
+    }
+
+    /// Schedules the next load check: sooner while there is traffic.
+    fn schedule_load_check(&mut self, now: Mono) {
+        self.settled = now;
+        if now < self.next_load_check {
+            return;
+        }
+        let endpoints = || {
+            self.instances
+                .values()
+                .filter_map(|instance| instance.endpoint.as_ref())
+        };
+        let served: u64 = endpoints().map(|endpoint| endpoint.served()).sum();
+        let busy =
+            served != self.last_served || endpoints().any(|endpoint| endpoint.in_flight() > 0);
+        self.last_served = served;
+        self.next_load_check = now.after(if busy {
+            LOAD_CHECK_BUSY
+        } else {
+            LOAD_CHECK_IDLE
+        });
+    }
+}

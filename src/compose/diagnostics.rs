@@ -1,0 +1,112 @@
+//! Diagnostics for compose files, with source locations.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::rc::Rc;
+
+use super::yaml::Node;
+
+/// A file name and line number.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SourceLocation {
+    pub(super) file: Rc<str>,
+    /// 1-based line number.
+    pub(super) line: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Severity {
+    /// Reports an inferred choice.
+    Note,
+    /// Behavior differs from Docker Compose.
+    Warning,
+    /// Prevents the project from being applied.
+    Error,
+}
+
+/// A user-facing diagnostic message.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Diagnostic {
+    pub level: Severity,
+    place: Option<SourceLocation>,
+    text: String,
+}
+
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: ", self.level)?;
+        if let Some(SourceLocation { file, line }) = &self.place {
+            write!(f, "{file}:{line}: ")?;
+        }
+        f.write_str(&self.text)
+    }
+}
+
+/// Collects diagnostics, deduplicating those repeated through YAML anchors.
+#[derive(Debug, Default)]
+pub struct Diagnostics {
+    all: RefCell<BTreeSet<Diagnostic>>,
+    harmless: RefCell<BTreeSet<String>>,
+}
+
+impl Diagnostics {
+    pub(super) fn add(
+        &self,
+        level: Severity,
+        place: Option<&SourceLocation>,
+        text: impl Into<String>,
+    ) {
+        let (place, text) = (place.cloned(), text.into());
+        self.all
+            .borrow_mut()
+            .insert(Diagnostic { level, place, text });
+    }
+
+    pub(super) fn error(&self, at: &Node, text: impl Into<String>) {
+        self.add(Severity::Error, Some(&at.place), text);
+    }
+
+    pub(super) fn warn(&self, at: &Node, text: impl Into<String>) {
+        self.add(Severity::Warning, Some(&at.place), text);
+    }
+
+    pub(super) fn note(&self, at: &Node, text: impl Into<String>) {
+        self.add(Severity::Note, Some(&at.place), text);
+    }
+
+    /// Records an error without a location.
+    pub(super) fn fail(&self, text: impl Into<String>) {
+        self.add(Severity::Error, None, text);
+    }
+
+    /// Records a note without a location.
+    pub(super) fn note_global(&self, text: impl Into<String>) {
+        self.add(Severity::Note, None, text);
+    }
+
+    /// Records a key that is safe to ignore.
+    pub(super) fn harmless(&self, key: &str) {
+        self.harmless.borrow_mut().insert(key.to_owned());
+    }
+
+    pub fn has_errors(&self) -> bool {
+        self.all
+            .borrow()
+            .iter()
+            .any(|note| note.level == Severity::Error)
+    }
+
+    /// Takes all diagnostics, sorted by severity (errors last) and then by location.
+    pub fn take(&self) -> Vec<Diagnostic> {
+        let harmless = Vec::from_iter(self.harmless.take());
+        if !harmless.is_empty() {
+            self.note_global(format!(
+                "not needed here, and ignored: {}",
+                harmless.join(", ")
+            ));
+        }
+        Vec::from_iter(self.all.take())
+    }
+}

@@ -1,0 +1,117 @@
+//! Resolves the node binding of a component from the current cluster view.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::Cluster;
+use crate::base::id::NodeId;
+use crate::model::Component;
+use crate::model::component::NodeBinding;
+use crate::node::ClusterView;
+use crate::node::binding::{NodeDirectory, VolumeNodeConflict};
+use crate::registry::catalog::Catalog;
+
+/// Resolves node bindings from the local cluster view.
+#[derive(Debug, Clone)]
+pub(crate) struct BindingResolver {
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) cluster: Cluster,
+    pub(crate) removed: watch::Receiver<BTreeSet<NodeId>>,
+}
+
+impl BindingResolver {
+    /// The name of a node, or its ID if that is not known.
+    pub(crate) fn name(&self, node: NodeId) -> String {
+        let name = self.with(|places| places.name(node));
+        name.unwrap_or_else(|| node.to_string())
+    }
+
+    /// Carries over binding state from the current definition, and computes the node binding if it
+    /// is known before the first start. `coming` are the components deployed along with it.
+    pub(crate) fn bind(
+        &self,
+        catalog: &Catalog,
+        mut new: Component,
+        coming: &[Component],
+    ) -> Result<(Component, Option<NodeBinding>), BindError> {
+        let (is_new_name, is_new_volume, sharers) = {
+            let definitions = catalog.read();
+            let before = definitions.component(&new.name);
+            if let Some(before) = before {
+                new = new.bound_like(&before.value);
+            }
+            new.home = definitions.node_bindings.of(&new);
+            new.moves = definitions.volume_moves.of(&new);
+            (
+                before.and_then(|before| before.value.named_node()) != new.named_node(),
+                before.is_none_or(|before| before.value.volumes != new.volumes),
+                definitions.future_sharers(&new, coming),
+            )
+        };
+        let placement = self.view.placement();
+        let (shared, first, named) = self.with(|places| {
+            let named = new.named_node().map(|name| places.named(name));
+            let shared = places.shared_binding(&new, &sharers, &placement);
+            (
+                shared,
+                places.initial_binding(&new),
+                named.unwrap_or_default(),
+            )
+        });
+        let home = match shared {
+            Err(VolumeNodeConflict(nodes)) if is_new_volume => {
+                let names = nodes.into_iter().map(|node| self.name(node));
+                return Err(BindError::VolumeNodeConflict(names.collect()));
+            }
+            Ok(Some(home)) => Some(home),
+            Ok(None) | Err(_) => first,
+        };
+        if let Some(home) = &home {
+            new.home = Some(Arc::new(home.clone()));
+        } else if is_new_name && new.home.is_none() && named.len() > 1 {
+            let name = new.named_node().unwrap_or_default().to_owned();
+            return Err(BindError::AmbiguousNode {
+                name,
+                nodes: Vec::from_iter(named),
+            });
+        }
+        Ok((new, home))
+    }
+
+    /// Calls `find` with a snapshot of the known nodes.
+    pub(crate) fn with<T>(&self, find: impl FnOnce(NodeDirectory<'_>) -> T) -> T {
+        let members = self.cluster.members.load();
+        find(NodeDirectory {
+            status: &self.view.status(),
+            names: &members.names,
+            removed: &self.removed.borrow(),
+        })
+    }
+}
+
+/// Why a definition cannot be bound to a node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BindError {
+    #[error("volumes: they must be on one node, but are on the nodes {}", .0.join(" and "))]
+    VolumeNodeConflict(Vec<String>),
+    #[error("constraints: node={name} is ambiguous, because {} nodes have this name", .nodes.len())]
+    AmbiguousNode { name: String, nodes: Vec<NodeId> },
+}
+
+impl BindError {
+    /// What the user can do about it.
+    pub(crate) fn hint(&self) -> String {
+        match self {
+            Self::VolumeNodeConflict(_) => {
+                "`maelctl volume ls` shows where each one is, and `maelctl volume move` moves one"
+                    .to_owned()
+            }
+            Self::AmbiguousNode { nodes, .. } => {
+                let ids = Vec::from_iter(nodes.iter().map(|node| format!("node={node}")));
+                format!("use the ID: {}", ids.join(" or "))
+            }
+        }
+    }
+}

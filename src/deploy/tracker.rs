@@ -1,0 +1,163 @@
+//! Tracks pending rollouts: each revision's elapsed startup time, and the nodes' reports about it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::id::ComponentName;
+use crate::base::time::Mono;
+use crate::deploy::evaluate::Observation;
+use crate::deploy::status::{InstanceReport, StartFailure};
+use crate::model::instance::InstanceState;
+
+/// Rollout poll interval. Three failed starts take about a second, so another half is negligible.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Tracks rollouts whose outcome is pending.
+#[derive(Debug, Default)]
+pub struct RolloutTracker {
+    open: BTreeMap<ComponentName, PendingRollout>,
+    /// Last observed time since which the cluster view has been up to date.
+    current_since: Option<Mono>,
+}
+
+/// Observed state of one pending rollout.
+#[derive(Debug)]
+struct PendingRollout {
+    fingerprint: String,
+    /// Time since an instance was last ready. Excludes image pulls, because a large image on a slow
+    /// link is not a failure. Stalled pulls have their own timeout.
+    tried: Duration,
+    /// Time of the last check.
+    at: Mono,
+    /// A ready instance and the time it was first seen ready.
+    ready: Option<(String, Mono)>,
+}
+
+impl RolloutTracker {
+    /// Whether this node stalled and its cluster view is still stale. A stall resets all tracking:
+    /// peers may have finished the rollouts, and unobserved time must not count.
+    pub fn are_outdated(&mut self, current_since: Option<Mono>) -> bool {
+        let stalled = self.current_since.is_some() && current_since != self.current_since;
+        if stalled {
+            self.open.clear();
+        }
+        self.current_since = current_since.or(self.current_since);
+        stalled && current_since.is_none()
+    }
+
+    /// Retains only the rollouts of components that pass `is_kept`.
+    pub fn retain(&mut self, is_kept: impl Fn(&ComponentName) -> bool) {
+        self.open.retain(|name, _| is_kept(name));
+    }
+
+    /// Updates a component's rollout from node reports. Returns `None` if no node has tried to
+    /// start the definition with this fingerprint yet.
+    pub fn observe<'a>(
+        &mut self,
+        name: &ComponentName,
+        fingerprint: &str,
+        instances: impl Iterator<Item = InstanceReport<'a>>,
+        failures: impl Iterator<Item = StartFailure<'a>>,
+        now: Mono,
+    ) -> Option<Observation> {
+        let (mut ready, mut observation) = (Vec::new(), Observation::default());
+        let (mut is_tried, mut is_fetched) = (false, false);
+        for instance in instances {
+            if instance.fingerprint == fingerprint {
+                is_tried = true;
+                is_fetched |= instance.state == InstanceState::Pulling;
+                ready.extend(instance.serves().then_some(instance.id));
+            } else if instance.serves() {
+                observation.serving.insert(instance.fingerprint.to_owned());
+            }
+        }
+        for failure in failures.filter(|failure| failure.fingerprint == fingerprint) {
+            is_tried = true;
+            observation.failures = observation.failures.saturating_add(failure.count);
+            observation.problem = Some(failure.problem.to_owned());
+        }
+        let known = self.open.remove(name);
+        if !is_tried {
+            return None;
+        }
+        let known = known.filter(|trial| trial.fingerprint == fingerprint);
+        let trial = self.open.entry(name.clone()).or_insert_with(|| {
+            known.unwrap_or_else(|| PendingRollout {
+                fingerprint: fingerprint.to_owned(),
+                tried: Duration::ZERO,
+                at: now,
+                ready: None,
+            })
+        });
+        // The instance that was ready at the last check, if it still is.
+        let known = trial
+            .ready
+            .take()
+            .filter(|(id, _)| ready.contains(&id.as_str()));
+        trial.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
+        let passed = now.since(std::mem::replace(&mut trial.at, now));
+        if trial.ready.is_some() {
+            // Job instances are short-lived, and none serves long enough to settle the rollout.
+            trial.tried = Duration::ZERO;
+        } else if !is_fetched {
+            trial.tried += passed;
+        }
+        observation.tried = trial.tried;
+        observation.ready = trial.ready.as_ref().map(|(_, since)| now.since(*since));
+        Some(observation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+
+    /// Observes a single instance in `state`, and returns the seconds counted towards the deadline.
+    fn tried(trials: &mut RolloutTracker, state: InstanceState, second: u64) -> u64 {
+        let instance = InstanceReport {
+            node: NodeId(1),
+            id: "api-1",
+            fingerprint: "a",
+            state,
+        };
+        let (name, now) = (
+            "api".parse().expect("a name"),
+            Mono(0).after(Duration::from_secs(second)),
+        );
+        let observed = trials.observe(&name, "a", [instance].into_iter(), std::iter::empty(), now);
+        observed.expect("it is tried").tried.as_secs()
+    }
+
+    #[test]
+    fn image_pull_time_does_not_count_towards_the_deadline() {
+        let mut trials = RolloutTracker::default();
+        assert_eq!(tried(&mut trials, InstanceState::Pulling, 0), 0);
+        assert_eq!(tried(&mut trials, InstanceState::Pulling, 600), 0);
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 602), 2);
+        assert_eq!(tried(&mut trials, InstanceState::Pulling, 900), 2);
+    }
+
+    #[test]
+    fn deadline_resets_when_an_instance_was_ready() {
+        let mut trials = RolloutTracker::default();
+        tried(&mut trials, InstanceState::Starting, 0);
+        tried(&mut trials, InstanceState::Ready, 599);
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 601), 2);
+    }
+
+    #[test]
+    fn stall_resets_pending_rollouts() {
+        let mut trials = RolloutTracker::default();
+        assert!(!trials.are_outdated(None), "it has just started");
+        assert!(!trials.are_outdated(Some(Mono(1))));
+        tried(&mut trials, InstanceState::Starting, 0);
+        assert!(!trials.are_outdated(Some(Mono(1))));
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 5), 5);
+        assert!(trials.are_outdated(None));
+        assert!(trials.are_outdated(None));
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 10), 0);
+        assert!(!trials.are_outdated(Some(Mono(2))));
+        assert_eq!(tried(&mut trials, InstanceState::Starting, 15), 0);
+    }
+}

@@ -1,0 +1,241 @@
+//! Node bindings: a component is pinned to a node by its data or by a constraint, since a named
+//! volume exists on one node only.
+//!
+//! A binding refers to a node ID, so it is unaffected by renames and duplicate names. Bindings are
+//! resolved in `node`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::NodeId;
+use crate::model::component::fields::{uncovered, writes_to};
+use crate::model::component::{Component, Kind, Volume, VolumeKind, Workload};
+use crate::model::constraint::{Constraint, NODE};
+use crate::model::volume_move::VolumeAccess;
+
+/// The node to which a component is bound.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeBinding {
+    pub node: NodeId,
+    /// The node's name at binding time, for display.
+    pub name: String,
+    /// The `node=NAME` constraint that resolved to this node, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named: Option<String>,
+    /// The component's volumes on that node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub volumes: BTreeSet<String>,
+}
+
+impl NodeBinding {
+    /// Resolves concurrently written siblings, given newest first. If they disagree on the node,
+    /// the earliest wins, because only its node has the data. Siblings with a different constraint
+    /// or other volumes belong to different definitions; among those the newest wins, as for
+    /// definitions.
+    pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let copies = copies.into_iter();
+        let homes = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
+        let mut homes: Vec<Self> = homes.collect();
+        let latest = homes.first()?.clone();
+        homes.retain(|home| {
+            let shares = !home.volumes.is_disjoint(&latest.volumes);
+            home.named == latest.named && (home.named.is_some() || shares)
+        });
+        let node = homes.last().map(|earliest| earliest.node);
+        let there = homes.into_iter().find(|home| Some(home.node) == node);
+        Some(there.unwrap_or(latest))
+    }
+}
+
+impl Component {
+    /// Returns the named volumes, including persistent image volumes.
+    pub fn named_volumes(&self) -> impl Iterator<Item = &Volume> {
+        let volumes = self.volumes.iter().chain(self.persistent_image_volumes());
+        volumes.filter(|volume| volume.kind == VolumeKind::Volume)
+    }
+
+    /// The names of the volumes that it mounts read-write.
+    pub fn writable_volumes(&self) -> Vec<String> {
+        let writable = self.named_volumes().filter(|volume| !volume.read_only);
+        writable.map(|volume| volume.source.clone()).collect()
+    }
+
+    /// Returns the image volumes that persist across instances. Empty with multiple instances,
+    /// which each get anonymous volumes as in Docker, because two databases must not share files.
+    pub fn persistent_image_volumes(&self) -> impl Iterator<Item = &Volume> {
+        let volumes = uncovered(&self.volumes, &self.image_volumes);
+        volumes.filter(|_| self.keeps_image_volumes() && self.max_instances.get() == 1)
+    }
+
+    /// Whether image volumes can persist. Jobs and functions are stateless.
+    pub fn keeps_image_volumes(&self) -> bool {
+        !matches!(self.kind, Kind::Job | Kind::Function)
+    }
+
+    /// Returns the volumes that bind the component to one node. Multiple instances instead use a
+    /// volume on each node, unless another component shares it.
+    pub fn kept_volumes(&self) -> BTreeSet<&str> {
+        let is_one = self.max_instances.get() == 1 || self.named_node().is_some();
+        let written = self.named_volumes().filter(|volume| !volume.read_only);
+        let written = written.filter(|_| is_one);
+        written.map(|volume| volume.source.as_str()).collect()
+    }
+
+    /// Whether it may have converted its volumes to a format that the image of `old` cannot read.
+    pub fn may_have_upgraded_data(&self, old: &Self) -> bool {
+        let (Workload::Image(new), Workload::Image(old)) = (&self.workload, &old.workload) else {
+            return false;
+        };
+        self.kind != Kind::Job
+            && writes_to(&self.volumes, &self.image_volumes)
+            && (&new.reference, &new.pinned) != (&old.reference, &old.pinned)
+    }
+
+    /// Whether the component has a writable bind mount.
+    pub fn writes_to_host(&self) -> bool {
+        let mut volumes = self.volumes.iter();
+        volumes.any(|volume| volume.kind == VolumeKind::Bind && !volume.read_only)
+    }
+
+    /// The value of the constraint `node=NAME`.
+    pub fn named_node(&self) -> Option<&str> {
+        let mut constraints = self.constraints.iter();
+        let found = constraints.find(|one| one.names_node())?;
+        Some(found.value.as_str())
+    }
+
+    /// Whether a binding, resolved for an earlier definition or for a component sharing a volume,
+    /// applies to this definition.
+    pub fn matches_binding(&self, home: &NodeBinding) -> bool {
+        if let Some(name) = self.named_node() {
+            return home.named.as_deref() == Some(name);
+        }
+        let mut shared = self.named_volumes();
+        shared.any(|volume| home.volumes.contains(&volume.source))
+    }
+
+    /// Whether a node may mount its volumes.
+    pub fn access(&self, node: NodeId) -> VolumeAccess {
+        let all = self.moves.iter().map(|last| last.access(node));
+        all.max().unwrap_or_default()
+    }
+
+    /// The same component, with the constraint `node=NAME` of an earlier definition if both have a
+    /// volume in common. Omitting the constraint must not separate a component from its data.
+    #[must_use]
+    pub fn bound_like(&self, before: &Self) -> Self {
+        let mut bound = self.clone();
+        if let (Some(name), None) = (before.named_node(), self.named_node())
+            && !self.kept_volumes().is_disjoint(&before.kept_volumes())
+        {
+            bound.constraints.push(Constraint {
+                key: NODE.to_owned(),
+                value: name.to_owned(),
+                equal: true,
+            });
+            bound.constraints.sort();
+        }
+        bound
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn database(more: &serde_json::Value) -> Component {
+        let mut doc = json!({"image": "postgres:16", "max": 1, "volumes": ["data:/data"]});
+        let fields = doc.as_object_mut().expect("an object");
+        fields.extend(more.as_object().cloned().unwrap_or_default());
+        Component::parse(&"db".parse().expect("a name"), &doc).expect("a component")
+    }
+
+    fn node_binding(named: Option<&str>) -> NodeBinding {
+        NodeBinding {
+            node: NodeId(1),
+            name: "n1".into(),
+            named: named.map(str::to_owned),
+            volumes: ["data".to_owned()].into(),
+        }
+    }
+
+    #[test]
+    fn component_keeps_the_binding_of_its_volume_until_moved() {
+        for (definition, is_home) in [
+            (json!({}), true),
+            (json!({"env": {"A": "1"}}), true),
+            (json!({"constraints": ["node!=n1"]}), true),
+            (json!({"constraints": ["node=n2"]}), false),
+            (json!({"volumes": ["other:/data"]}), false),
+            (json!({"volumes": ["/srv:/data"]}), false),
+            (json!({"max": 3}), true),
+            (json!({"max": 3, "volumes": ["data:/data:ro"]}), true),
+        ] {
+            let component = database(&definition);
+            assert_eq!(
+                component.matches_binding(&node_binding(None)),
+                is_home,
+                "{definition}"
+            );
+        }
+        let named = database(&json!({"constraints": ["node=n2"]}));
+        assert!(
+            named.matches_binding(&node_binding(Some("n2")))
+                && !named.matches_binding(&node_binding(Some("n1")))
+        );
+    }
+
+    #[test]
+    fn concurrent_binding_does_not_replace_an_earlier_one() {
+        let on = |node, named, volumes: &str| NodeBinding {
+            node: NodeId(node),
+            volumes: volumes.split_whitespace().map(str::to_owned).collect(),
+            ..node_binding(named)
+        };
+        let (n1, n2) = (Some("n1"), Some("n2"));
+        for (earlier, later, is_kept) in [
+            (on(1, None, "data"), on(2, None, "data"), true),
+            (on(1, n1, ""), on(2, n1, ""), true),
+            (on(1, None, "data"), on(1, None, "data more"), false),
+            (on(1, None, "data"), on(2, None, "other"), false),
+            (on(1, None, "data"), on(2, n2, "data"), false),
+            (on(1, n1, "data"), on(2, n2, "data"), false),
+        ] {
+            let copies = [&later, &earlier].map(|one| json!(one).to_string());
+            let read = NodeBinding::read(copies.iter().map(String::as_bytes));
+            let wanted = if is_kept { earlier } else { later };
+            assert_eq!(read, Some(wanted), "{copies:?}");
+        }
+    }
+
+    #[test]
+    fn only_data_on_one_node_bind_a_component() {
+        assert_eq!(database(&json!({})).kept_volumes(), ["data"].into());
+        for free in [
+            json!({"volumes": []}),
+            json!({"volumes": ["/srv:/data"]}),
+            json!({"volumes": ["data:/data:ro"]}),
+            json!({"max": 3}),
+        ] {
+            assert!(database(&free).kept_volumes().is_empty(), "{free}");
+        }
+    }
+
+    #[test]
+    fn a_put_keeps_the_node_constraint_while_a_volume_remains() {
+        let before = database(&json!({"constraints": ["node=n1"]}));
+        let named = |definition| {
+            let bound = database(&definition).bound_like(&before);
+            bound.named_node().map(str::to_owned)
+        };
+        assert_eq!(named(json!({})).as_deref(), Some("n1"));
+        assert_eq!(
+            named(json!({"constraints": ["node=n2"]})).as_deref(),
+            Some("n2")
+        );
+        assert_eq!(named(json!({"volumes": ["other:/data"]})), None);
+    }
+}

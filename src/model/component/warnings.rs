@@ -1,0 +1,97 @@
+//! Warnings about surprising consequences of a definition, shown when it is applied.
+
+use serde_json::Value;
+
+use crate::model::component::fields::writes_to;
+use crate::model::component::{Component, Kind, RestartOrder, Singleton, Workload};
+use crate::model::units::format_duration;
+
+impl Component {
+    /// Returns warnings for this definition. `doc` is the original document, which distinguishes
+    /// explicit values from defaults.
+    pub fn notes(&self, doc: &Value) -> Vec<String> {
+        let mut notes = Vec::new();
+        let is_decided = doc.get("restart").is_some_and(|restart| !restart.is_null());
+        let writes = writes_to(&self.volumes, &self.image_volumes);
+        if writes && !is_decided && !self.is_global && self.singleton == Singleton::No {
+            notes.push(
+                "this component writes to a volume. So only one instance runs, unless you set max, \
+                 and a change stops it before the new one starts. If several instances may write \
+                 at once, set restart: start-first to avoid the downtime"
+                    .to_owned(),
+            );
+        }
+        if writes_to(&self.volumes, &[]) && self.max_instances.get() > 1 && !self.is_global {
+            notes.push(format!(
+                "up to {} instances may write to the volumes at the same time; a database needs \
+                 max: 1",
+                self.max_instances
+            ));
+        }
+        if !writes
+            && self.kind != Kind::Worker
+            && self.max_instances.get() == 1
+            && self.restart_order == RestartOrder::StartFirst
+        {
+            notes.push(
+                "during a change, two instances run for a moment despite max: 1; set restart: \
+                 stop-first to prevent this"
+                    .to_owned(),
+            );
+        }
+        if let Workload::Image(image) = &self.workload
+            && let Some(user @ ("own" | "auto")) = image.container.user.as_deref()
+        {
+            notes.push(format!(
+                "user: {user} is for programs; a container starts only with a user of its image, or \
+                 with a number"
+            ));
+        }
+        if self.kind == Kind::Service && self.min_instances == 0 {
+            notes.push(format!(
+                "an instance stops when it is unused for {}; timers and what is kept in memory \
+                 need min: 1",
+                format_duration(self.idle_timeout)
+            ));
+        }
+        notes
+    }
+
+    /// Returns a warning if this definition no longer mounts data volumes of the previous one.
+    pub fn orphaned_data_warning(&self, before: &Self) -> Option<String> {
+        let mut left = before.kept_volumes();
+        left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
+        let why =
+            if self.max_instances.get() > 1 && before.persistent_image_volumes().next().is_some() {
+                ", because with max above 1 each gets empty volumes that end with it"
+            } else {
+                ""
+            };
+        let names = Vec::from_iter(left).join(", ");
+        (!names.is_empty()).then(|| {
+            format!(
+                "new instances start without the data in volume {names}{why}. The data stay on their \
+                 node until `maelctl volume rm`"
+            )
+        })
+    }
+
+    /// Returns warnings for reapplying an unchanged definition.
+    pub fn unchanged_warnings(&self) -> Vec<String> {
+        // Jobs start a fresh process for each event.
+        let (Workload::Command(_), Kind::Service | Kind::Function | Kind::Worker) =
+            (&self.workload, self.kind)
+        else {
+            return Vec::new();
+        };
+        let name = &self.name;
+        let run = self
+            .before
+            .as_ref()
+            .map(|job| format!("maelctl run {job} && "));
+        let run = run.unwrap_or_default();
+        vec![format!(
+            "its instances keep running; if the files of the program are new: `{run}maelctl restart {name}`"
+        )]
+    }
+}

@@ -1,0 +1,89 @@
+//! Operator overrides for a component: stop it, or terminate its instances.
+//!
+//! Stored separately from the definition, so that a concurrent deploy cannot undo them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::time::Wall;
+use crate::model::volume_move::VolumeAccess;
+
+/// Operator overrides for one component. They persist across restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct OperatorOverrides {
+    /// Whether the component is stopped until explicitly started.
+    #[serde(default)]
+    pub is_stopped: bool,
+    /// Time of the latest request to terminate all instances. Strictly increasing.
+    #[serde(default)]
+    pub ended: Wall,
+    /// This node's volume access, derived locally from volume moves.
+    #[serde(skip)]
+    pub access: VolumeAccess,
+}
+
+impl OperatorOverrides {
+    /// Merges concurrently written siblings, given newest first; `None` is a tombstone. Every
+    /// acknowledged override is honored: the latest termination time wins, and a stop wins over a
+    /// concurrent start.
+    pub fn read<'a>(copies: impl IntoIterator<Item = Option<&'a [u8]>>) -> Option<Self> {
+        let mut copies = copies.into_iter();
+        // An undecodable sibling comes from a newer version.
+        let parse = |bytes: &[u8]| serde_json::from_slice::<Self>(bytes).unwrap_or_default();
+        let latest = parse(copies.next()??);
+        let others = copies.flatten().map(parse);
+        Some(others.fold(latest, |all, one| Self {
+            is_stopped: all.is_stopped || one.is_stopped,
+            ended: all.ended.max(one.ended),
+            ..all
+        }))
+    }
+
+    /// Returns a copy that terminates all currently running instances.
+    #[must_use]
+    pub fn end(self, now: Wall) -> Self {
+        Self {
+            ended: now.max(Wall(self.ended.0.saturating_add(1))),
+            ..self
+        }
+    }
+
+    /// Stops the component, or lets it start again.
+    #[must_use]
+    pub fn stop(self, is_stopped: bool) -> Self {
+        Self { is_stopped, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(copies: &[Option<OperatorOverrides>]) -> Option<OperatorOverrides> {
+        let bytes = copies
+            .iter()
+            .map(|copy| copy.map(|overrides| serde_json::to_vec(&overrides).expect("plain data")));
+        let bytes: Vec<Option<Vec<u8>>> = bytes.collect();
+        OperatorOverrides::read(bytes.iter().map(Option::as_deref))
+    }
+
+    #[test]
+    fn concurrent_overrides_do_not_undo_each_other() {
+        let [none, stop] =
+            [false, true].map(|is_stopped| OperatorOverrides::default().stop(is_stopped));
+        let both = Some(stop.end(Wall(5)));
+        assert_eq!(read(&[Some(none.end(Wall(5))), Some(stop)]), both);
+        assert_eq!(read(&[Some(stop), Some(none.end(Wall(5)))]), both);
+        assert_eq!(
+            read(&[Some(none), Some(none.end(Wall(5)))]),
+            Some(none.end(Wall(5)))
+        );
+        assert_eq!(read(&[Some(stop), None]), Some(stop));
+    }
+
+    #[test]
+    fn later_removal_clears_overrides() {
+        let stop = OperatorOverrides::default().stop(true);
+        assert_eq!(read(&[None, Some(stop)]), None);
+        assert_eq!(read(&[]), None);
+    }
+}

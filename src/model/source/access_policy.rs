@@ -1,0 +1,110 @@
+//! Access policy of an HTTP source: IP allowlist, authentication, rate limit and HSTS.
+//!
+//! Enforced in `proxy/ingress/policy.rs`.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
+use crate::model::ValueError;
+use crate::model::cfg::CfgName;
+use crate::model::fields::{ToDocValue, fields};
+use crate::model::reader::{Errors, Field};
+
+/// A source's access policy. The default allows all clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AccessPolicy {
+    /// Allowed client networks. Empty allows all.
+    pub allow: Vec<IpNet>,
+    /// The setting that holds basic auth credentials, one `USER:PASSWORD` per line.
+    pub basic_auth: Option<CfgName>,
+    /// The setting that holds bearer tokens, one per line.
+    pub bearer_auth: Option<CfgName>,
+    pub rate: Option<Rate>,
+    /// Whether requests are held at the node instead of being forwarded.
+    pub hold: bool,
+    /// The HSTS `max-age`.
+    pub hsts: Option<Duration>,
+}
+
+fields! { AccessPolicy {
+    allow: "allow" with(networks) = Vec::new(),
+    basic_auth: "basic_auth" parsed(setting) => json!(basic_auth.as_ref().map(CfgName::as_str)),
+    bearer_auth: "bearer_auth" parsed(setting) => json!(bearer_auth.as_ref().map(CfgName::as_str)),
+    rate: "rate" parsed(Rate::parse) => json!(rate.map(|rate| rate.to_string())),
+    hold: "hold" flag() = false,
+    hsts: "hsts" duration(Duration::ZERO..=Duration::from_secs(730 * 24 * 3600)),
+}}
+
+impl ToDocValue for IpNet {
+    fn written(&self) -> Value {
+        self.to_string().into()
+    }
+}
+
+fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
+    const FORM: &str = "networks and addresses such as 10.0.0.0/8 and 2001:db8::7";
+    let parse = |text: &str| {
+        let network = text
+            .parse()
+            .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        network.map_err(|_| ValueError::new("is not a network", FORM))
+    };
+    let items = field.items(e, FORM);
+    items
+        .iter()
+        .filter_map(|item| item.required(e, FORM, parse))
+        .collect()
+}
+
+fn setting(text: &str) -> Result<CfgName, ValueError> {
+    let allowed = "the name of a setting, as in `maelctl cfg put NAME --secret`";
+    text.parse()
+        .map_err(|_| ValueError::new("is not a name", allowed))
+}
+
+/// Per-client rate limit. The whole allowance may be used in one burst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rate {
+    pub requests: NonZeroU32,
+    pub period: Duration,
+}
+
+const PERIODS: [(&str, Duration); 3] = [
+    ("s", Duration::from_secs(1)),
+    ("m", Duration::from_secs(60)),
+    ("h", Duration::from_secs(3600)),
+];
+
+impl Rate {
+    /// Parses a rate such as `10/s`.
+    ///
+    /// # Errors
+    /// The input is malformed.
+    pub fn parse(text: &str) -> Result<Self, ValueError> {
+        let parsed = text.split_once('/').and_then(|(requests, unit)| {
+            Some(Self {
+                requests: requests.parse().ok()?,
+                period: PERIODS.iter().find(|(name, _)| *name == unit)?.1,
+            })
+        });
+        let allowed = "requests in a second, minute or hour, such as 10/s, 300/m or 1000/h";
+        parsed.ok_or_else(|| ValueError::new("is not a rate", allowed))
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let unit = PERIODS.iter().find(|(_, period)| *period == self.period);
+        write!(
+            f,
+            "{}/{}",
+            self.requests,
+            unit.map_or("s", |(name, _)| name)
+        )
+    }
+}

@@ -1,0 +1,388 @@
+//! Resolves a component's node binding: the node that has its volumes or matches its `node=NAME`
+//! constraint. Once resolved, only the node ID matters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::status::{NodeInfo, StatusView};
+use crate::base::id::NodeId;
+use crate::model::Component;
+use crate::model::component::NodeBinding;
+
+mod shared;
+
+pub use shared::{SharedVolumeUsers, VolumeNodeConflict};
+
+/// Snapshot of the known nodes, for resolving bindings.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeDirectory<'a> {
+    pub status: &'a StatusView,
+    /// Names of all peers, including those that are down.
+    pub names: &'a BTreeMap<NodeId, String>,
+    /// Permanently removed nodes.
+    pub removed: &'a BTreeSet<NodeId>,
+}
+
+impl NodeDirectory<'_> {
+    /// Returns a component's new binding, or `None` if it is unchanged or not needed.
+    ///
+    /// Data on a removed node exists nowhere else. The component therefore waits until the same
+    /// machine rejoins or an operator rebinds it.
+    pub fn new_binding(&self, component: &Component) -> Option<NodeBinding> {
+        if component.home.is_some() || component.named_node().is_some() {
+            return self.initial_binding(component);
+        }
+        // Existing volumes matter only before the first start, which creates the volume itself.
+        let serving = self.serving(component).next();
+        let serving = serving.filter(|_| !component.kept_volumes().is_empty());
+        serving.map(|node| self.binding_for(component, node))
+    }
+
+    /// Resolves the binding of a component that has no instances yet.
+    pub fn initial_binding(&self, component: &Component) -> Option<NodeBinding> {
+        let node = match (&component.home, component.named_node()) {
+            (Some(home), _) if self.removed.contains(&home.node) && !home.volumes.is_empty() => {
+                self.successor(home)?
+            }
+            // Data in a bind mount cannot be detected, so only an operator may rebind such a
+            // component.
+            (Some(home), Some(name))
+                if self.removed.contains(&home.node) && !component.writes_to_host() =>
+            {
+                self.named_by(component, name)?
+            }
+            (Some(_), _) => return None,
+            (None, Some(name)) => self.named_by(component, name)?,
+            (None, None) => self.node_with_volumes(&component.kept_volumes())?,
+        };
+        Some(self.binding_for(component, node))
+    }
+
+    fn binding_for(&self, component: &Component, node: NodeId) -> NodeBinding {
+        let had = |volume: &&str| {
+            component
+                .home
+                .iter()
+                .any(|home| home.volumes.contains(*volume))
+        };
+        let mounted = component
+            .named_volumes()
+            .map(|volume| volume.source.as_str());
+        let volumes = component
+            .kept_volumes()
+            .into_iter()
+            .chain(mounted.filter(had));
+        NodeBinding {
+            node,
+            name: self.name(node).unwrap_or_else(|| node.to_string()),
+            named: component.named_node().map(str::to_owned),
+            volumes: volumes.map(str::to_owned).collect(),
+        }
+    }
+
+    /// Returns the bound node's current name, falling back to its name at binding time.
+    pub fn name_of(&self, home: &NodeBinding) -> String {
+        self.name(home.node).unwrap_or_else(|| home.name.clone())
+    }
+
+    /// The nodes with this name or ID.
+    pub fn named(&self, name: &str) -> BTreeSet<NodeId> {
+        let live = self.status.nodes.iter();
+        let live = live.map(|(node, info)| (*node, info.name.as_str()));
+        let known = self.names.iter();
+        let known = known.filter(|(node, _)| !self.status.nodes.contains_key(node));
+        let known = known.map(|(node, name)| (*node, name.as_str()));
+        let all = live
+            .chain(known)
+            .filter(|(node, _)| !self.removed.contains(node));
+        let found = all.filter(|(node, known)| *known == name || node.to_string() == name);
+        found.map(|(node, _)| node).collect()
+    }
+
+    /// Resolves a `node=NAME` constraint. If the name is ambiguous, picks the node where the
+    /// component serves or has its volumes.
+    fn named_by(&self, component: &Component, name: &str) -> Option<NodeId> {
+        let named = self.named(name);
+        let volumes = component.kept_volumes();
+        let serving = || only(self.serving(component).filter(|node| named.contains(node)));
+        let having = || {
+            self.node_with_volumes(&volumes)
+                .filter(|node| named.contains(node))
+        };
+        only(named.iter().copied()).or_else(serving).or_else(having)
+    }
+
+    fn serving(&self, component: &Component) -> impl Iterator<Item = NodeId> {
+        let loads = self.status.loads.get(&component.name).into_iter().flatten();
+        let serving = loads.filter(|(_, load)| load.ready > 0);
+        serving.map(|(node, _)| *node)
+    }
+
+    /// Returns the unique node that already has all these volumes, so that a component does not
+    /// start without its data.
+    fn node_with_volumes(&self, volumes: &BTreeSet<&str>) -> Option<NodeId> {
+        let has_all = |info: &NodeInfo| volumes.iter().all(|name| info.volumes.contains(*name));
+        let nodes = self.status.nodes.iter();
+        let having = nodes.filter(|(_, info)| !volumes.is_empty() && has_all(info));
+        only(having.map(|(node, _)| *node))
+    }
+
+    /// Returns the unique node that appears to be the bound machine under a new ID.
+    fn successor(&self, home: &NodeBinding) -> Option<NodeId> {
+        let is_it = |info: &NodeInfo| {
+            info.formerly.contains(&home.node) && home.volumes.is_subset(&info.volumes)
+        };
+        let nodes = self.status.nodes.iter();
+        only(nodes.filter(|(_, info)| is_it(info)).map(|(node, _)| *node))
+    }
+
+    /// The name of a node, if it is still known.
+    pub fn name(&self, node: NodeId) -> Option<String> {
+        let info = self.status.nodes.get(&node);
+        let name = info
+            .map(|info| &info.name)
+            .or_else(|| self.names.get(&node));
+        name.cloned()
+    }
+}
+
+/// Infers from a machine's volumes which removed node IDs it formerly had. Nodes in `met` were
+/// alive at the same time, so they are different machines and the volumes at most copies.
+pub fn infer_former_ids<'a>(
+    homes: impl IntoIterator<Item = &'a NodeBinding>,
+    removed: &BTreeSet<NodeId>,
+    met: &BTreeSet<NodeId>,
+    volumes: &BTreeSet<String>,
+) -> BTreeSet<NodeId> {
+    let is_here = |home: &&NodeBinding| {
+        let is_lost = removed.contains(&home.node) && !met.contains(&home.node);
+        is_lost && !home.volumes.is_empty() && home.volumes.is_subset(volumes)
+    };
+    let homes = homes.into_iter().filter(is_here);
+    homes.map(|home| home.node).collect()
+}
+
+/// The item, if there is exactly one.
+fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    let first = items.next();
+    first.filter(|_| items.next().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::model::node_mode::NodeMode;
+    use crate::node::status::ComponentLoad;
+
+    /// Test cluster with live, down and removed nodes.
+    struct TestCluster {
+        status: StatusView,
+        names: BTreeMap<NodeId, String>,
+        removed: BTreeSet<NodeId>,
+    }
+
+    impl TestCluster {
+        /// Each entry of `nodes` is (name, volume if any, is alive).
+        fn new(nodes: &[(&str, &str, bool)]) -> Self {
+            let (mut status, mut names) = (StatusView::default(), BTreeMap::new());
+            for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
+                names.insert(id, (*name).to_owned());
+                let info = NodeInfo {
+                    orders_certificates: false,
+                    secret_id: None,
+                    shares_user: false,
+                    exposed: BTreeSet::new(),
+                    ran: BTreeMap::new(),
+                    problems: Vec::new(),
+                    name: (*name).to_owned(),
+                    runtime: "docker".into(),
+                    draining: false,
+                    mode: NodeMode::Active,
+                    is_runtime_lost: false,
+                    serves_sources: true,
+                    lacks_disk: false,
+                    memory: 1 << 30,
+                    labels: BTreeMap::new(),
+                    images: BTreeSet::new(),
+                    keeps_bound: false,
+                    volumes: volume.split_whitespace().map(str::to_owned).collect(),
+                    formerly: BTreeSet::new(),
+                };
+                if *is_alive {
+                    status.nodes.insert(id, info);
+                }
+            }
+            Self {
+                status,
+                names,
+                removed: BTreeSet::new(),
+            }
+        }
+
+        fn places(&self) -> NodeDirectory<'_> {
+            NodeDirectory {
+                status: &self.status,
+                names: &self.names,
+                removed: &self.removed,
+            }
+        }
+
+        fn serves(mut self, component: &Component, node: u64) -> Self {
+            let load = ComponentLoad {
+                ready: 1,
+                ..ComponentLoad::default()
+            };
+            self.status
+                .set_load(&component.name, NodeId(node), Some(load));
+            self
+        }
+
+        fn without(mut self, node: u64) -> Self {
+            self.removed.insert(NodeId(node));
+            self
+        }
+
+        /// Returns the component's new bound node, if it changes.
+        fn binding_for(&self, component: &Component) -> Option<u64> {
+            let home = self.places().new_binding(component)?;
+            Some(home.node.0)
+        }
+    }
+
+    fn component(more: &Value) -> Component {
+        let mut doc = json!({"image": "postgres:16"});
+        let fields = doc.as_object_mut().expect("an object");
+        fields.extend(more.as_object().cloned().expect("an object"));
+        Component::parse(&"db".parse().expect("a name"), &doc).expect("a component")
+    }
+
+    fn database() -> Component {
+        component(&json!({"volumes": ["data:/data"]}))
+    }
+
+    fn named(node: &str) -> Component {
+        component(&json!({"constraints": [format!("node={node}")]}))
+    }
+
+    /// Returns the component with its binding resolved in this cluster.
+    fn with_binding(mut component: Component, world: &TestCluster) -> Component {
+        let places = world.places();
+        let home = places.new_binding(&component);
+        let home = home.or_else(|| places.initial_binding(&component));
+        component.home = Some(home.expect("a home").into());
+        component
+    }
+
+    #[test]
+    fn database_binds_to_its_serving_node_or_existing_volume() {
+        let world = TestCluster::new(&[("debian", "", true), ("debian", "", true)]);
+        assert_eq!(world.binding_for(&database()), None);
+        assert_eq!(
+            world.serves(&database(), 2).binding_for(&database()),
+            Some(2)
+        );
+        let world = TestCluster::new(&[("n1", "", true), ("n2", "old data", true)]);
+        let first = world.places().initial_binding(&database());
+        let first = first.map(|home| home.node.0);
+        assert_eq!(first, Some(2), "it must not start empty");
+        assert_eq!(
+            world.binding_for(&database()),
+            None,
+            "it may be starting elsewhere"
+        );
+        let cache = component(&json!({"max": 3, "volumes": ["data:/data"]}));
+        assert_eq!(world.serves(&cache, 1).binding_for(&cache), None);
+        let world = TestCluster::new(&[("n1", "data", true), ("n2", "data", true)]);
+        let first = world.places().initial_binding(&database());
+        assert_eq!(first, None, "who knows which is right");
+        let database = with_binding(database(), &world.serves(&database(), 1));
+        let world = TestCluster::new(&[("new", "data", true), ("n1", "data", true)]);
+        assert_eq!(
+            world.serves(&database, 2).binding_for(&database),
+            None,
+            "it stays"
+        );
+    }
+
+    #[test]
+    fn name_stays_bound_to_the_node_that_had_it_first() {
+        let world = TestCluster::new(&[("n1", "", true), ("n2", "", true)]);
+        assert_eq!(world.binding_for(&named("n2")), Some(2));
+        assert_eq!(world.binding_for(&named(&NodeId(2).to_string())), Some(2));
+        assert_eq!(world.binding_for(&named("n3")), None);
+        let bound = with_binding(named("n2"), &world);
+        let renamed = TestCluster::new(&[("n2", "", true), ("other", "", true)]);
+        assert_eq!(renamed.binding_for(&bound), None);
+    }
+
+    #[test]
+    fn another_machine_with_the_name_replaces_only_a_removed_node_that_had_no_data() {
+        let world = TestCluster::new(&[("n1", "", true), ("n2", "", true)]);
+        let bound = with_binding(named("n2"), &world);
+        let rebooting = || TestCluster::new(&[("n2", "", true), ("n2", "", false)]);
+        assert_eq!(rebooting().binding_for(&bound), None);
+        assert_eq!(rebooting().without(2).binding_for(&bound), Some(1));
+        let folder = json!({"volumes": ["/srv/db:/data"], "constraints": ["node=n2"]});
+        let database = with_binding(component(&folder), &world);
+        assert_eq!(rebooting().without(2).binding_for(&database), None);
+    }
+
+    #[test]
+    fn ambiguous_name_resolves_to_the_node_with_the_instance_or_data() {
+        let world = || TestCluster::new(&[("debian", "", true), ("debian", "data", true)]);
+        let stateless = named("debian");
+        assert_eq!(world().binding_for(&stateless), None);
+        assert_eq!(
+            world().serves(&stateless, 1).binding_for(&stateless),
+            Some(1)
+        );
+        let database = component(&json!({
+            "volumes": ["data:/data"], "constraints": ["node=debian"],
+        }));
+        assert_eq!(world().binding_for(&database), Some(2));
+    }
+
+    #[test]
+    fn binding_to_a_removed_node_moves_only_to_the_rejoined_machine() {
+        let before = TestCluster::new(&[("n1", "data", true), ("n2", "", true)]);
+        for database in [
+            with_binding(database(), &before),
+            with_binding(
+                component(&json!({"volumes": ["data:/data"], "constraints": ["node=n1"]})),
+                &before,
+            ),
+        ] {
+            // Node 3 has the same volume name and node name.
+            let nodes = [("n1", "", false), ("n2", "", true), ("n1", "data", true)];
+            assert_eq!(TestCluster::new(&nodes).binding_for(&database), None);
+            assert_eq!(
+                TestCluster::new(&nodes).without(1).binding_for(&database),
+                None
+            );
+            let mut again = TestCluster::new(&nodes).without(1);
+            let successor = again.status.nodes.get_mut(&NodeId(3)).expect("a node");
+            successor.formerly.insert(NodeId(1));
+            assert_eq!(again.binding_for(&database), Some(3));
+            let copy = again.status.nodes.get_mut(&NodeId(2)).expect("a node");
+            copy.formerly.insert(NodeId(1));
+            copy.volumes.insert("data".to_owned());
+            assert_eq!(again.binding_for(&database), None, "two machines have it");
+        }
+    }
+
+    #[test]
+    fn former_identity_is_inferred_from_volumes_unless_nodes_coexisted() {
+        let world = TestCluster::new(&[("n1", "data", true)]);
+        let database = with_binding(database(), &world);
+        let home = database.home.as_deref();
+        let check = |removed: &[u64], met: &[u64], volume: &str| {
+            let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+            let volumes = [volume.to_owned()].into();
+            !infer_former_ids(home, &nodes(removed), &nodes(met), &volumes).is_empty()
+        };
+        assert!(check(&[1], &[2], "data"));
+        assert!(!check(&[], &[], "data") && !check(&[1], &[1], "data"));
+        assert!(!check(&[1], &[], "other"));
+    }
+}

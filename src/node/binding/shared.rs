@@ -1,0 +1,86 @@
+//! Resolves node bindings before the first start. Needed for components that share a volume, which
+//! could otherwise start on different nodes, and for jobs, which may exit before their location is
+//! reported.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::NodeDirectory;
+use crate::base::id::NodeId;
+use crate::model::Component;
+use crate::model::component::{Kind, NodeBinding};
+use crate::placement::PlacementSnapshot;
+use crate::placement::scheduler::needs;
+
+/// The other components that mount a volume of a component.
+#[derive(Debug, Default)]
+pub struct SharedVolumeUsers {
+    pub components: Vec<Arc<Component>>,
+    /// Shared volumes that the component's binding does not cover yet.
+    pub volumes: BTreeSet<String>,
+}
+
+/// A component's volumes are spread over these nodes, so it cannot mount them all.
+#[derive(Debug, PartialEq, Eq)]
+pub struct VolumeNodeConflict(pub BTreeSet<NodeId>);
+
+impl NodeDirectory<'_> {
+    /// Returns the binding required by shared volumes or by a job. `None` if no new binding is
+    /// needed or no node fits. Given the same view, every node picks the same result for every
+    /// sharing component.
+    ///
+    /// # Errors
+    /// The components are already bound to different nodes.
+    pub fn shared_binding(
+        &self,
+        component: &Component,
+        sharers: &SharedVolumeUsers,
+        placement: &PlacementSnapshot,
+    ) -> Result<Option<NodeBinding>, VolumeNodeConflict> {
+        let mut volumes = component.kept_volumes();
+        let is_new_job = component.kind == Kind::Job && component.home.is_none();
+        let is_needed = !sharers.volumes.is_empty() || is_new_job && !volumes.is_empty();
+        if !is_needed || component.named_node().is_some() {
+            return Ok(None);
+        }
+        volumes.extend(sharers.volumes.iter().map(String::as_str));
+        let others = sharers.components.iter().map(|one| &**one);
+        let mut all: Vec<&Component> = others.chain([component]).collect();
+        all.sort_by_key(|one| &one.name);
+        let homes = all.iter().filter_map(|one| Some(one.home.as_ref()?.node));
+        let homes: BTreeSet<NodeId> = homes.collect();
+        if homes.len() > 1 {
+            return Err(VolumeNodeConflict(homes));
+        }
+        let node = (homes.first().copied())
+            .or_else(|| all.iter().find_map(|one| self.running(one)))
+            .or_else(|| self.node_with_volumes(&volumes))
+            .or_else(|| self.fitting(&all, placement));
+        Ok(node.map(|node| {
+            let mut home = self.binding_for(component, node);
+            home.volumes.extend(volumes.into_iter().map(str::to_owned));
+            home
+        }))
+    }
+
+    /// Returns a node with an instance, preferring a ready one.
+    fn running(&self, component: &Component) -> Option<NodeId> {
+        let mut loads = self.status.loads.get(&component.name)?.iter();
+        let starting = loads.find(|(_, load)| load.starting > 0);
+        let starting = starting.map(|(node, _)| *node);
+        self.serving(component).next().or(starting)
+    }
+
+    /// Selects a node that satisfies all of these components.
+    fn fitting(&self, all: &[&Component], placement: &PlacementSnapshot) -> Option<NodeId> {
+        let first = all.first()?;
+        let mut together = needs(first);
+        for other in all.iter().skip(1).map(|other| needs(other)) {
+            together.reserve = together.reserve.max(other.reserve);
+            let constraints = together.constraints.to_mut();
+            constraints.extend(other.constraints.iter().cloned());
+        }
+        let has_images = |node| all.iter().all(|one| self.status.has_image(one)(node));
+        placement.first(&first.name, &together, &[], has_images)
+    }
+}

@@ -1,0 +1,414 @@
+//! Registry rows for node bindings. Stored separately from definitions because, like volumes, they
+//! outlive their component.
+//!
+//! `node::home` selects the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Definitions, Rows, json_row, values, volume_claims};
+use crate::base::hash::hash64;
+use crate::base::id::{ComponentName, NodeId};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::Component;
+use crate::model::component::NodeBinding;
+use crate::registry::audit::AuditEntry;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+mod group;
+
+pub(crate) use group::VolumeGroup;
+
+/// Node bindings by component, indexed by volume so that an update need not scan up to 100,000
+/// components.
+#[derive(Debug, Default)]
+pub(crate) struct NodeBindingRows {
+    all: BTreeMap<ComponentName, Arc<NodeBinding>>,
+    /// Components by bound volume.
+    having: VolumeIndex,
+    /// Components by mounted volume.
+    mounting: VolumeIndex,
+    /// Components whose binding may have changed since the last announcement.
+    changed: BTreeSet<ComponentName>,
+}
+
+type VolumeIndex = BTreeMap<String, BTreeSet<ComponentName>>;
+
+impl Rows for NodeBindingRows {
+    const KIND: Kind = Kind::NODE_BINDING;
+    type Name = ComponentName;
+    type Value = NodeBinding;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<NodeBinding> {
+        register
+            .winner()
+            .and_then(|_| NodeBinding::read(values(register)))
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, home: Option<NodeBinding>) {
+        for name in definitions.node_bindings.insert(name, home) {
+            definitions.components.invalidate(&name);
+            definitions.node_bindings.changed.insert(name);
+        }
+    }
+
+    fn announce(catalog: &Catalog, _: ComponentName, changed: &mut Vec<ComponentName>) {
+        catalog.note(|definitions| changed.extend(definitions.node_bindings.take_changed()));
+    }
+}
+
+/// Binds a component to a node. `from` is the node to which it was bound.
+pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: NodeBinding) -> Edit {
+    Edit::new(move |definitions, _| {
+        let component = definitions.require_component(&name)?;
+        if component.home.as_ref().map(|home| home.node) != from {
+            // Lost the race to another node, or the definition changed.
+            return Ok(EditOutcome::default());
+        }
+        let mut writes = volume_claims::follow(definitions, component, home.node)?;
+        writes.extend(definitions.node_bindings.replaced(&name, &home)?);
+        let edited = EditOutcome::of(writes);
+        let text = match from {
+            // No audit entry: the user chose this node with a constraint.
+            _ if home.volumes.is_empty() => return Ok(edited),
+            Some(from) => format!(
+                "it stays on node {}, the machine of the removed node {from}: its volume is there",
+                home.name
+            ),
+            None => format!("it stays on node {}, which has its volume", home.name),
+        };
+        Ok(edited.logged(AuditEntry::put(definitions, &name, text)))
+    })
+}
+
+/// Builds the writes for a backup restore. Drops bindings made by node name, since another machine
+/// may reuse the name, unless the component has since claimed volumes there.
+pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
+    let node_bindings = definitions.node_bindings.iter();
+    let writes = node_bindings
+        .filter(|(_, home)| home.volumes.is_empty())
+        .map(|(name, home)| {
+            let volumes = definitions
+                .component(name)
+                .into_iter()
+                .flat_map(|entry| entry.value.writable_volumes())
+                .filter(|volume| definitions.volume_claims.is_bound(home.node, volume))
+                .collect();
+            let home = NodeBinding {
+                volumes,
+                ..home.clone()
+            };
+            write(name, (!home.volumes.is_empty()).then_some(&home))
+        });
+    writes.collect()
+}
+
+/// Name infix of rows that record the location of volumes a component no longer mounts.
+const FORMER: &str = "-former-";
+
+/// Extracts the component name from a row name.
+pub(crate) fn component_of(row: &ComponentName) -> &str {
+    let name = row.as_str();
+    name.rsplit_once(FORMER).map_or(name, |(name, _)| name)
+}
+
+impl NodeBindingRows {
+    /// Builds the writes that replace a component's binding. Volumes dropped from it get their own
+    /// row, so that remounting them does not create empty volumes on another node.
+    pub(super) fn replaced(
+        &self,
+        name: &ComponentName,
+        home: &NodeBinding,
+    ) -> Result<Vec<Write>, EditError> {
+        let mut writes = vec![write(name, Some(home))?];
+        if let Some(before) = self
+            .own(name)
+            .filter(|one| !one.volumes.is_subset(&home.volumes))
+        {
+            let former = NodeBinding {
+                named: None,
+                volumes: &before.volumes - &home.volumes,
+                ..before.clone()
+            };
+            let hash = hash64(&json_row(&former).bytes) as u32;
+            // A name has 60 bytes at most.
+            if let Ok(row) = format!("{:.44}{FORMER}{hash:08x}", name.as_str()).parse() {
+                writes.push(write(&row, Some(&former))?);
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Marks a component as changed for the next announcement.
+    pub(super) fn note_changed(&mut self, name: ComponentName) {
+        self.changed.insert(name);
+    }
+
+    pub(super) fn take_changed(&mut self) -> BTreeSet<ComponentName> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Replaces a component's binding. Returns the affected components: itself and those mounting
+    /// its volumes.
+    fn insert(
+        &mut self,
+        name: ComponentName,
+        home: Option<NodeBinding>,
+    ) -> BTreeSet<ComponentName> {
+        let before = self.all.remove(&name);
+        let before = before.iter().flat_map(|home| &home.volumes);
+        let after = home.iter().flat_map(|home| &home.volumes);
+        replace(&mut self.having, &name, before.clone(), after.clone());
+        let mounting = before.chain(after);
+        let mounting = mounting.filter_map(|volume| self.mounting.get(volume));
+        let mut concerned: BTreeSet<ComponentName> = mounting.flatten().cloned().collect();
+        if let Some(home) = home {
+            self.all.insert(name.clone(), Arc::new(home));
+        }
+        concerned.insert(name);
+        concerned
+    }
+
+    /// Replaces the volumes that the definition of a component mounts.
+    pub(super) fn set_mounts(
+        &mut self,
+        component: &ComponentName,
+        before: &[String],
+        after: &[String],
+    ) {
+        replace(&mut self.mounting, component, before, after);
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &NodeBinding)> {
+        self.all.iter().map(|(name, home)| (name, &**home))
+    }
+
+    /// Returns the component's own binding, ignoring inherited ones.
+    pub(super) fn own(&self, name: &ComponentName) -> Option<&NodeBinding> {
+        self.all.get(name).map(|home| &**home)
+    }
+
+    /// Iterates over the bindings that include `volume`, with their row names.
+    pub(crate) fn having(
+        &self,
+        volume: &str,
+    ) -> impl Iterator<Item = (ComponentName, Arc<NodeBinding>)> {
+        let rows = self.having.get(volume).into_iter().flatten();
+        rows.filter_map(|row| Some((row.clone(), Arc::clone(self.all.get(row)?))))
+    }
+
+    /// Whether any component mounts `volume` or has it in its binding.
+    pub(crate) fn has_users(&self, volume: &str) -> bool {
+        self.having.contains_key(volume) || self.mounting.contains_key(volume)
+    }
+
+    /// Returns the nodes holding volumes, with their recorded names.
+    pub(crate) fn by_node(&self) -> BTreeMap<NodeId, String> {
+        let node_bindings = self.all.values().filter(|home| !home.volumes.is_empty());
+        node_bindings
+            .map(|home| (home.node, home.name.clone()))
+            .collect()
+    }
+
+    /// Returns the components that may be bound to `nodes`, directly or through a shared volume.
+    pub(crate) fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
+        let there = self.iter().filter(|(_, home)| nodes.contains(&home.node));
+        let concerned = there.flat_map(|(name, home)| {
+            let volumes = home.volumes.iter();
+            let mounting = volumes.filter_map(move |volume| self.mounting.get(volume));
+            mounting.flatten().chain([name])
+        });
+        concerned.cloned().collect()
+    }
+
+    /// Builds the writes that move all bindings from `from` to `to`.
+    pub(crate) fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
+        let there = self.iter().filter(|(_, home)| home.node == from);
+        let moved = there.map(|(name, home)| {
+            let home = NodeBinding {
+                node: to,
+                ..home.clone()
+            };
+            write(name, Some(&home))
+        });
+        moved.collect()
+    }
+
+    /// Builds the writes that remove `volume` from bindings to `node`. Other bindings remain, since
+    /// a down node may still hold the data.
+    pub(super) fn without(&self, volume: &str, node: NodeId) -> Result<Vec<Write>, EditError> {
+        let there = self.iter().filter(|(_, home)| home.node == node);
+        let having = there.filter(|(_, home)| home.volumes.contains(volume));
+        let writes = having.map(|(name, home)| {
+            let mut home = home.clone();
+            home.volumes.remove(volume);
+            let is_bound = !home.volumes.is_empty() || home.named.is_some();
+            write(name, is_bound.then_some(&home))
+        });
+        writes.collect()
+    }
+
+    /// Returns a component's effective binding: its own, or one inherited through a shared volume
+    /// known to exist on only one node.
+    pub(crate) fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
+        let is_home = |home: &&Arc<NodeBinding>| component.matches_binding(home);
+        let own = self.all.get(&component.name);
+        if let Some(own) = own.filter(is_home) {
+            return Some(Arc::clone(own));
+        }
+        if component.volumes.is_empty() || component.named_node().is_some() {
+            return None;
+        }
+        let volumes = component.named_volumes();
+        let having = volumes.filter_map(|volume| self.having.get(&volume.source));
+        let node_bindings = having.flatten().filter_map(|name| self.all.get(name));
+        let mut shared = node_bindings.filter(is_home);
+        let first = shared.next()?;
+        let is_only = shared.all(|other| other.node == first.node);
+        is_only.then(|| Arc::clone(first))
+    }
+}
+
+/// Updates a component's entries in a by-volume index.
+fn replace<'a>(
+    components: &mut VolumeIndex,
+    name: &ComponentName,
+    before: impl IntoIterator<Item = &'a String>,
+    after: impl IntoIterator<Item = &'a String>,
+) {
+    for volume in before {
+        if let Some(names) = components.get_mut(volume) {
+            names.remove(name);
+            if names.is_empty() {
+                components.remove(volume);
+            }
+        }
+    }
+    for volume in after {
+        let names = components.entry(volume.clone()).or_default();
+        names.insert(name.clone());
+    }
+}
+
+/// Builds the write for a component's binding. `None` deletes it.
+pub(super) fn write(name: &ComponentName, home: Option<&NodeBinding>) -> Result<Write, EditError> {
+    NodeBindingRows::write(name, home.map(json_row))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn component(name: &str, more: &Value) -> Component {
+        let mut doc = json!({"image": "postgres:16"});
+        let fields = doc.as_object_mut().expect("an object");
+        fields.extend(more.as_object().cloned().expect("an object"));
+        Component::parse(&name.parse().expect("a name"), &doc).expect("a component")
+    }
+
+    fn node_binding(node: u64, volume: &str) -> Option<NodeBinding> {
+        Some(NodeBinding {
+            node: NodeId(node),
+            name: format!("n{node}"),
+            named: None,
+            volumes: [volume.to_owned()].into(),
+        })
+    }
+
+    #[test]
+    fn unmounted_volume_keeps_its_binding() {
+        let (mut node_bindings, name) = (NodeBindingRows::default(), "db".parse().expect("a name"));
+        node_bindings.insert(ComponentName::clone(&name), node_binding(1, "old"));
+        let writes = node_bindings.replaced(&name, &node_binding(2, "new").expect("a home"));
+        for write in writes.expect("possible") {
+            let row: ComponentName = write.key.name().parse().expect("a name");
+            assert_eq!(component_of(&row), "db");
+            node_bindings.insert(
+                row,
+                serde_json::from_slice(&write.row.expect("a row").bytes).ok(),
+            );
+        }
+        for (volume, node) in [("old:/data", 1), ("new:/data", 2)] {
+            let found = node_bindings.of(&component("db", &json!({"volumes": [volume]})));
+            assert_eq!(found.map(|home| home.node), Some(NodeId(node)), "{volume}");
+        }
+    }
+
+    #[test]
+    fn shared_volume_inherits_binding() {
+        let mut node_bindings = NodeBindingRows::default();
+        node_bindings.insert("db".parse().expect("a name"), node_binding(1, "data"));
+        let of = |node_bindings: &NodeBindingRows, name: &str, more: &Value| {
+            node_bindings
+                .of(&component(name, more))
+                .map(|home| home.node.0)
+        };
+        let written = json!({"volumes": ["data:/data"]});
+        let read = json!({"volumes": ["data:/data:ro"], "kind": "job"});
+        let many = json!({"volumes": ["data:/data"], "max": 3});
+        let elsewhere = json!({"volumes": ["data:/data"], "constraints": ["node=n2"]});
+        assert_eq!(of(&node_bindings, "db", &written), Some(1));
+        assert_eq!(of(&node_bindings, "backup", &read), Some(1));
+        assert_eq!(of(&node_bindings, "cache", &many), Some(1));
+        assert_eq!(
+            of(&node_bindings, "db", &many),
+            Some(1),
+            "it has data there"
+        );
+        assert_eq!(of(&node_bindings, "db", &elsewhere), None);
+
+        // Volumes on different nodes may have the same name.
+        node_bindings.insert("db2".parse().expect("a name"), node_binding(2, "data"));
+        assert_eq!(of(&node_bindings, "db2", &written), Some(2));
+        assert_eq!(of(&node_bindings, "backup", &read), None);
+    }
+
+    #[test]
+    fn binding_change_affects_components_mounting_its_volumes() {
+        let name = |text: &str| text.parse::<ComponentName>().expect("a name");
+        let volume = |text: &str| [text.to_owned()];
+        let mut node_bindings = NodeBindingRows::default();
+        node_bindings.set_mounts(&name("backup"), &[], &volume("data"));
+        node_bindings.set_mounts(&name("cache"), &[], &volume("other"));
+        assert!(node_bindings.has_users("other") && !node_bindings.has_users("third"));
+        let both = BTreeSet::from([name("backup"), name("db")]);
+        assert_eq!(
+            node_bindings.insert(name("db"), node_binding(1, "data")),
+            both
+        );
+        assert_eq!(node_bindings.on(&[NodeId(1)].into()), both);
+        assert_eq!(node_bindings.insert(name("db"), None), both);
+        node_bindings.set_mounts(&name("backup"), &volume("data"), &[]);
+        let alone = node_bindings.insert(name("db"), node_binding(1, "data"));
+        assert_eq!(alone, BTreeSet::from([name("db")]));
+    }
+
+    #[test]
+    fn a_volume_that_was_removed_from_one_node_still_binds_to_another() {
+        let mut node_bindings = NodeBindingRows::default();
+        node_bindings.insert("db".parse().expect("a name"), node_binding(1, "data"));
+        node_bindings.insert("other".parse().expect("a name"), node_binding(1, "files"));
+        // This node may be down and hold all of the component's data.
+        node_bindings.insert("db2".parse().expect("a name"), node_binding(2, "data"));
+        let removed = node_bindings.without("data", NodeId(1)).expect("rows");
+        let rows = removed.iter().map(|write| (write.key.name(), &write.row));
+        assert_eq!(rows.collect::<Vec<_>>(), [("db", &None)]);
+    }
+
+    #[test]
+    fn bindings_can_move_to_cloned_node() {
+        let mut node_bindings = NodeBindingRows::default();
+        node_bindings.insert("db".parse().expect("a name"), node_binding(1, "data"));
+        node_bindings.insert("other".parse().expect("a name"), node_binding(2, "data"));
+        let moved = node_bindings.moved(NodeId(1), NodeId(3)).expect("rows");
+        let rows = moved.iter().map(|write| {
+            let bytes = &write.row.as_ref().expect("a home").bytes;
+            let home: NodeBinding = serde_json::from_slice(bytes).expect("a home");
+            (write.key.name().to_owned(), home.node)
+        });
+        assert_eq!(rows.collect::<Vec<_>>(), [("db".to_owned(), NodeId(3))]);
+    }
+}

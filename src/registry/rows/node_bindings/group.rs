@@ -1,0 +1,131 @@
+//! Groups components that share volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::base::id::{ComponentName, NodeId};
+use crate::model::Component;
+use crate::model::component::NodeBinding;
+use crate::node::binding::SharedVolumeUsers;
+use crate::registry::rows::Definitions;
+
+/// Volumes and components that can only move together.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeGroup {
+    pub(crate) volumes: BTreeSet<String>,
+    pub(crate) components: BTreeMap<ComponentName, Arc<Component>>,
+    /// Node bindings by row name, including those of removed components.
+    pub(crate) node_bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
+}
+
+impl VolumeGroup {
+    /// Returns the bound nodes: one, unless several nodes have volumes of the same name.
+    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
+        self.node_bindings.values().map(|home| home.node).collect()
+    }
+}
+
+impl Definitions {
+    /// Computes the transitive closure of `volumes` and the components that mount them.
+    pub(crate) fn group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
+        let (mut group, mut open) = (VolumeGroup::default(), Vec::from_iter(volumes));
+        while let Some(volume) = open.pop() {
+            if !group.volumes.insert(volume.clone()) {
+                continue;
+            }
+            let mut node_bindings: Vec<_> = self.node_bindings.having(&volume).collect();
+            for component in self.mounting(&volume) {
+                let name = &component.name;
+                open.extend(component.named_volumes().map(|one| one.source.clone()));
+                // A binding due only to a constraint lists no volumes.
+                let own = self.node_bindings.all.get(name);
+                let own = own.filter(|own| Some(*own) == component.home.as_ref());
+                node_bindings.extend(own.map(|own| (name.clone(), Arc::clone(own))));
+                group.components.insert(name.clone(), component);
+            }
+            open.extend(
+                node_bindings
+                    .iter()
+                    .flat_map(|(_, home)| home.volumes.clone()),
+            );
+            group.node_bindings.extend(node_bindings);
+        }
+        group
+    }
+
+    /// Returns the components that share a volume not yet in `component`'s binding.
+    pub(crate) fn sharers(&self, component: &Component) -> SharedVolumeUsers {
+        let mut sharers = SharedVolumeUsers::default();
+        let home = component.home.as_ref();
+        for volume in component.named_volumes().map(|volume| &volume.source) {
+            if home.is_some_and(|home| home.volumes.contains(volume)) {
+                continue;
+            }
+            let others = self
+                .node_bindings
+                .mounting
+                .get(volume)
+                .into_iter()
+                .flatten();
+            let others = others.filter(|name| **name != component.name);
+            for other in others.filter_map(|name| self.component(name)) {
+                sharers.volumes.insert(volume.clone());
+                sharers.components.push(Arc::clone(&other.value));
+            }
+        }
+        sharers
+    }
+
+    /// Like `sharers`, but includes the pending components in `coming`. Sharing is transitive, so
+    /// the first one stored picks a node for all.
+    pub(crate) fn future_sharers(
+        &self,
+        component: &Component,
+        coming: &[Component],
+    ) -> SharedVolumeUsers {
+        let volumes = |one: &Component| {
+            BTreeSet::from_iter(one.named_volumes().map(|one| one.source.clone()))
+        };
+        let (mut sharers, own) = (self.sharers(component), volumes(component));
+        let (mut joined, mut others) = (own.clone(), Vec::from_iter(coming));
+        while let Some(at) = others
+            .iter()
+            .position(|one| !volumes(one).is_disjoint(&joined))
+        {
+            let mut other = others.swap_remove(at).clone();
+            other.home = self.node_bindings.of(&other);
+            let is_new = |name: &&String| {
+                !component
+                    .home
+                    .iter()
+                    .any(|home| home.volumes.contains(*name))
+            };
+            sharers
+                .volumes
+                .extend(volumes(&other).intersection(&own).filter(is_new).cloned());
+            joined.extend(volumes(&other));
+            sharers.components.push(Arc::new(other));
+        }
+        sharers
+    }
+
+    /// The components that may mount a volume: their definition names it, or their image declares it.
+    pub(crate) fn users(&self, volume: &str) -> BTreeSet<ComponentName> {
+        let declared = self.image_volumes.iter();
+        let declared = declared.filter_map(|(name, one)| (one.source == volume).then_some(name));
+        let named = self
+            .node_bindings
+            .mounting
+            .get(volume)
+            .into_iter()
+            .flatten();
+        named.chain(declared).cloned().collect()
+    }
+
+    fn mounting(&self, volume: &str) -> Vec<Arc<Component>> {
+        let users = self.users(volume).into_iter();
+        let users = users.filter_map(|name| Some(Arc::clone(&self.component(&name)?.value)));
+        let mounts = |one: &Arc<Component>| one.named_volumes().any(|one| one.source == volume);
+        users.filter(mounts).collect()
+    }
+}

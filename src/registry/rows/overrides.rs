@@ -1,0 +1,77 @@
+//! Registry rows for operator overrides of components.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, json_row};
+use crate::base::id::ComponentName;
+use crate::crdt::{Kind, Register, Write};
+use crate::model::event_kind::EventKind;
+use crate::model::overrides::OperatorOverrides;
+use crate::registry::audit::AuditEntry;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+/// Operator overrides by component, where present.
+#[derive(Debug, Default)]
+pub(crate) struct OverrideRows(BTreeMap<ComponentName, OperatorOverrides>);
+
+impl Rows for OverrideRows {
+    const KIND: Kind = Kind::OVERRIDES;
+    type Name = ComponentName;
+    type Value = OperatorOverrides;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<OperatorOverrides> {
+        let copies = register.siblings().iter();
+        OperatorOverrides::read(copies.map(|copy| copy.row.as_ref().map(|row| &*row.bytes)))
+    }
+
+    fn set(
+        definitions: &mut Definitions,
+        name: ComponentName,
+        overrides: Option<OperatorOverrides>,
+    ) {
+        definitions.components.invalidate(&name);
+        super::set(&mut definitions.overrides.0, name, overrides);
+    }
+
+    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+        changed.push(name);
+    }
+
+    fn restore(definitions: &Definitions, name: ComponentName) -> Option<(ComponentName, Edit)> {
+        let is_stopped = definitions.overrides.of(&name).is_stopped;
+        is_stopped.then(|| (name.clone(), stop(name, true)))
+    }
+}
+
+impl OverrideRows {
+    pub(crate) fn of(&self, name: &ComponentName) -> OperatorOverrides {
+        self.0.get(name).copied().unwrap_or_default()
+    }
+}
+
+/// Stops a component until it is started again, or starts it.
+pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_component(&name)?;
+        let overrides = definitions.overrides.of(&name);
+        // Avoid writing a row and an event for a no-op.
+        if overrides.is_stopped == is_stopped {
+            return Ok(EditOutcome::default());
+        }
+        let (what, text) = if is_stopped {
+            (EventKind::Disabled, "stopped until it is started again")
+        } else {
+            (EventKind::Enabled, "started")
+        };
+        let write = write(&name, overrides.stop(is_stopped))?;
+        Ok(EditOutcome::of([write]).logged(AuditEntry::component(what, &name, text)))
+    })
+}
+
+pub(super) fn write(
+    name: &ComponentName,
+    overrides: OperatorOverrides,
+) -> Result<Write, EditError> {
+    OverrideRows::write(name, Some(json_row(&overrides)))
+}

@@ -1,0 +1,109 @@
+//! Loads images from the blob store into Docker, like `docker load`, without a registry.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bollard::query_parameters::ImportImageOptionsBuilder;
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use serde_json::json;
+use tokio_util::io::ReaderStream;
+
+use super::client::Client;
+use super::local_image;
+use crate::base::disk::on_disk;
+use crate::model::blob::{Artifact, Digest};
+use crate::model::component::Image;
+use crate::model::failure::Phase;
+use crate::runtime::{BlobFetcher, ProgressCallback, RuntimeError};
+
+/// How long Docker may take to unpack an image: tens of gigabytes on a slow disk.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The size of a block of a tar archive in bytes.
+const BLOCK: u64 = 512;
+
+/// Fetches the blobs of an image and loads it under the tag that [`local_image::find`] looks for.
+pub(super) async fn load(
+    client: &Client,
+    blobs: &dyn BlobFetcher,
+    image: &Image,
+    progress: ProgressCallback,
+) -> Result<(), RuntimeError> {
+    let failed =
+        |why: String| RuntimeError::new(Phase::Pull, format!("image {}: {why}", image.reference));
+    let pinned = image.pinned.as_deref().unwrap_or_default();
+    let (Ok(digest), Some(tag)) = (pinned.parse::<Digest>(), local_image::kept(image, pinned))
+    else {
+        return Err(failed("it is not pinned to a manifest".to_owned()));
+    };
+    blobs.fetch(Artifact::Image(digest), progress).await?;
+    let store = blobs.store().clone();
+    let manifest = on_disk(move || store.manifest(digest)).await.flatten();
+    let manifest = manifest.ok_or_else(|| failed(format!("{digest} is no manifest")))?;
+    let index = json!([{
+        "Config": manifest.config.hex(),
+        "RepoTags": [tag.to_string()],
+        "Layers": Vec::from_iter(manifest.layers.iter().map(Digest::hex)),
+    }]);
+    let all = std::collections::BTreeSet::from_iter(manifest.blobs());
+    let files = all.iter().map(|one| (one.hex(), blobs.store().path(*one)));
+    let archive = archive(files.collect(), index.to_string().into());
+    let options = ImportImageOptionsBuilder::new().quiet(true).build();
+    let call = client.call("load the image", LOAD_TIMEOUT, async |docker| {
+        let docker = bollard::Docker::clone(&docker).with_timeout(LOAD_TIMEOUT);
+        let lines = docker.import_image(options, bollard::body_try_stream(archive), None);
+        lines.try_collect::<Vec<_>>().await
+    });
+    let Err(error) = call.await else {
+        return Ok(());
+    };
+    if !error.unavailable {
+        let store = blobs.store().clone();
+        on_disk(move || all.iter().for_each(|one| store.remove_if_damaged(*one))).await;
+    }
+    Err(error.at(Phase::Pull))
+}
+
+/// A tar archive of these files and `manifest.json`, which is read from the disk while it is sent.
+fn archive(
+    files: Vec<(String, PathBuf)>,
+    index: Bytes,
+) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+    let files = stream::iter(files).then(|(name, path)| async move {
+        let file = tokio::fs::File::open(path).await?;
+        let size = file.metadata().await?.len();
+        let content = ReaderStream::with_capacity(file, 1 << 18);
+        io::Result::Ok(entry(&name, size, content))
+    });
+    let index = entry(
+        "manifest.json",
+        index.len() as u64,
+        stream::iter([Ok(index)]),
+    );
+    let end = stream::iter([Ok(zeros(2 * BLOCK))]);
+    files.try_flatten().chain(index).chain(end)
+}
+
+fn entry<S: Stream<Item = io::Result<Bytes>>>(
+    name: &str,
+    size: u64,
+    content: S,
+) -> impl Stream<Item = io::Result<Bytes>> + use<S> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(size);
+    header.set_mode(0o644);
+    header.set_entry_type(tar::EntryType::Regular);
+    let head = header.set_path(name).map(|()| {
+        header.set_cksum();
+        Bytes::copy_from_slice(header.as_bytes())
+    });
+    let padding = zeros(size.next_multiple_of(BLOCK) - size);
+    let (head, padding) = (stream::iter([head]), stream::iter([Ok(padding)]));
+    head.chain(content).chain(padding)
+}
+
+fn zeros(count: u64) -> Bytes {
+    vec![0; count as usize].into()
+}

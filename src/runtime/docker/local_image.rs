@@ -1,0 +1,58 @@
+//! Locally built or loaded images, which have no registry digest. Those in use get a retention tag,
+//! so that they survive rebuilds under the same name and remain available for rollback.
+
+use bollard::models::ImageInspect;
+use bollard::query_parameters::TagImageOptionsBuilder;
+
+use super::client::{Client, SHORT_TIMEOUT};
+use crate::model::component::Image;
+use crate::model::image::ImageRef;
+
+/// Resolves a pinned image to its retention tag. `None` if this node lacks that exact image.
+pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
+    let digest = image.pinned.as_deref()?;
+    let kept = kept(image, digest)?.to_string();
+    if inspect(client, &kept).await.is_none() {
+        let named = inspect(client, &image.reference).await?;
+        named.id.filter(|id| id == digest)?;
+        keep(client, image, digest, digest).await;
+    }
+    Some(Image {
+        reference: kept,
+        pinned: None,
+        ..image.clone()
+    })
+}
+
+async fn inspect(client: &Client, name: &str) -> Option<ImageInspect> {
+    let call = client.call("inspect", SHORT_TIMEOUT, async |docker| {
+        docker.inspect_image(name).await
+    });
+    call.await.ok()
+}
+
+/// Adds the retention tag for `digest` to the image `found`. Otherwise `docker image prune` would
+/// remove it once its component scales to zero.
+pub(super) async fn keep(client: &Client, image: &Image, digest: &str, found: &str) {
+    let Some(kept) = kept(image, digest) else {
+        return;
+    };
+    let tag = kept.tag.clone().unwrap_or_default();
+    let repository = ImageRef { tag: None, ..kept }.to_string();
+    let options = TagImageOptionsBuilder::new()
+        .repo(&repository)
+        .tag(&tag)
+        .build();
+    let call = client.call("tag", SHORT_TIMEOUT, async |docker| {
+        docker.tag_image(found, Some(options)).await
+    });
+    if let Err(error) = call.await {
+        tracing::warn!(image = image.reference, %error, "`docker image prune` may remove an image, because it got no tag");
+    }
+}
+
+pub(super) fn kept(image: &Image, digest: &str) -> Option<ImageRef> {
+    let named = ImageRef::parse(&image.reference).ok()?;
+    let digest = Some(digest.to_owned());
+    ImageRef { digest, ..named }.kept()
+}

@@ -1,0 +1,353 @@
+//! Container termination. Every exit is reported exactly once, after the output is logged. The
+//! container is then removed, with retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard::errors::Error;
+use bollard::query_parameters::{
+    KillContainerOptionsBuilder, RemoveContainerOptionsBuilder, WaitContainerOptionsBuilder,
+};
+use futures_util::StreamExt as _;
+
+use super::client::{CallError, LONG_TIMEOUT};
+use super::create::{LABEL_CLUSTER, LABEL_NODE, container_name};
+use super::instance::Instance;
+use super::retry::RetryBackoff;
+use super::signals::{self, SignalTargets};
+use super::{Shared, thaw};
+use crate::base::id::InstanceId;
+use crate::base::time::Backoff;
+use crate::model::component::STOP_SIGNAL;
+use crate::model::failure::Phase;
+use crate::runtime::{RuntimeError, RuntimeEvent};
+
+/// How long the exit event and container removal wait for the final output. This takes about 10 ms,
+/// or longer under CPU or disk load.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Attempts and interval for polling the OOM-killed flag, which can lag the exit, especially on
+/// cgroup v2. Delays the instance's restart.
+const OOM_CHECKS: (u32, Duration) = (4, Duration::from_millis(50));
+
+/// How long to wait for a killed process to exit. This takes milliseconds unless it is stuck in the
+/// kernel.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Backoff for container removal. Busy devices and networks clear within seconds. After an hour,
+/// removal is left to an operator or the next daemon start.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
+const TRIES: usize = 64;
+
+/// Reports an instance's exit and removes it. Call only if [`Instance::set_ended`] or
+/// [`Instance::set_started`] returned true.
+pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
+    let shared = Arc::clone(shared);
+    crate::base::telemetry::spawn("docker-end", async move {
+        if instance.exit().code == Some(137)
+            && !instance.is_stopping()
+            && !instance.exit().out_of_memory
+        {
+            find_out_of_memory(&shared, &instance).await;
+        }
+        // On timeout, report the exit without the remaining output.
+        drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
+        shared.files.remove(&instance.id);
+        let exit = instance.exit();
+        if shared
+            .events
+            .send(RuntimeEvent::Exited(instance.id.clone(), exit))
+            .await
+            .is_err()
+        {
+            // The daemon is stopping. Its next start finds and removes the container.
+            return;
+        }
+        if !instance.is_stopping()
+            && let Some(container) = instance.container()
+        {
+            remove_with_retries(&shared, container).await;
+        }
+        shared.table.remove(&instance);
+    });
+}
+
+async fn find_out_of_memory(shared: &Shared, instance: &Instance) {
+    let Some(container) = instance.container() else {
+        return;
+    };
+    for _ in 0..OOM_CHECKS.0 {
+        tokio::time::sleep(OOM_CHECKS.1).await;
+        if let Ok(inspected) = shared.client.inspect(container).await
+            && inspected.state.and_then(|state| state.oom_killed) == Some(true)
+        {
+            return instance.set_out_of_memory();
+        }
+    }
+}
+
+/// Stops and removes an instance, whether or not it is in the table.
+pub(super) async fn stop(
+    shared: &Arc<Shared>,
+    id: &InstanceId,
+    signal: &str,
+    grace: Duration,
+) -> Result<(), RuntimeError> {
+    let Some(instance) = shared.table.get(id) else {
+        return stop_unknown(shared, id, signal, grace).await;
+    };
+    let Some(container) = instance.container() else {
+        let reason = format!("instance {id} is being created and cannot be stopped yet");
+        return Err(RuntimeError::new(Phase::Start, reason));
+    };
+    instance.set_stopping();
+    // The instance can no longer be frozen, because `freeze` checks `is_stopping` under this lock.
+    let mut frozen = instance.frozen.lock().await;
+    if let Err(error) = thaw(shared, container, &mut frozen).await
+        && error.unavailable
+    {
+        return Err(error.at(Phase::Ready));
+    }
+    if !instance.is_ended() {
+        end(shared, Some(&instance), container, signal, grace)
+            .await
+            .map_err(|error| error.at(Phase::Ready))?;
+    }
+    drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
+    remove_or_retry(shared, container)
+        .await
+        .map_err(|error| error.at(Phase::Ready))?;
+    // The container has exited, whether or not Docker reported it.
+    if instance.set_ended(None) {
+        report(shared, instance.clone());
+    }
+    Ok(())
+}
+
+/// Stops an instance that is not in the table: it started before the daemon and was not adopted, or
+/// it is gone.
+async fn stop_unknown(
+    shared: &Arc<Shared>,
+    id: &InstanceId,
+    signal: &str,
+    grace: Duration,
+) -> Result<(), RuntimeError> {
+    let Some(container) = find_own(shared, &container_name(id))
+        .await
+        .map_err(|error| error.at(Phase::Ready))?
+    else {
+        return Ok(());
+    };
+    let stopped = async {
+        shared.thaw_unknown(&container).await;
+        end(shared, None, &container, signal, grace).await?;
+        remove_or_retry(shared, &container).await
+    };
+    stopped
+        .await
+        .map_err(|error: CallError| error.at(Phase::Ready))
+}
+
+/// Looks a container of this owner up by name and returns its id. `None` if it does not exist or is
+/// not ours.
+pub(super) async fn find_own(shared: &Shared, name: &str) -> Result<Option<String>, CallError> {
+    let found = match shared.client.inspect(name).await {
+        Ok(found) => found,
+        Err(error) if error.is_missing() => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let labels = found
+        .config
+        .and_then(|config| config.labels)
+        .unwrap_or_default();
+    let ours = labels.get(LABEL_NODE) == Some(&shared.owner.node.to_string())
+        && labels.get(LABEL_CLUSTER) == Some(&shared.owner.cluster.to_string());
+    Ok(found.id.filter(|_| ours))
+}
+
+/// Stops a container gracefully, and kills it if it has not exited after `grace`.
+async fn end(
+    shared: &Arc<Shared>,
+    instance: Option<&Arc<Instance>>,
+    container: &str,
+    signal: &str,
+    grace: Duration,
+) -> Result<(), CallError> {
+    if !grace.is_zero() && stop_gracefully(shared, instance, container, signal, grace).await? {
+        return Ok(());
+    }
+    if kill(shared, container, "SIGKILL").await? {
+        // If the container is still running after this, the removal reports the error.
+        drop(tokio::time::timeout(KILL_TIMEOUT, wait(shared, instance, container)).await);
+    }
+    Ok(())
+}
+
+/// Signals a container and waits up to `grace`. Returns whether it exited; false immediately if no
+/// process would react to the signal.
+async fn stop_gracefully(
+    shared: &Arc<Shared>,
+    instance: Option<&Arc<Instance>>,
+    container: &str,
+    signal: &str,
+    grace: Duration,
+) -> Result<bool, CallError> {
+    let found = shared.client.inspect(container).await.unwrap_or_default();
+    // Prefer the image's stop signal if the component uses the default.
+    let own = found.config.and_then(|config| config.stop_signal);
+    let signal = own
+        .filter(|_| signal == STOP_SIGNAL)
+        .unwrap_or_else(|| signal.to_owned());
+    let first = found.state.and_then(|state| state.pid);
+    let first = first.filter(|_| shared.client.is_local()).unwrap_or(0);
+    let others = match signals::listeners(first, &signal).await {
+        SignalTargets::Nobody => return Ok(false),
+        SignalTargets::Others(pids) => pids,
+        SignalTargets::First => match kill(shared, container, &signal).await {
+            Ok(true) => Vec::new(),
+            Ok(false) => return Ok(true),
+            Err(error) if error.unavailable => return Err(error),
+            // A signal that Docker does not know must not keep the instance alive.
+            Err(error) => {
+                tracing::warn!(
+                    container, signal, %error,
+                    "cannot send the stop signal; killing the container"
+                );
+                return Ok(false);
+            }
+        },
+    };
+    let ended = async {
+        tokio::select! {
+            () = wait(shared, instance, container) => true,
+            () = signals::end(&others, &signal), if !others.is_empty() => false,
+        }
+    };
+    Ok(tokio::time::timeout(grace, ended).await.unwrap_or(false))
+}
+
+/// Sends a signal. Returns false if the container no longer runs.
+async fn kill(shared: &Shared, container: &str, signal: &str) -> Result<bool, CallError> {
+    let options = KillContainerOptionsBuilder::new().signal(signal).build();
+    let call = shared.client.call("kill", LONG_TIMEOUT, async |docker| {
+        docker.kill_container(container, Some(options)).await
+    });
+    match call.await {
+        Ok(()) => Ok(true),
+        Err(error) if error.is_missing() || error.is_conflict() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Waits for a container to exit, as reported by the event stream or the wait API, whichever is
+/// first. The caller sets the deadline.
+async fn wait(shared: &Arc<Shared>, instance: Option<&Arc<Instance>>, container: &str) {
+    let reported = async {
+        match instance {
+            Some(instance) => instance.ended.cancelled().await,
+            None => std::future::pending().await,
+        }
+    };
+    let waited = async {
+        let docker = shared.client.docker();
+        let options = WaitContainerOptionsBuilder::new()
+            .condition("not-running")
+            .build();
+        match docker.wait_container(container, Some(options)).next().await {
+            Some(Ok(end)) => Some(end.status_code),
+            Some(Err(Error::DockerContainerWaitError { code, .. })) => Some(code),
+            Some(Err(error)) if shared.client.explain("wait", &error).is_missing() => None,
+            // The connection to Docker is lost; the event stream will report the exit.
+            Some(Err(_)) | None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        () = reported => {}
+        code = waited => {
+            let code = code.and_then(|code| i32::try_from(code).ok());
+            if let Some(instance) = instance
+                && instance.set_ended(code)
+            {
+                report(shared, Arc::clone(instance));
+            }
+        }
+    }
+}
+
+/// Removes a container, kills it if it still runs, and waits until it is gone. A missing container
+/// is not an error.
+pub(super) async fn remove(shared: &Shared, container: &str) -> Result<(), CallError> {
+    let options = RemoveContainerOptionsBuilder::new()
+        .force(true)
+        .v(true)
+        .build();
+    let call = shared.client.call("remove", LONG_TIMEOUT, async |docker| {
+        docker.remove_container(container, Some(options)).await
+    });
+    match call.await {
+        Ok(()) => Ok(()),
+        Err(error) if error.is_missing() => Ok(()),
+        Err(error) if error.is_conflict() => wait_removed(shared, container)
+            .await
+            .then_some(())
+            .ok_or(error),
+        Err(error) => Err(error),
+    }
+}
+
+/// Waits for a container that someone else is already removing (409).
+async fn wait_removed(shared: &Shared, container: &str) -> bool {
+    let gone = async {
+        let mut retry = RetryBackoff::new(Backoff::new(
+            Duration::from_millis(20),
+            Duration::from_millis(500),
+        ));
+        loop {
+            let found = shared.client.inspect(container).await;
+            if found.is_err_and(|error| error.is_missing()) {
+                return;
+            }
+            retry.wait().await;
+        }
+    };
+    tokio::time::timeout(LONG_TIMEOUT, gone).await.is_ok()
+}
+
+/// Removes a container now, or else in the background.
+///
+/// # Errors
+/// Docker cannot be reached. Then nothing is tried in the background, because `adopt` finds the
+/// container.
+async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
+    match remove(shared, container).await {
+        Ok(()) => Ok(()),
+        Err(error) if error.unavailable => Err(error),
+        Err(error) => {
+            tracing::warn!(container, %error, "cannot remove the container now; trying again in the background");
+            let (shared, container) = (Arc::clone(shared), container.to_owned());
+            crate::base::telemetry::spawn("docker-remove", async move {
+                remove_with_retries(&shared, &container).await
+            });
+            Ok(())
+        }
+    }
+}
+
+/// Tries to remove a container until that succeeds, the daemon stops, or about an hour has passed.
+pub(super) async fn remove_with_retries(shared: &Shared, container: &str) {
+    let mut retry = RetryBackoff::new(RETRY);
+    for _ in 0..TRIES {
+        match remove(shared, container).await {
+            Ok(()) => return,
+            Err(error) => tracing::debug!(container, %error, "cannot remove the container yet"),
+        }
+        tokio::select! {
+            () = shared.closed.cancelled() => return,
+            () = retry.wait() => {}
+        }
+    }
+    tracing::warn!(
+        container,
+        "cannot remove a container; remove it with `docker rm -f`"
+    );
+}

@@ -1,0 +1,212 @@
+//! Service mesh names of an instance. Each maps to its own loopback address, where the node accepts
+//! calls.
+//!
+//! [`MeshNames`] is stored with the instance's files so that it survives adoption. The supervisor's
+//! socket holder keeps the sockets open and the daemon serves them.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::InstanceSpec;
+use crate::base::atomic_file::{self, Durability};
+use crate::base::hash::hash64;
+use crate::base::id::ComponentName;
+use crate::model::component::{Kind, ServiceDependency, Workload};
+
+/// Port on each mesh address that maps to the callee's main port. Above Linux's ephemeral range,
+/// which ends at 60999.
+pub const CALL_PORT: u16 = 61_000;
+
+/// Mesh address range in containers with a private network namespace.
+pub const CONTAINER_RANGE: &str = "127.1.0.0/24";
+
+/// The environment variable from which the AWS SDKs read the Invoke API endpoint.
+const LAMBDA_VARIABLE: &str = "AWS_ENDPOINT_URL_LAMBDA";
+
+/// The file with the [`MeshNames`] of an instance.
+const RECORD: &str = "names.json";
+
+/// The name of a process instance's hosts file.
+pub(super) const HOSTS: &str = "hosts";
+
+/// Service mesh configuration of one instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeshNames {
+    pub callees: Vec<Callee>,
+    /// The address at which a function reaches the Invoke API.
+    pub invoke_api: Option<Ipv4Addr>,
+    /// Whether the instance uses host networking.
+    pub is_on_host: bool,
+    /// The ports on which the instance is known to listen itself.
+    pub own_ports: BTreeSet<u16>,
+}
+
+/// A mesh name and the component it resolves to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Callee {
+    pub name: String,
+    pub component: ComponentName,
+    pub address: Ipv4Addr,
+    /// The ports that follow the name in `uses`, in the variables and in the command of the instance.
+    pub ports: BTreeSet<u16>,
+}
+
+/// Whether this is a service mesh address rather than an application listener.
+pub fn is_mesh_address(address: &SocketAddr) -> bool {
+    matches!(address, SocketAddr::V4(v4) if matches!(v4.ip().octets(), [127, 1..=255, _, _]))
+}
+
+impl MeshNames {
+    /// Deterministically computes an instance's mesh names. `None` if it calls nothing.
+    pub(super) fn of(spec: &InstanceSpec) -> Option<Self> {
+        let (component, variables) = (&*spec.component, spec.variables());
+        let is_on_host = component.uses_host_network();
+        let address = |number: usize| {
+            if is_on_host {
+                let hash = hash64(format!("{} {number}", spec.id).as_bytes());
+                let [a, b, c, ..] = hash.to_le_bytes();
+                Ipv4Addr::new(127, 2 + a % 253, b, c)
+            } else {
+                Ipv4Addr::new(127, 1, 0, u8::try_from(number).unwrap_or(u8::MAX))
+            }
+        };
+        let words = match &component.workload {
+            Workload::Image(image) => [&image.entrypoint[..], &image.command].concat(),
+            Workload::Command(command) => command.argv.clone(),
+        };
+        let texts = || {
+            variables
+                .values()
+                .copied()
+                .chain(words.iter().map(String::as_str))
+        };
+        let others = component.uses.iter();
+        let others = others.filter(|one| one.component != component.name);
+        let callees = others.zip(1..).map(|(one, number)| Callee {
+            name: one.name.clone(),
+            component: one.component.clone(),
+            address: address(number),
+            ports: (one.ports.iter().map(|port| port.get()))
+                .chain(texts().flat_map(|text| one.ports_in(text)))
+                .collect(),
+        });
+        let invokes = component.kind == Kind::Function && !variables.contains_key(LAMBDA_VARIABLE);
+        let names = Self {
+            callees: callees.collect(),
+            invoke_api: invokes.then(|| address(254)),
+            is_on_host,
+            own_ports: component.declared_ports().collect(),
+        };
+        (invokes || !component.uses.is_empty()).then_some(names)
+    }
+
+    /// The address of each name. An instance that names its own component reaches itself.
+    pub(super) fn hosts<'a>(
+        &'a self,
+        spec: &'a InstanceSpec,
+    ) -> impl Iterator<Item = (&'a ServiceDependency, Ipv4Addr)> {
+        spec.component.uses.iter().map(|one| {
+            let callee = self.callees.iter().find(|callee| callee.name == one.name);
+            (one, callee.map_or(Ipv4Addr::LOCALHOST, |one| one.address))
+        })
+    }
+
+    /// Returns service discovery variables not already set by the user. `own_port` is the
+    /// instance's port. Containers with private networking rely on the hosts file instead, since
+    /// images give variables like `REDIS_PORT` their own meaning.
+    pub(super) fn variables(&self, spec: &InstanceSpec, own_port: u16) -> Vec<(String, String)> {
+        let mut all = Vec::new();
+        for (one, address) in self.hosts(spec).filter(|_| self.is_on_host) {
+            let port = match address {
+                Ipv4Addr::LOCALHOST => own_port,
+                _ => CALL_PORT,
+            };
+            let prefix = one.variable_prefix();
+            let (host, set) = (format!("{prefix}_HOST"), spec.variables());
+            // The mesh port is invalid if the user overrode the host.
+            if set.get(&*host).is_none_or(|host| *host == one.name) {
+                all.push((format!("{prefix}_PORT"), port.to_string()));
+            }
+            all.push((host, address.to_string()));
+        }
+        let url = |address| format!("http://{address}:{CALL_PORT}");
+        all.extend(
+            self.invoke_api
+                .map(|at| (LAMBDA_VARIABLE.to_owned(), url(at))),
+        );
+        let set = spec.variables();
+        all.retain(|(name, _)| !set.contains_key(&**name) && !name.starts_with("MAELSTROM_"));
+        all
+    }
+
+    /// Writes the record and, for processes, the hosts file.
+    ///
+    /// # Errors
+    /// Out of space, or an address collides with another instance; the next start picks new ones.
+    pub(super) fn write(&self, spec: &InstanceSpec, folder: &Path) -> io::Result<()> {
+        let addresses = self.callees.iter().map(|callee| callee.address);
+        for address in addresses.chain(self.invoke_api).filter(|_| self.is_on_host) {
+            TcpListener::bind((address, CALL_PORT)).map_err(|error| {
+                let text = format!("calls need the address {address}:{CALL_PORT}: {error}");
+                io::Error::new(error.kind(), text)
+            })?;
+        }
+        if matches!(spec.component.workload, Workload::Command(_)) {
+            let mut hosts = String::new();
+            for (one, address) in self.hosts(spec) {
+                _ = writeln!(hosts, "{address} {}", one.name);
+            }
+            // Some resolvers return the addresses of every line that matches a name.
+            let is_ours = |word: &str| spec.component.uses.iter().any(|one| one.name == word);
+            for line in fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
+                let words = line.split_whitespace().filter(|word| !is_ours(word));
+                _ = writeln!(hosts, "{}", words.collect::<Vec<_>>().join(" "));
+            }
+            fs::write(folder.join(HOSTS), hosts)?;
+            let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
+            fs::set_permissions(folder.join(HOSTS), readable)?;
+        }
+        // Write last and atomically: the daemon serves any directory containing this record.
+        let bytes = serde_json::to_vec(self)?;
+        atomic_file::write(&folder.join(RECORD), &bytes, Durability::Buffered)
+    }
+
+    /// Reads the record from an instance's directory. `None` if the instance has exited.
+    pub fn read(folder: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(folder.join(RECORD)).ok()?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::model::Component;
+
+    fn variables(doc: &serde_json::Value) -> Vec<String> {
+        let mut spec = InstanceSpec::example("a");
+        let component = Component::parse(&spec.component.name, doc).expect("a component");
+        spec.component = Arc::new(component);
+        let names = MeshNames::of(&spec).expect("names");
+        let all = names.variables(&spec, 1).into_iter();
+        all.map(|(name, _)| name).collect()
+    }
+
+    #[test]
+    fn a_program_gets_the_variables_that_its_user_has_not_set() {
+        let with = |env| variables(&json!({"command": "x", "uses": ["my-db"], "env": env}));
+        assert_eq!(with(json!({})), ["MY_DB_PORT", "MY_DB_HOST"]);
+        assert_eq!(with(json!({"MY_DB_PORT": "1"})), ["MY_DB_HOST"]);
+        assert_eq!(with(json!({"MY_DB_HOST": "my-db"})), ["MY_DB_PORT"]);
+        assert_eq!(with(json!({"MY_DB_HOST": "db.example"})), [""; 0]);
+        assert_eq!(variables(&json!({"image": "x", "uses": ["db"]})), [""; 0]);
+    }
+}

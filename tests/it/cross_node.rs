@@ -1,0 +1,311 @@
+//! Tests fragile inter-node traffic: slow networks, gRPC with trailers, and long-idle streams.
+
+use std::convert::Infallible;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::header::HeaderMap;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use crate::support::background_clients::{all_served, under_load};
+use crate::support::cluster::Cluster;
+use crate::support::daemon::TEST_TIMEOUT;
+use crate::support::sample::testapp;
+
+fn deploy(cluster: &Cluster, more: Value) {
+    let mut document = json!({"command": [testapp()], "concurrency": 100});
+    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
+        document.extend(more.clone());
+    }
+    cluster.nodes[0].put("components", "api", &document.to_string());
+    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
+    cluster.nodes[0].put("sources", "api", &source.to_string());
+    cluster.routed_everywhere("api");
+}
+
+/// The nodes of all ready instances.
+fn places(cluster: &Cluster) -> Vec<usize> {
+    let ready = |item: &Value| {
+        let node = item["node"].as_str().filter(|_| item["state"] == "ready")?;
+        node.strip_prefix('n')?.parse().ok()
+    };
+    cluster.nodes[0]
+        .instances()
+        .iter()
+        .filter_map(ready)
+        .collect()
+}
+
+/// The HTTP address of a node without an instance. `wakes` runs before each check, because an idle
+/// instance may freeze at any time.
+fn elsewhere(cluster: &Cluster, wakes: impl Fn()) -> SocketAddr {
+    let mut places = Vec::new();
+    cluster.until("an instance is ready", || {
+        wakes();
+        places = self::places(cluster);
+        !places.is_empty()
+    });
+    cluster
+        .nodes
+        .iter()
+        .enumerate()
+        .find(|(index, _)| !places.contains(index))
+        .expect("one without")
+        .1
+        .http
+}
+
+#[test]
+fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
+    let cluster = Cluster::start_behind_relays("far", 3);
+    cluster.weather.set_delay(Duration::from_millis(50));
+    cluster.weather.set_least_delay(Duration::from_millis(5));
+    deploy(&cluster, json!({"min": 2, "max": 2, "env": {"MARK": "1"}}));
+    cluster.until("two are ready, on two nodes", || {
+        let places = places(&cluster);
+        places.len() == 2 && places[0] != places[1]
+    });
+    let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let answers = under_load(&entrances, "/env", || {
+        deploy(&cluster, json!({"min": 2, "max": 2, "env": {"MARK": "2"}}));
+        cluster.until("both are new", || {
+            let view = cluster.nodes[1].get_json("/v1/components/api/rollout");
+            view["state"] == "done"
+                && view["ready"] == 2
+                && view["old"] == 0
+                && view["revision"] == 2
+        });
+        let mut place = None;
+        cluster.until("the first node knows where one runs", || {
+            place = places(&cluster).first().copied();
+            place.is_some()
+        });
+        let place = place.expect("known");
+        let (status, body) =
+            cluster.nodes[(place + 1) % 3].api("POST", &format!("/v1/nodes/n{place}/drain"), "");
+        assert_eq!(status / 100, 2, "{body}");
+        cluster.until(
+            "the drained node has none, and two are ready elsewhere",
+            || {
+                let places = places(&cluster);
+                places.len() == 2 && !places.contains(&place)
+            },
+        );
+    });
+    all_served(&cluster, &answers);
+    let count = |mark: &str| {
+        answers
+            .iter()
+            .filter(|(_, body)| body.contains(mark))
+            .count()
+    };
+    assert!(
+        count("MARK=1") > 10 && count("MARK=2") > 10,
+        "{} answers",
+        answers.len()
+    );
+}
+
+type Body = http_body_util::combinators::BoxBody<Bytes, Infallible>;
+
+fn frames(from: mpsc::Receiver<Frame<Bytes>>) -> Body {
+    let next = |mut from: mpsc::Receiver<Frame<Bytes>>| async move {
+        Some((Ok(from.recv().await?), from))
+    };
+    BodyExt::boxed(StreamBody::new(futures_util::stream::unfold(from, next)))
+}
+
+/// Echoes every message as it arrives and sends the total number of bytes as a trailer.
+async fn echo(request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    let (into, from) = mpsc::channel(1);
+    let mut body = request.into_body();
+    tokio::spawn(async move {
+        let mut bytes = 0;
+        while let Some(Ok(frame)) = body.frame().await {
+            if let Ok(data) = frame.into_data() {
+                bytes += data.len();
+                let _ = into.send(Frame::data(data)).await;
+            }
+        }
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", 0.into());
+        trailers.insert("bytes", bytes.into());
+        let _ = into.send(Frame::trailers(trailers)).await;
+    });
+    Ok(Response::builder()
+        .header("content-type", "application/grpc")
+        .body(frames(from))
+        .expect("a response"))
+}
+
+/// Starts an HTTP/2 server in this process.
+async fn serve() -> SocketAddr {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port");
+    let address = listener.local_addr().expect("its address");
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), hyper::service::service_fn(echo));
+            tokio::spawn(connection);
+        }
+    });
+    address
+}
+
+#[test]
+fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let server = runtime.block_on(serve());
+    let cluster = Cluster::start("grpc", 2);
+    deploy(
+        &cluster,
+        json!({"min": 1, "max": 1, "env": {"FORWARD": server.to_string()}}),
+    );
+    let entrance = elsewhere(&cluster, || {});
+    runtime.block_on(async {
+        let stream = tokio::net::TcpStream::connect(entrance)
+            .await
+            .expect("the entrance accepts");
+        let handshake =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+        let (mut client, connection) = handshake.await.expect("HTTP/2");
+        tokio::spawn(connection);
+        let call = |method: &str, body: Body| {
+            let request = Request::post(format!("http://api.localhost/Echo/{method}"));
+            request
+                .header("content-type", "application/grpc")
+                .header("te", "trailers")
+                .body(body)
+                .expect("a request")
+        };
+        let message = Bytes::from_static(b"\0\0\0\0\x05hello");
+
+        let (into, from) = mpsc::channel(1);
+        into.send(Frame::data(message.clone())).await.expect("room");
+        drop(into);
+        let answer = client
+            .send_request(call("Unary", frames(from)))
+            .await
+            .expect("an answer");
+        assert_eq!(answer.status(), 200, "{:?}", answer.headers());
+        let answer = answer.into_body().collect().await.expect("a whole answer");
+        let trailers = answer.trailers().cloned().expect("trailers");
+        assert_eq!(
+            (
+                trailers["grpc-status"].as_bytes(),
+                trailers["bytes"].as_bytes()
+            ),
+            (&b"0"[..], &b"10"[..])
+        );
+        assert_eq!(answer.to_bytes(), message);
+
+        // Wait for each echo before sending the next message.
+        let (into, from) = mpsc::channel(1);
+        into.send(Frame::data(message.clone())).await.expect("room");
+        let answer = client
+            .send_request(call("Stream", frames(from)))
+            .await
+            .expect("an answer");
+        let mut answer = answer.into_body();
+        for round in 0..50 {
+            let frame = tokio::time::timeout(TEST_TIMEOUT, answer.frame())
+                .await
+                .expect("in time");
+            let data = frame
+                .expect("a frame")
+                .expect("no error")
+                .into_data()
+                .expect("a message");
+            assert_eq!(data, message, "round {round}");
+            if round < 49 {
+                into.send(Frame::data(message.clone())).await.expect("room");
+            }
+        }
+        drop(into);
+        let last = tokio::time::timeout(TEST_TIMEOUT, answer.frame())
+            .await
+            .expect("in time");
+        let trailers = last
+            .expect("a frame")
+            .expect("no error")
+            .into_trailers()
+            .expect("trailers");
+        assert_eq!(
+            (
+                trailers["grpc-status"].as_bytes(),
+                trailers["bytes"].as_bytes()
+            ),
+            (&b"0"[..], &b"500"[..])
+        );
+    });
+}
+
+#[test]
+fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_instance_exits() {
+    let cluster = Cluster::start("events", 2);
+    // Without an open stream, the instance would freeze and stop before the pause ends.
+    deploy(
+        &cluster,
+        json!({"min": 0, "max": 1, "idle": {"freeze": "200ms", "stop": "4s"}}),
+    );
+    let entrance = elsewhere(&cluster, || {
+        assert_eq!(cluster.nodes[0].get("api.localhost"), 200)
+    });
+    let open = |pause: u32| {
+        let mut stream = TcpStream::connect(entrance).expect("the entrance accepts");
+        stream
+            .set_read_timeout(Some(TEST_TIMEOUT))
+            .expect("a timeout");
+        let head = format!("GET /events?ms={pause} HTTP/1.1\r\nHost: api.localhost\r\n\r\n");
+        stream.write_all(head.as_bytes()).expect("sent");
+        let mut reader = BufReader::new(stream);
+        let mut text = String::new();
+        while !text.contains("data: first") {
+            assert!(reader.read_line(&mut text).expect("a line") > 0, "{text}");
+        }
+        reader
+    };
+    // The node may learn of the instance with a delay.
+    let id = || {
+        let mut id = Value::Null;
+        cluster.until("it is known", || {
+            id = cluster.nodes[0]
+                .instances()
+                .first()
+                .map_or(Value::Null, |instance| instance["id"].clone());
+            id.is_string()
+        });
+        id
+    };
+    let mut reader = open(8000);
+    let (mut text, before) = (String::new(), id());
+    while !text.ends_with("0\r\n\r\n") {
+        assert!(
+            reader.read_line(&mut text).expect("a line") > 0,
+            "it ends before its end: {text:?}"
+        );
+    }
+    assert!(text.contains("data: second"), "{text}");
+    assert_eq!(id(), before, "it is the same instance");
+    // If the instance exits mid-stream, the stream is aborted immediately and does not appear
+    // complete.
+    let mut reader = open(600_000);
+    // This request makes the serving instance exit.
+    let _ = cluster.nodes[0].ask("api.localhost", "/exit?code=3");
+    let mut rest = Vec::new();
+    let _ = reader.read_to_end(&mut rest);
+    let rest = String::from_utf8_lossy(&rest);
+    assert!(
+        !rest.contains("second") && !rest.contains("0\r\n\r\n"),
+        "{rest:?}"
+    );
+}

@@ -1,0 +1,98 @@
+//! `maelctl ui` and `maelctl top` against a real daemon. Dashboard rendering is tested in
+//! `tests/browser/page.py`.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Stdio};
+
+use crate::support::daemon::{Daemon, exchange, request};
+use crate::support::maelctl::{address, command, maelctl};
+
+/// A running `maelctl ui`.
+struct Ui(Child);
+
+impl Drop for Ui {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The address, the key and the view of a URL.
+fn parts(url: &str) -> (SocketAddr, String, String) {
+    let parts: Vec<&str> = url.trim().splitn(5, '/').collect();
+    let address = parts[2].parse().expect("an address");
+    (address, parts[3].to_owned(), parts[4].to_owned())
+}
+
+#[test]
+fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
+    let daemon = Daemon::start("process");
+    // Let `sh` write the script, to avoid `ETXTBSY` from a descriptor of this process.
+    let (browser, opened) = (daemon.dir.join("browser"), daemon.dir.join("opened"));
+    let script = format!("#!/bin/sh\necho \"$1\" > {}\n", opened.display());
+    let written = std::process::Command::new("sh")
+        .args(["-c", "printf %s \"$1\" > \"$0\""])
+        .arg(&browser)
+        .arg(script)
+        .status();
+    assert!(written.expect("sh runs").success());
+    std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).expect("its mode");
+    let mut command = command(&address(&daemon), &["ui", "/c/shop?at=yesterday 14:05"]);
+    command.env("BROWSER", &browser).stdout(Stdio::piped());
+    let mut ui = Ui(command.spawn().expect("it runs"));
+    let mut url = String::new();
+    let mut output = BufReader::new(ui.0.stdout.take().expect("a pipe"));
+    output.read_line(&mut url).expect("a line");
+    let (port, key, view) = parts(&url);
+    let ask = |method: &str, path: &str| {
+        let stream = TcpStream::connect(port).expect("it listens");
+        exchange(stream, &request(method, path, ""))
+    };
+
+    assert_eq!(view, "#/c/shop?at=yesterday%2014:05");
+    let (status, page) = ask("GET", &format!("/{key}/"));
+    assert!(status == 200 && page.contains("page/main.js"), "{page}");
+    for path in ["page/main.js", "v1/overview", "v1/events?tail=1"] {
+        assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 200, "{path}");
+        assert_eq!(ask("GET", &format!("/{path}")).0, 403, "{path}");
+        assert_eq!(ask("GET", &format!("/x{key}/{path}")).0, 403, "{path}");
+        assert_eq!(ask("POST", &format!("/{key}/{path}")).0, 403, "{path}");
+    }
+    for path in [
+        "v1/backup",
+        "v1/cfg",
+        "page/../v1/backup",
+        "page/..%2Fv1%2Fbackup",
+        "v1/sources/../runs",
+        "v1/components/shop/connect",
+    ] {
+        assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 403, "{path}");
+    }
+
+    // Other users can read the command line of the browser.
+    let read = || std::fs::read_to_string(&opened).unwrap_or_default();
+    daemon.until("the browser is opened", || read().ends_with('\n'));
+    let (_, ticket, _) = parts(&read());
+    assert_ne!(ticket, key);
+    assert_eq!(ask("GET", &format!("/{ticket}/")).0, 303);
+    assert_eq!(ask("GET", &format!("/{ticket}/")).0, 403);
+}
+
+#[test]
+fn top_prints_once_for_a_script() {
+    let daemon = Daemon::start("process");
+    let put = ["comp", "put", "shop", "--command", "/bin/true"];
+    assert_eq!(maelctl(&daemon, &put).0, 0);
+
+    let (code, text, errors) = maelctl(&daemon, &["top"]);
+    let (_, json, _) = maelctl(&daemon, &["top", "--once", "-o", "json"]);
+
+    assert_eq!(code, 0, "{errors}");
+    assert!(text.contains("1 of 1 node up, 1 component"), "{text}");
+    let row = |line: &str| line.starts_with("shop ") && line.contains("asleep");
+    assert!(text.lines().any(row) && !text.contains('\u{1b}'), "{text}");
+    let overview: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+    assert_eq!(overview["components"]["shop"]["revision"], 1, "{json}");
+}

@@ -1,0 +1,397 @@
+//! Service mesh: name resolution, ports, queueing, failures and isolation.
+//!
+//! The caller is the sample component, which proxies each connection to `FORWARD`. Tests that act
+//! as the caller connect to the address in its environment.
+
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::cluster::sample::testapp;
+use crate::support::daemon::{Daemon, exchange, free_port, try_exchange};
+use crate::support::image::TestImage;
+use crate::support::maelctl::code_and_text;
+use crate::support::successor::SuccessorProcess;
+
+const GET: &str = "GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+
+fn put(node: &Daemon, name: &str, mut document: Value, more: Value) {
+    let fields = document.as_object_mut().expect("an object");
+    fields.extend(more.as_object().cloned().expect("an object"));
+    node.put("components", name, &document.to_string());
+}
+
+fn program(node: &Daemon, name: &str, more: Value) {
+    put(node, name, json!({"command": [testapp()]}), more);
+}
+
+/// Deploys a TCP echo server that can hold thousands of connections.
+fn echo(node: &Daemon, name: &str, more: Value) {
+    let script = r#"ulimit -n "$(ulimit -Hn)"; ECHO=1 exec "$0""#;
+    put(
+        node,
+        name,
+        json!({"command": ["sh", "-c", script, testapp()]}),
+        more,
+    );
+}
+
+fn route(node: &Daemon, component: &str) {
+    let source = json!({"component": component, "http": {"host": component}});
+    node.put("sources", component, &source.to_string());
+}
+
+/// Starts a caller that uses these components. Returns the address of each.
+fn caller<const N: usize>(node: &Daemon, uses: [&str; N], more: Value) -> [SocketAddr; N] {
+    let document = json!({"command": [testapp()], "uses": &uses[..], "min": 1, "max": 1});
+    put(node, "caller", document, more);
+    route(node, "caller");
+    let (status, variables) = node.ask("caller", "/env");
+    assert_eq!(status, 200, "{variables}\n{}", node.log());
+    let variable = |name: String| {
+        let mut lines = variables.lines();
+        let found = lines.find_map(|line| line.strip_prefix(&name.to_uppercase()));
+        found.expect(&variables).to_owned()
+    };
+    uses.map(|name| {
+        let [host, port] = ["host", "port"].map(|part| variable(format!("{name}_{part}=")));
+        format!("{host}:{port}").parse().expect("an address")
+    })
+}
+
+fn connect(address: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(address).expect("a connection");
+    let patience = Some(Duration::from_secs(60));
+    stream.set_read_timeout(patience).expect("a timeout");
+    stream
+}
+
+/// Sends a line, and checks that it comes back.
+fn ping(mut stream: &TcpStream) -> std::io::Result<()> {
+    let mut answer = [0; 5];
+    stream.write_all(b"ping\n")?;
+    stream.read_exact(&mut answer)?;
+    assert_eq!(&answer, b"ping\n");
+    Ok(())
+}
+
+fn logs(node: &Daemon, component: &str) -> String {
+    code_and_text(node, &["logs", component]).1
+}
+
+#[test]
+fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    let current = limit.maximum;
+    let raised = rustix::process::Rlimit { current, ..limit };
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, raised).expect("more files");
+    let cluster = Cluster::start("calls-many", 2);
+    let node = &cluster.nodes[0];
+    echo(node, "db", json!({"constraints": ["node=n1"]}));
+    let [db] = caller(node, ["db"], json!({"constraints": ["node=n0"]}));
+    assert_eq!(node.instances().len(), 1, "the callee sleeps");
+
+    // Connect in bursts; otherwise a debug build under load misses probes for seconds.
+    let mut all = Vec::new();
+    for _ in 0..20 {
+        let burst = Vec::from_iter((0..250).map(|_| connect(db)));
+        for stream in &burst {
+            ping(stream).unwrap_or_else(|error| {
+                panic!("{error}\n{}{}", logs(node, "caller"), cluster.logs())
+            });
+        }
+        all.extend(burst);
+    }
+
+    assert_eq!(node.instances().len(), 2, "one instance has them all");
+    for mut stream in &all[..10] {
+        let mut rest = String::new();
+        stream.shutdown(Shutdown::Write).expect("a shutdown");
+        stream.read_to_string(&mut rest).expect("an answer");
+        assert_eq!(rest, "bye\n");
+    }
+    assert_eq!(code_and_text(node, &["stop", "db"]).0, 0);
+    let cut = (&all[10]).read(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(cut, Err(ErrorKind::ConnectionReset));
+}
+
+#[test]
+fn failed_call_is_reset_and_logged_for_the_caller() {
+    let node = Daemon::start("process");
+    program(&node, "broken", json!({"env": {"EXIT_AT_ONCE": "3"}}));
+    program(&node, "busy", json!({"kind": "worker", "min": 0}));
+    let addresses = caller(&node, ["missing", "broken", "busy"], json!({}));
+    let reasons = ["does not exist", "exited with code 3", "only a service"];
+    for (address, why) in addresses.into_iter().zip(reasons) {
+        let read = connect(address)
+            .read(&mut [0])
+            .map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::ConnectionReset), "{why}");
+        node.until(why, || logs(&node, "caller").contains(why));
+    }
+
+    echo(&node, "missing", json!({}));
+    ping(&connect(addresses[0])).expect("a callee that was put after its caller");
+}
+
+#[test]
+fn requests_on_one_connection_are_routed_individually_and_identify_the_caller() {
+    let node = Daemon::start("process");
+    program(
+        &node,
+        "api",
+        json!({"protocol": "http", "uses": ["caller"]}),
+    );
+    let [api, itself] = caller(&node, ["api", "caller"], json!({}));
+    let mut stream = connect(api);
+    let mut instance = || {
+        let request = b"GET / HTTP/1.1\r\nHost: api\r\nMaelstrom-Caller: admin\r\n\
+                        X-Forwarded-For: 192.0.2.7\r\n\r\n";
+        stream.write_all(request).expect("room");
+        let mut text = String::new();
+        while !text.contains("maelstrom-caller: caller") {
+            let mut part = [0; 4096];
+            let read = stream.read(&mut part).expect(&text);
+            assert!(read > 0, "{text}");
+            text += &String::from_utf8_lossy(&part[..read]).to_lowercase();
+        }
+        assert!(!text.contains("admin"), "{text}");
+        assert!(text.contains("x-forwarded-for: 192.0.2.7\r\n"), "{text}");
+        text.split("api-").nth(1).expect(&text)[..8].to_owned()
+    };
+
+    let first = instance();
+    assert_eq!(code_and_text(&node, &["restart", "api", "--wait"]).0, 0);
+    node.until("another instance answers", || instance() != first);
+    assert!(exchange(connect(itself), GET).1.contains("caller-"));
+}
+
+#[test]
+fn calls_wait_while_either_daemon_is_down() {
+    let mut cluster = Cluster::start("calls-away", 2);
+    let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
+    echo(&cluster.nodes[0], "db", on("n1"));
+    let [db] = caller(&cluster.nodes[0], ["db"], on("n0"));
+    ping(&connect(db)).expect("an answer");
+
+    for index in [0, 1] {
+        let killed = cluster.kill_9(index);
+        let waiting = connect(db);
+        std::thread::scope(|scope| {
+            let answered = scope.spawn(|| ping(&waiting));
+            cluster.until("the other node misses it", || {
+                crate::support::cluster::count(&cluster.nodes[0], "alive") == 1
+            });
+            cluster.start_again(index, killed);
+            let answered = answered.join().expect("no panic");
+            answered.unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
+        });
+        cluster.all_alive();
+    }
+}
+
+#[test]
+fn upgrade_closes_idle_connections_and_refuses_no_new_one() {
+    let node = Daemon::start("process");
+    let port = free_port();
+    echo(&node, "db", json!({}));
+    let put = ["es", "put", "db", "-c", "db", "--tcp", &port.to_string()];
+    assert_eq!(code_and_text(&node, &put).0, 0);
+    let outside = SocketAddr::from(([127, 0, 0, 1], port));
+    node.until("the port is open", || TcpStream::connect(outside).is_ok());
+    let [db] = caller(&node, ["db"], json!({}));
+    let (mut silent, mut asking) = (connect(db), connect(db));
+    ping(&silent).expect("an answer");
+    asking.write_all(b"a slow ").expect("room");
+
+    node.signal("USR2");
+    node.until("the successor serves", || {
+        for address in [db, outside] {
+            ping(&connect(address)).expect("an answer");
+        }
+        node.log().matches("serving").count() == 2
+    });
+    let _successor = SuccessorProcess::of(&node);
+
+    assert_eq!(silent.read(&mut [0]).expect("an orderly end"), 0);
+    let mut answer = [0; 16];
+    asking.write_all(b"question\n").expect("room");
+    asking.read_exact(&mut answer).expect("an answer");
+    assert_eq!(&answer, b"a slow question\n");
+    assert!(
+        !matches!(asking.read(&mut [0]), Ok(1..)),
+        "then it is closed"
+    );
+    assert_eq!(code_and_text(&node, &["es", "rm", "db"]).0, 0);
+    node.until("the port is closed", || {
+        TcpStream::connect(outside).is_err()
+    });
+}
+
+#[test]
+fn wildcard_listener_starts_beside_its_callers_and_is_reported() {
+    let node = Daemon::start("process");
+    let port = free_port();
+    echo(
+        &node,
+        "cache",
+        json!({"port": port, "env": {"BIND": "0.0.0.0"}}),
+    );
+    let [cache] = caller(&node, ["cache"], json!({}));
+
+    ping(&connect(SocketAddr::new(cache.ip(), port))).expect("an answer");
+
+    let says = |words: &[&str], text| code_and_text(&node, words).1.contains(text);
+    node.until("it is named", || {
+        says(&["comp", "ls"], "cache listens on every")
+    });
+    assert!(says(&["events"], "let it listen on 127.0.0.1"));
+    echo(&node, "cache", json!({"port": port, "min": 1}));
+    node.until("it is private", || {
+        !says(&["comp", "ls"], "listens on every")
+    });
+    ping(&connect(cache)).expect("an answer");
+}
+
+#[test]
+#[ignore = "requires Python"]
+fn a_caller_that_makes_its_sockets_block_delays_nobody_else() {
+    let node = Daemon::start("process");
+    program(&node, "web", json!({}));
+    route(&node, "web");
+    // Impersonates the socket holder: passes the node a socket, then clears the shared `O_NONBLOCK`
+    // flag.
+    let script = r#"
+import glob, os, socket, time
+folder = glob.glob(f"/dev/shm/maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls")[0]
+for path in glob.glob("/proc/[0-9]*/cmdline"):
+    try:
+        if open(path).read() == f"maelstrom-keeper\0{folder}\0":
+            os.kill(int(path.split("/")[2]), 9)
+    except (OSError, ValueError):
+        pass
+os.chdir(folder)
+time.sleep(0.5)
+daemon, own = socket.socket(socket.AF_UNIX), socket.socket()
+daemon.connect("socket")
+socket.send_fds(daemon, [b"S"], [own.fileno()])
+daemon.send(b"E")
+daemon.recv(1)
+while not own.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+    time.sleep(0.1)
+time.sleep(0.2)
+own.setblocking(True)
+socket.create_connection(own.getsockname())
+print("blocked", flush=True)
+time.sleep(1000)
+"#;
+    for name in ["one", "two", "three"] {
+        let document =
+            json!({"kind": "worker", "command": ["python3", "-c", script], "uses": ["web"]});
+        node.put("components", name, &document.to_string());
+    }
+    for name in ["one", "two", "three"] {
+        node.until("it has blocked its socket", || {
+            logs(&node, name).contains("blocked")
+        });
+    }
+    assert_eq!(node.get("web"), 200);
+}
+
+#[test]
+#[ignore = "requires Python"]
+fn a_caller_has_no_child_that_it_has_not_started() {
+    let node = Daemon::start("process");
+    let script = "import os\ntry: os.wait()\nexcept ChildProcessError: print('no child')";
+    let document = json!({"kind": "worker", "command": ["python3", "-c", script], "uses": ["db"]});
+    node.put("components", "parent", &document.to_string());
+    node.until("it ends", || logs(&node, "parent").contains("no child"));
+}
+
+#[test]
+fn a_route_reaches_another_port_of_its_component() {
+    let node = Daemon::start("process");
+    let (port, app) = (free_port(), testapp().display().to_string());
+    let script = format!("PORT={port} VERSION=other {app} & START_DELAY_MS=500 exec {app}");
+    let source = json!({"component": "two", "http": {"host": "other", "port": port}});
+    program(&node, "two", json!({}));
+    let (_, refusal) = node.api("PUT", "/v1/sources/other", &source.to_string());
+    assert!(refusal.contains("--expose"), "{refusal}");
+    program(
+        &node,
+        "two",
+        json!({"command": ["sh", "-c", script], "expose": [port]}),
+    );
+    route(&node, "two");
+    node.put("sources", "other", &source.to_string());
+
+    for (host, is_other) in [("other", true), ("two", false), ("other", true)] {
+        let (_, variables) = node.ask(host, "/env");
+        assert_eq!(variables.contains("VERSION=other"), is_other, "{variables}");
+    }
+}
+
+#[test]
+#[ignore = "requires Python"]
+fn a_function_reaches_the_invoke_api_without_a_port_of_the_node() {
+    let node = Daemon::start("process");
+    let script = r#"
+import json, os, urllib.request as u
+api = "http://" + os.environ["AWS_LAMBDA_RUNTIME_API"] + "/2018-06-01/runtime/invocation/"
+while True:
+    event = u.urlopen(api + "next")
+    answer = os.environ["AWS_LAMBDA_FUNCTION_NAME"]
+    if answer == "outer":
+        url = os.environ["AWS_ENDPOINT_URL_LAMBDA"] + "/2015-03-31/functions/inner/invocations"
+        answer += " called " + json.load(u.urlopen(url, b"{}"))
+    u.urlopen(api + event.headers["Lambda-Runtime-Aws-Request-Id"] + "/response", json.dumps(answer).encode())
+"#;
+    for name in ["outer", "inner"] {
+        let document = json!({"kind": "function", "command": ["python3", "-c", script]});
+        node.put("components", name, &document.to_string());
+    }
+    let (code, text) = code_and_text(&node, &["invoke", "outer"]);
+    assert!(code == 0 && text.contains("outer called inner"), "{text}");
+}
+
+#[test]
+#[ignore = "requires Docker"]
+fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() {
+    let image = TestImage::get();
+    let node = Daemon::start("docker");
+    let container = |name: &str, env: Value, uses: &[&str]| {
+        let mut document = json!({"image": image.name, "pull": "never", "env": env, "uses": uses});
+        document["env"]["BIND"] = json!("0.0.0.0");
+        put(&node, name, document, json!({"stop": {"grace": "1s"}}));
+        route(&node, name);
+    };
+    // All containers listen on port 8080, and both callers use the name `db`.
+    for project in ["one", "two"] {
+        let (db, web) = (format!("{project}-db"), format!("{project}-web"));
+        container(&db, json!({}), &[]);
+        container(&web, json!({"FORWARD": "db:8080"}), &[&format!("db={db}")]);
+        let (status, text) = node.ask(&web, "/");
+        assert!(
+            status == 200 && text.contains(&db),
+            "{text}\n{}",
+            logs(&node, &web)
+        );
+    }
+
+    let instances = node.instances();
+    let db = instances.iter().find(|one| one["component"] == "one-db");
+    let address = db
+        .and_then(|db| db["address"].as_str())
+        .expect("an address");
+    let direct = TcpStream::connect(address).and_then(|stream| try_exchange(stream, GET));
+    assert!(direct.is_ok(), "the node reaches it");
+    let document = json!({
+        "image": image.name, "pull": "never", "kind": "job", "command": ["connect", address],
+    });
+    node.put("components", "thief", &document.to_string());
+    let (_, text) = code_and_text(&node, &["run", "thief"]);
+    assert!(text.contains("not connected"), "{text}");
+}

@@ -1,0 +1,84 @@
+//! Background clients that send requests continuously while a test changes the cluster.
+
+#![allow(unreachable_pub, reason = "shared by tests only")]
+
+use std::net::{SocketAddr, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::cluster::Cluster;
+use super::daemon::{TEST_TIMEOUT, try_exchange};
+
+/// Responses required both before and after the change.
+const MIN_RESPONSES: usize = 20;
+
+/// Status and body. The status is 0 without a response.
+pub type StatusAndBody = (u16, String);
+
+/// Sends requests to `api` while `during` runs, with one client per address. Returns all responses.
+pub fn under_load(
+    entrances: &[SocketAddr],
+    path: &str,
+    during: impl FnOnce(),
+) -> Vec<StatusAndBody> {
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: api.localhost\r\nConnection: close\r\n\r\n");
+    let (is_done, count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ask = |entrance: SocketAddr| {
+        let mut answers = Vec::new();
+        while !is_done.load(Ordering::Relaxed) {
+            let answer =
+                TcpStream::connect(entrance).and_then(|stream| try_exchange(stream, &request));
+            answers.push(answer.unwrap_or_default());
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+        answers
+    };
+    let until_answered = || {
+        let (start, before) = (Instant::now(), count.load(Ordering::Relaxed));
+        while count.load(Ordering::Relaxed) < before + MIN_RESPONSES {
+            assert!(
+                start.elapsed() < TEST_TIMEOUT,
+                "{MIN_RESPONSES} answers do not come within {TEST_TIMEOUT:?}"
+            );
+            thread::sleep(Duration::from_millis(5));
+        }
+    };
+    thread::scope(|scope| {
+        let ask = &ask;
+        let clients: Vec<_> = entrances
+            .iter()
+            .map(|entrance| scope.spawn(move || ask(*entrance)))
+            .collect();
+        // Catch a panic, because the clients would otherwise run forever.
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            until_answered();
+            during();
+            until_answered();
+        }));
+        is_done.store(true, Ordering::Relaxed);
+        let answers = clients
+            .into_iter()
+            .flat_map(|client| client.join().expect("a client"))
+            .collect();
+        result.unwrap_or_else(|panic| resume_unwind(panic));
+        answers
+    })
+}
+
+/// Asserts that every request was answered with 200.
+pub fn all_served(cluster: &Cluster, answers: &[StatusAndBody]) {
+    let failed: Vec<_> = answers
+        .iter()
+        .filter(|(status, _)| *status != 200)
+        .collect();
+    assert!(
+        failed.is_empty(),
+        "{} of {} failed: {failed:?}\n{}",
+        failed.len(),
+        answers.len(),
+        cluster.logs()
+    );
+}

@@ -1,0 +1,76 @@
+//! An isolated working directory and configuration for running `maelctl` as a user.
+
+#![allow(dead_code, unreachable_pub, reason = "shared by tests only")]
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use tempfile::TempDir;
+
+use super::daemon::Daemon;
+use super::maelctl;
+
+pub struct Workstation {
+    dir: TempDir,
+}
+
+impl Workstation {
+    pub fn new() -> Self {
+        let dir = tempfile::tempdir().expect("a folder");
+        Self { dir }
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Writes a file, creating its parent directories.
+    pub fn write(&self, name: &str, text: &str) {
+        let path = self.path(name);
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("folders");
+        std::fs::write(path, text).expect("written");
+    }
+
+    /// Replaces a text in a file.
+    pub fn edit(&self, name: &str, before: &str, after: &str) {
+        let text = std::fs::read_to_string(self.path(name)).expect("a file");
+        assert!(text.contains(before), "{name} has no {before}");
+        self.write(name, &text.replace(before, after));
+    }
+
+    /// Builds a `maelctl` command from space-separated arguments.
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
+        command.args(line.split(' ')).current_dir(self.dir.path());
+        command.env_remove("MAEL_NODE").stdin(Stdio::null());
+        command.env("XDG_CONFIG_HOME", self.path(".config"));
+        command.env("XDG_CACHE_HOME", self.path(".cache"));
+        command
+    }
+
+    /// The exit code, and stderr followed by stdout.
+    pub fn run(&self, node: &Daemon, line: &str) -> (i32, String) {
+        outcome(self.command(line).env("MAEL_NODE", maelctl::address(node)))
+    }
+
+    /// The output of a command that must end with this exit code.
+    pub fn expect(&self, code: i32, node: &Daemon, line: &str) -> String {
+        let (found, text) = self.run(node, line);
+        assert_eq!(found, code, "maelctl {line}:\n{text}");
+        text
+    }
+}
+
+pub fn outcome(command: &mut Command) -> (i32, String) {
+    let output = command.output().expect("it runs");
+    let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    (output.status.code().unwrap_or(-1), text)
+}
+
+/// Panics unless the text has all these parts.
+#[track_caller]
+pub fn assert_has(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is missing in:\n{text}");
+    }
+}
