@@ -171,6 +171,33 @@ pub enum PacketError {
 /// The membership state machine. Feed it incoming datagrams, call [`Membership::handle_timeout`] at
 /// the deadline from [`Membership::poll_timeout`], and drain [`Membership::poll_output`] after each
 /// call.
+///
+/// # Examples
+/// ```
+/// use maelstrom::base::{id::NodeId, rng::Rng, time::Mono};
+/// use maelstrom::gossip::{Membership, Output, Peer, State};
+///
+/// let peers = [0, 1].map(|n: u8| Peer {
+///     node: NodeId(u64::from(n) + 1),
+///     address: ([10, 0, 0, n + 1], 7000).into(),
+///     start: 1,
+///     incarnation: 0,
+/// });
+/// let now = Mono(0);
+/// let mut nodes = peers.map(|me| Membership::new(me, Rng::from_seed(me.node.0), now));
+/// nodes[0].join(peers[1], now);
+///
+/// // The caller does the IO: here, one round trip.
+/// for (from, to) in [(0, 1), (1, 0)] {
+///     while let Some(output) = nodes[from].poll_output() {
+///         if let Output::Send { bytes, .. } = output {
+///             nodes[to].handle_datagram(peers[from].node, &bytes, now)?;
+///         }
+///     }
+/// }
+/// assert_eq!(nodes[0].state(peers[1].node), Some(State::Alive));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct Membership {
     swim: Swim,
     members: MemberList,

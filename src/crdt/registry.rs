@@ -140,6 +140,26 @@ impl Entry {
 /// A row whose writer's clock was ahead needs no special treatment: every node that has seen it
 /// writes with a later timestamp. Against concurrent writes it wins until wall time has reached its
 /// timestamp; as in any conflict, both values are kept.
+///
+/// # Examples
+/// ```
+/// use maelstrom::base::{id::NodeId, time::Wall};
+/// use maelstrom::crdt::{Hlc, Kind, Registry, Row, WritePrecondition};
+///
+/// let [mut a, mut b] = [1, 2].map(|id| Registry::restore(NodeId(id), Hlc::default(), []));
+/// let row = |text: &'static str| Row { format: 1, bytes: text.into() };
+/// a.put(Kind::COMPONENT, "web", row("v1"), WritePrecondition::Any, Wall(1_000))?;
+/// b.put(Kind::COMPONENT, "web", row("v2"), WritePrecondition::Any, Wall(2_000))?;
+/// for (key, register) in b.registers() {
+///     a.merge(key.clone(), register.clone());
+/// }
+///
+/// // Both concurrent writes are kept, and the later one takes effect.
+/// let register = a.get(Kind::COMPONENT, "web").unwrap();
+/// assert_eq!(register.siblings().len(), 2);
+/// assert_eq!(register.winner(), Some(&row("v2")));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone)]
 pub struct Registry {
     node: NodeId,

@@ -41,6 +41,20 @@ pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
 
 /// A validated component definition.
+///
+/// # Examples
+/// ```
+/// use maelstrom::model::Component;
+/// use serde_json::json;
+///
+/// let name = "web".parse()?;
+/// let web = Component::parse(&name, &json!({"image": "nginx:1.27", "max": 5}))?;
+/// assert_eq!(web.name, name);
+///
+/// let error = Component::parse(&name, &json!({"image": "nginx", "max": "many"})).unwrap_err();
+/// assert!(error.to_string().contains("max"));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Component {
     /// Unique in the cluster.

@@ -35,6 +35,17 @@ pub use sqs::{RejectionPolicy, Sqs, WAIT};
 pub use tcp::Tcp;
 
 /// A validated event source definition.
+///
+/// # Examples
+/// ```
+/// use maelstrom::model::Source;
+/// use serde_json::json;
+///
+/// let document = json!({"component": "web", "http": {"host": "example.com"}});
+/// let route = Source::parse(&"site".parse()?, &document)?;
+/// assert_eq!(route.component.as_str(), "web");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     /// Unique in the cluster.

@@ -83,6 +83,25 @@ impl ElectionView {
 }
 
 /// The keys of one controller on one node, each with its backoff and its in-memory state `S`.
+///
+/// # Examples
+/// ```
+/// use maelstrom::base::{id::NodeId, time::Mono};
+/// use maelstrom::placement::Candidate;
+/// use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
+/// use maelstrom::placement::rendezvous::Key;
+///
+/// let me = NodeId(1);
+/// let view = ElectionView { me, is_stale: false, candidates: vec![Candidate::new(me)] };
+/// let scope = Scope::Leader(Key::controller("alerts", "pager"));
+/// let mut queue = WorkQueue::<&str>::new(DEFAULT_BACKOFF);
+/// assert!(queue.poll(&"pager", &scope, &view, Mono(0)).is_some());
+///
+/// queue.handle_failure(&"pager", Mono(0), 0);
+/// assert!(queue.poll(&"pager", &scope, &view, Mono(0)).is_none());
+/// let retry_at = queue.poll_timeout().unwrap();
+/// assert!(queue.poll(&"pager", &scope, &view, retry_at).is_some());
+/// ```
 #[derive(Debug)]
 pub struct WorkQueue<K, S = ()> {
     backoff: Backoff,

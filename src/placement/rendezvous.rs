@@ -57,6 +57,20 @@ fn minus_log2(hash: u64) -> u64 {
 }
 
 /// A rendezvous hashing key for a component or partition.
+///
+/// # Examples
+/// ```
+/// use maelstrom::base::id::NodeId;
+/// use maelstrom::placement::rendezvous::{Key, ranked};
+///
+/// let key = Key::component(&"web".parse()?);
+/// let ranking = ranked(&key, (1..=5).map(NodeId));
+///
+/// // Removing a node does not reorder the others.
+/// let survivors = (1..=5).map(NodeId).filter(|node| *node != ranking[0]);
+/// assert_eq!(ranked(&key, survivors), ranking[1..]);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone)]
 pub struct Key {
     hash: Hash64,

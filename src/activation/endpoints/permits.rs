@@ -43,6 +43,20 @@ const STANDBY_MAX: u32 = 5;
 ///
 /// Invariant: at most `limit` permits are held at any moment, and none is given while the instance
 /// is closed, except by [`EndpointSet::try_standby`].
+///
+/// # Examples
+/// ```
+/// use maelstrom::activation::endpoints::Endpoint;
+/// use maelstrom::base::{id::InstanceId, time::Mono};
+///
+/// let instance = InstanceId::new(&"web".parse()?, 1);
+/// let endpoint = Endpoint::new(instance, "127.0.0.1:8080".parse()?, 1, Mono(0));
+/// assert!(endpoint.try_acquire());
+/// assert!(!endpoint.try_acquire(), "the concurrency limit is 1");
+/// endpoint.release(Mono(1));
+/// assert!(endpoint.try_acquire());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 pub struct Endpoint {
     pub instance: InstanceId,
