@@ -3,13 +3,14 @@
 //!
 //! Nodes that reach each other exchange all their rows at once, and an instance is ready after a moment.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
+use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Version, Write, WritePrecondition};
 use maelstrom::deploy::release::{
     Health, Project, ProjectResources, Release, ReleaseAction, ReleaseComponent, ReleaseFailure,
     Stage,
@@ -43,6 +44,8 @@ type Violation = &'static str;
 
 struct Node {
     registry: Registry,
+    /// The merged project row and its version, because parsing it dominates the run time.
+    parsed: RefCell<Option<(Version, Project)>>,
     /// Side of the network partition.
     side: u64,
     down_until: u64,
@@ -81,10 +84,16 @@ fn is_broken(component: &ComponentName, version: u64) -> bool {
 
 impl Node {
     fn project(&self) -> Option<Project> {
-        let copies = self.registry.get(PROJECT_ROW, "shop")?.siblings().iter();
-        Project::merge(
-            copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok()),
-        )
+        let register = self.registry.get(PROJECT_ROW, "shop")?;
+        let (version, mut parsed) = (register.version(), self.parsed.borrow_mut());
+        if parsed.as_ref().is_none_or(|(known, _)| *known != version) {
+            let copies = register
+                .siblings()
+                .iter()
+                .filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+            *parsed = Project::merge(copies).map(|project| (version, project));
+        }
+        parsed.as_ref().map(|(_, project)| project.clone())
     }
 
     fn lock_holder(&self) -> Option<u64> {
@@ -392,6 +401,7 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
     simulate_replication(&mut rng)?;
     let node = |index| Node {
         registry: Registry::restore(NodeId(index), Hlc::default(), []),
+        parsed: RefCell::default(),
         side: 0,
         down_until: 0,
         full_until: 0,

@@ -334,7 +334,6 @@ impl Project {
         }
         // Keeps the row small: it is rewritten at every step.
         for old in &mut history {
-            old.put.clear();
             old.revisions.clear();
         }
         Self {
@@ -401,6 +400,13 @@ impl Project {
         let is_reopened = !copies.is_empty();
         for other in copies {
             merged.members.extend(other.members);
+            // The other side may have rolled back or finished earlier releases too.
+            let unseen = other
+                .history
+                .iter()
+                .filter(|one| !merged.history.contains(one));
+            let changed = unseen.flat_map(|one| one.put.intersection(&merged.members.components));
+            release.put.extend(changed.cloned());
             release.put.extend(other.release.put);
             if other.release.id == release.id {
                 release.is_locked |= other.release.is_locked;
