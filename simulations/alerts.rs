@@ -32,7 +32,7 @@ type Violation = &'static str;
 /// An in-flight notification.
 struct Delivery {
     marks: Vec<NotificationEntry>,
-    /// Tick at which the receiver accepts it, if ever.
+    /// Tick at which the receiver accepts the notification, if ever.
     arrives: Option<u64>,
     /// Tick at which the sender gets the result.
     ends: u64,
@@ -256,7 +256,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         FaultMode::Deaths,
         FaultMode::FullDisks,
     ][rng.below(4) as usize];
-    // In election order, so that the node that never crashes is the last to lead.
+    // Sort the ids in election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
     let nodes = ids.into_iter().map(|id| Node {
         registry: Registry::restore(id, Hlc::default(), []),

@@ -3,7 +3,7 @@
 //! bounded by view staleness. Eventually each partition has exactly one owner.
 //!
 //! Replay a seed with
-//! `SEATS_SEED=n cargo test --no-default-features --test simulations assignments::one_seed -- --nocapture`.
+//! `ASSIGNMENTS_SEED=n cargo test --no-default-features --test simulations assignments::one_seed -- --nocapture`.
 
 mod simulation;
 
@@ -18,7 +18,7 @@ const MEAN_FAULT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Number of scenarios. Each simulates three minutes.
 fn count() -> u64 {
-    seed_runner::count("SEATS_SEEDS", 30, 500)
+    seed_runner::count("ASSIGNMENTS_SEEDS", 30, 500)
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn median_and_max(mut times: Vec<u64>) -> String {
 
 #[test]
 fn one_seed_can_be_run_again() {
-    let seed = std::env::var("SEATS_SEED")
+    let seed = std::env::var("ASSIGNMENTS_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(7);

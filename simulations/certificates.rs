@@ -254,7 +254,7 @@ impl Simulation {
 /// Runs one scenario. Returns the number of controller crashes per phase.
 pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
     let mut rng = Rng::from_seed(seed);
-    // In election order, so that the node that never crashes is the last to lead.
+    // Sort the ids in election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
     let nodes = ids.into_iter().map(|id| Node {
         registry: Registry::restore(id, Hlc::default(), []),

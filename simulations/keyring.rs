@@ -25,11 +25,11 @@ const FIRST_SECRET: [u8; 32] = [0; 32];
 type Violation = &'static str;
 
 struct Node {
-    /// The secret it joined with.
+    /// The cluster secret with which the node joined.
     own: [u8; 32],
     registry: Registry,
     keyring: Keyring,
-    /// Ticks during which it is isolated. It may still rotate.
+    /// Ticks during which the node is isolated. It may still rotate the secret.
     away: Range<u64>,
 }
 
@@ -77,7 +77,7 @@ impl Node {
             .any(|one| live.iter().any(|own| own.secret == one.secret))
     }
 
-    /// Whether it would shut down as locked out after dialling all nodes.
+    /// Whether this node would shut down as locked out after dialling all nodes.
     fn stops(&self, nodes: &[Self]) -> bool {
         let is_told = |other: &Self| self.trusts(other.keyring.ended()) && !other.accepts(self);
         let reached = nodes.iter().filter(|other| other.accepts(self)).count() - 1;
@@ -130,7 +130,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             if all_are_shown && !nodes[0].stops(&nodes) {
                 return Err("a node that has missed the rotation stops");
             }
-            // `maelstromd join`.
+            // Simulate `maelstromd join`, which gives the node the newest secret.
             (nodes[0].own, late) = (nodes[1].keyring.newest().secret, 1);
             nodes[0].read();
         }

@@ -136,7 +136,8 @@ fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_dow
                 world.keeps_events = true;
                 world.run(SECOND * 2);
                 world.partition(&unreachable.clone().collect(), true);
-                // Heals at different stages of the faulty node's suspicions.
+                // Vary the partition's length by seed, so that it heals at different stages of the
+                // faulty node's suspicions.
                 world.run(SECOND * 3 + SECOND * seed as u32 * 7 / 10);
                 assert!(world.all_see(0, State::Down), "{hosts}, seed {seed}");
                 world.heal();
@@ -189,7 +190,7 @@ fn traffic_returns_to_one_ping_and_ack_per_period_after_loss_and_relaying() {
 fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() {
     check(4, |seed| {
         let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
-        // Queueing inside the nodes, which the transport's RTT does not show.
+        // Simulate queueing delay inside the nodes, which the transport's RTT does not show.
         world.set_link_conditions(LinkConditions {
             fastest: Duration::from_millis(100),
             slowest: Duration::from_millis(250),

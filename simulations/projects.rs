@@ -49,9 +49,10 @@ struct Node {
     /// Side of the network partition.
     side: u64,
     down_until: u64,
-    /// Until then it can neither write nor replicate.
+    /// Tick until which the disk is full, so that the node can neither write nor replicate.
     full_until: u64,
-    /// By release ID: since when all is ready, and when its job ends.
+    /// Work queue keyed by release ID. Each entry holds the time at which all components became
+    /// ready, and the tick at which the release's job ends.
     queue: WorkQueue<u64, (Option<Mono>, Option<u64>)>,
 }
 
@@ -63,7 +64,8 @@ struct Simulation {
     contents: BTreeMap<u64, (Versions, Versions)>,
     /// The releases whose job has succeeded somewhere.
     migrated: BTreeSet<u64>,
-    /// Without faults, releases only race with each other, and their jobs must not overlap.
+    /// Whether the scenario injects faults. Without faults, releases only race with each other, and
+    /// their jobs must not overlap.
     has_faults: bool,
     /// The tick at which the job of each release ends.
     jobs: BTreeMap<u64, u64>,

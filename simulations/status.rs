@@ -110,7 +110,7 @@ impl Simulation {
         let info = NodeInfo {
             name: format!("n{host}"),
             runtime: "process".to_owned(),
-            // Owners are elected by weight.
+            // Owner election is weighted by memory, so keep hosts 0 and 1 too small to win.
             memory: if host < 2 { 1 << 30 } else { 1 << 40 },
             labels: [("runs".to_owned(), (host < 2).to_string())].into(),
             ..NodeInfo::default()

@@ -425,7 +425,7 @@ impl Activation {
             ActivationInput::Frozen(id, result) => self.frozen(&id, result, out),
             ActivationInput::Thawed(id, result) => self.thawed(&id, result, now, out),
             ActivationInput::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
-            // The instance worker retries.
+            // Only log the error, because the instance worker retries the stop.
             ActivationInput::Stopped(id, Err(reason)) => {
                 let text = format!("could not be stopped: {reason}");
                 out.push(Effect::Log(Some(id), None, text));
@@ -477,8 +477,9 @@ impl Activation {
 
     fn set_target(&mut self, target: NodeTarget) {
         if target.serving_elsewhere < self.target.serving_elsewhere {
-            // The unreachable remote instances may be the ones that just disappeared. The plan
-            // replaces those, so last-resort instances lose their scale-down protection.
+            // Fewer instances are serving on other nodes, so the unreachable ones may be gone. The
+            // plan replaces lost instances, so local last-resort instances no longer need
+            // scale-down protection.
             self.instances
                 .values_mut()
                 .for_each(|instance| instance.is_last_resort = false);
@@ -596,8 +597,8 @@ impl Activation {
             };
             return out.push(Effect::Reject(ticket, failure));
         }
-        // Must be published before the next acquire attempt, so that the data plane reports every
-        // later permit release.
+        // Publish the queue length before the next acquire attempt, so that the data plane reports
+        // every later permit release.
         self.endpoints.set_waiting(self.queue.len());
     }
 

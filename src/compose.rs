@@ -50,7 +50,7 @@ const EXTENDS_MAX: usize = 16;
 pub struct Options {
     /// Later files are merged into earlier ones. If empty, files are discovered automatically.
     pub files: Vec<PathBuf>,
-    /// Used instead of the `.env` next to the first file.
+    /// Env files to load instead of the `.env` next to the first compose file.
     pub env_files: Vec<PathBuf>,
     pub name: Option<String>,
     pub profiles: Vec<String>,
@@ -99,7 +99,8 @@ impl ComposeFiles {
             None => options.working_dir.clone(),
         };
         if paths.is_empty() {
-            // The variable may be set in `.env`, whose problems are reported below.
+            // `COMPOSE_FILE` may be set in `.env`. Discard diagnostics here; the second read below
+            // reports them.
             let variables = Variables::read(options, &dir, &Diagnostics::default());
             paths = find(&dir, variables.get("COMPOSE_FILE"), notes)?;
             dir = paths.first()?.parent()?.to_owned();

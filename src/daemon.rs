@@ -90,8 +90,8 @@ impl Daemon {
             config.name = name.parse().unwrap_or(config.name);
             config.labels.extend(labels);
         }
-        // Must come first: if this data directory is a copy, the instances on this machine may
-        // belong to the original node.
+        // Check the node's identity with peers before opening the runtime: if this data directory
+        // is a clone, the instances on this machine may belong to the original node.
         let (cluster, joining, requests) = cluster::start(
             &config,
             &mut saved,
@@ -192,7 +192,8 @@ impl Daemon {
         );
         self.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
-        // `ensure_free_space` may have begun to prepare a successor.
+        // `prepare_handover` may have set the successor flag, but no successor follows a normal
+        // stop.
         self.servers.forget_successor();
         self.shutdown.servers.cancel();
         // The servers apply the drain timeout themselves.
@@ -230,7 +231,8 @@ impl Daemon {
         let only_strict = instances != OnShutdown::Stop;
         self.send(Message::StopAll { done, only_strict }).await;
         let _ = stopped.await;
-        // Deferred until now, because instances may use the service mesh until they stop.
+        // Reject peer requests only now, because instances may use the service mesh until they
+        // stop.
         self.node.services.forwarder.reject_peer_requests();
         self.calls.stop_accepting();
         if self.has_peers() {

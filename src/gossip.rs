@@ -49,7 +49,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Rate limit tokens per node and [`MAINTENANCE_INTERVAL`].
 const TOKENS_MAX: u32 = 64;
 
-/// A timer that fires this late means that this node stalled, so silence proves nothing.
+/// Timer lateness that indicates a local stall, after which missing acks are no evidence of peer
+/// failure.
 const STALL: Duration = Duration::from_millis(300);
 
 /// After a stall this long, buffered gossip may describe a partition that has since healed.
@@ -88,10 +89,10 @@ impl State {
 /// Another member of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member {
-    /// Its latest incarnation.
+    /// The member's latest incarnation.
     pub peer: Peer,
     pub state: State,
-    /// Local time at which it entered this state.
+    /// Local time at which the member entered its current state.
     pub since: Mono,
 }
 
@@ -109,7 +110,8 @@ pub enum Event {
     Down(Peer),
     /// A member left gracefully.
     Left(Peer),
-    /// This node's new identity, after peers declared it dead or reported a later start of it.
+    /// This node's new identity, after peers declared it dead or reported a higher start epoch for
+    /// its ID.
     Renewed(Peer),
     /// A node with our id runs at another address and started no earlier than this one: the data
     /// directory was copied. The caller must stop this node and report it.
@@ -305,8 +307,8 @@ impl Membership {
         }
     }
 
-    /// Removes a node permanently, whatever incarnation it returns in. Other members learn that it
-    /// is down, but each must be given the ban itself.
+    /// Bans all current and future incarnations of a node. Only its down state is gossiped, so the
+    /// ban must be applied on every member.
     pub fn ban(&mut self, node: NodeId, now: Mono) {
         if node == self.me().node {
             return;
@@ -359,7 +361,7 @@ impl Membership {
         });
     }
 
-    /// The next output; take them until `None`.
+    /// Returns the next output. Call repeatedly until `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }

@@ -191,7 +191,7 @@ pub struct Node {
     scheduler: Scheduler,
     has_planned: bool,
     instances: Instances,
-    /// A successor takes over the instances, so new targets are ignored.
+    /// Whether new targets are ignored because a successor process will adopt the instances.
     keeps_instances: bool,
     /// The operator-set mode, and whether a drain keeps node-bound instances.
     mode: (NodeMode, bool),
@@ -454,7 +454,8 @@ impl Node {
         }
     }
 
-    /// Sets the nodes behind this node's seeds. `None` unless all of them respond.
+    /// Sets the node IDs found at this node's seed addresses. `seeds` is `None` unless all seeds
+    /// respond.
     pub fn handle_seeds(&mut self, seeds: Option<BTreeSet<NodeId>>, now: Now) {
         let state = seeds.map_or(JoinState::Searching, JoinState::SeedsReached);
         self.handle_join_state(self.me, state, now);

@@ -56,8 +56,9 @@ pub struct InstanceSpec {
 }
 
 impl InstanceSpec {
-    /// In the command, entrypoint and health command, `$(NAME)` becomes the value of the setting
-    /// that the instance gets as the variable NAME. So a secret can be an argument without being in the definition.
+    /// Builds an instance spec. In the command, entrypoint and health command, `$(NAME)` expands to
+    /// the setting injected as the variable `NAME`, so a secret can be an argument without
+    /// appearing in the definition.
     pub fn new(
         id: InstanceId,
         mut component: Arc<Component>,
@@ -130,7 +131,7 @@ fn with_settings(word: &str, cfg: &[SettingValue]) -> String {
 
 #[cfg(test)]
 impl InstanceSpec {
-    /// An instance of a component with this image, which a test may change.
+    /// Returns a test spec for a component that runs `image`.
     fn example(image: &str) -> Self {
         let name = "api".parse().expect("a name");
         let component = Component::parse(&name, &serde_json::json!({"image": image}));
@@ -173,7 +174,7 @@ pub struct RunningInstance {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdoptedInstance {
     pub id: InstanceId,
-    /// The version of the definition with which it was started.
+    /// Version of the definition that the instance was started with.
     pub version: String,
     pub started: RunningInstance,
     pub frozen: bool,
@@ -198,7 +199,7 @@ pub enum VolumeState {
     /// A volume that another program created.
     #[default]
     Unmarked,
-    /// A volume that Maelstrom created or took over. The marker does not survive its removal.
+    /// A volume that Maelstrom created or adopted. The ownership marker is deleted with the volume.
     Marked,
 }
 
@@ -222,7 +223,7 @@ const SIGKILL: i32 = 128 + 9;
 pub struct InstanceExit {
     /// Exit code, or 128 + signal.
     pub code: Option<i32>,
-    /// Whether the kernel killed it because it ran out of memory.
+    /// Whether the instance was OOM-killed.
     pub out_of_memory: bool,
     /// Whether a host-wide or daemon-cgroup OOM kill occurred around the same time.
     pub is_machine_full: bool,
@@ -399,7 +400,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(VolumeState::Absent) })
     }
 
-    /// Marks a volume if it exists and can be marked. Returns its new state.
+    /// Adds the ownership marker to a volume, if it exists and supports one. Returns the volume's
+    /// new state.
     fn mark_volume<'a>(
         &'a self,
         name: &'a str,
@@ -490,8 +492,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
-    /// Restricts the port that an instance got from this node to loopback, if the instance listens there on
-    /// every address. Afterwards [`Runtime::listening`] shows whether that has worked.
+    /// Restricts an instance's node-assigned port to loopback if it is bound to a wildcard address.
+    /// Use [`Runtime::listening`] to verify the result.
     fn restrict_port<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, ()> {
         let _ = id;
         Box::pin(async {})

@@ -416,7 +416,7 @@ impl Transport {
         });
     }
 
-    /// Closes the connections of all nodes but these.
+    /// Closes the connections to all nodes for which `is_kept` returns false.
     pub fn close_others(&self, is_kept: impl Fn(NodeId) -> bool) {
         let mut nodes = BTreeSet::from_iter(self.0.table.lock().connected());
         nodes.extend(self.0.data_links.lock().iter().map(|link| link.node));
@@ -574,10 +574,11 @@ impl Transport {
         self.configure(&trust)
     }
 
-    /// Uses other secrets for later handshakes. Open connections stay, and handshakes that are under way complete.
+    /// Replaces the TLS identity for future handshakes. Open connections and in-progress handshakes
+    /// are unaffected.
     ///
     /// # Errors
-    /// TLS cannot be set up. The earlier secrets stay in use.
+    /// TLS cannot be set up. The previous identity stays in use.
     pub fn set_trust(&self, new: TlsIdentity) -> Result<(), TrustError> {
         let mut trust = self.0.trust.lock();
         self.configure(&new)?;

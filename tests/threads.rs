@@ -18,7 +18,8 @@ use base::time::Mono;
 use permits::{Endpoint, EndpointSet};
 
 std::thread_local! {
-    /// All threads of a model run on the thread of its test.
+    /// Whether fences take effect. Thread-local, because loom runs all threads of a model on the
+    /// test's thread.
     static HAS_FENCES: Cell<bool> = const { Cell::new(true) };
 }
 
@@ -43,7 +44,7 @@ fn component(limit: u32) -> (Arc<EndpointSet>, Arc<Endpoint>) {
     (Arc::new(endpoints), endpoint)
 }
 
-/// Runs both at the same time, and returns their results.
+/// Runs two closures concurrently and returns their results.
 fn race(one: impl FnOnce() -> bool + 'static, other: impl FnOnce() -> bool) -> (bool, bool) {
     let one = thread::spawn(one);
     let other = other();

@@ -20,7 +20,8 @@ const LIBRARY: &[&[&str]] = &[
     &["daemon"],
 ];
 
-/// Imports under the first path must not start with the second.
+/// Forbidden imports, as pairs of a source path and an import prefix that files under that path
+/// must not use.
 const FORBIDDEN: &[(&str, &str)] = &[
     ("src/daemon/agent", "daemon::api"),
     ("src/daemon/cluster", "daemon::agent"),
@@ -30,7 +31,8 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("src/daemon/rpc", "daemon::api"),
 ];
 
-/// The IO that `std` offers without any feature. Clippy bans the clocks.
+/// IO APIs in `std`, which are available without any Cargo feature. Clocks are omitted because
+/// Clippy bans them.
 const IO: &[&str] = &[
     "std::fs",
     "std::process",

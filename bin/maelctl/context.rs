@@ -45,7 +45,8 @@ impl Context {
         let dumb = crate::terminal::is_dumb();
         Ok(Self {
             client: Client::new(nodes, token.as_deref())?
-                // PID plus nanosecond timestamp is unique across the cluster in practice.
+                // The call id is the PID plus a nanosecond timestamp, which is unique across the
+                // cluster in practice.
                 .with_call(
                     format!("{}-{}", std::process::id(), now.as_nanos())
                         .parse()
@@ -227,7 +228,7 @@ impl Context {
         }
         match failures[..] {
             [] => Ok(()),
-            // If all failed with the same exit code, propagate it.
+            // If every action failed with the same exit code, exit with that code.
             [first, ..]
                 if failures.len() == names.len() && failures.iter().all(|exit| *exit == first) =>
             {

@@ -109,7 +109,8 @@ impl Contexts {
         };
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string())),
-            // After `su` or `sudo -E`, HOME may be that of another user.
+            // Treat a file in an inaccessible directory as missing: after `su` or `sudo -E`, HOME
+            // may belong to another user.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
                     || !path.exists() =>

@@ -31,7 +31,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
         match context.client.end_call().await {
             Ok(_) => std::future::pending().await,
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {
-                // The job may have just exited.
+                // The job may have just exited, so wait briefly for its response.
                 tokio::time::sleep(RESPONSE_GRACE).await;
                 interrupted(at_once)
             }

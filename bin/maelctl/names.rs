@@ -77,7 +77,7 @@ fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -
         .collect();
     let ClientConfig { nodes, token } =
         ClientConfig::choose(None, &nodes?, token.as_deref()).ok()?;
-    // An ssh login is too slow and may prompt for a password.
+    // Skip completion over ssh: the login is too slow and may prompt for a password.
     if nodes.iter().any(|one| matches!(one, Target::Ssh { .. })) {
         return None;
     }

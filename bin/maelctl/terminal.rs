@@ -35,7 +35,7 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // This fails if the terminal was closed.
+        // Ignore the error: restoring the mode fails if the terminal was closed.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }

@@ -182,8 +182,8 @@ impl Simulation {
             world.step()?;
         }
         world.heal();
-        // A node that leaves may finish its work, return and be elected again, and then the current
-        // worker must finish as well.
+        // Allow for two handovers: a leaving node may finish its work, return and be re-elected,
+        // and the interim owner must then finish too.
         let rest = world.now + HANDOVER * 2 + Duration::from_secs(10) + LISTEN + HANDOVER_BOUND * 4;
         while world.now < rest {
             world.step()?;
@@ -219,7 +219,7 @@ impl Simulation {
             is_told: false,
             is_ready: false,
         };
-        // The others notice the new process and drop the claims of the previous one.
+        // Peers detect the restart and drop the claims of the node's previous process.
         for (other, known) in &mut self.up {
             known.beliefs.remove(&id);
             self.received_claims
@@ -279,7 +279,7 @@ impl Simulation {
                 self.drained_until.insert(one, until);
             }
             Fault::Join if ids.len() + self.away.len() < 9 => {
-                // Always a new id.
+                // A joining node always gets a fresh id.
                 let id = 100 + self.rng.next_u64() / 2;
                 self.start(id);
             }
@@ -437,8 +437,8 @@ impl Simulation {
                 .beliefs
                 .insert(other, belief);
         }
-        // A node that is reachable again sends and receives all claims, because it knows that it
-        // was declared down.
+        // A node that was declared down exchanges all claims with each peer that becomes reachable
+        // again.
         for other in greeted {
             for (by, to) in [(id, other), (other, id)] {
                 for source in self.sources.clone() {
@@ -517,9 +517,9 @@ impl Simulation {
         wrong_beliefs
     }
 
-    /// All nodes, as this one sees them. In reality a node mode is part of the replicated status.
-    /// Here every node that believes another alive knows its mode at once, which is the hardest
-    /// case for the claims.
+    /// Liveness and mode of all nodes in the view of node `id`. In production, modes propagate with
+    /// node status. Here the mode of a live peer is visible immediately, which is the worst case
+    /// for the claim protocol.
     fn sees(&self, id: u64) -> impl Iterator<Item = (u64, NodeLiveness, NodeMode)> {
         let mode = move |id: u64| match self.up.get(&id) {
             Some(machine) if machine.stopping => NodeMode::Draining,

@@ -73,7 +73,8 @@ fn steady_state(hosts: usize, weather: LinkConditions, has_stalls: bool) -> Simu
     world
 }
 
-/// The sorted times from a failure until all other members have the host as down.
+/// Returns the sorted durations from a host's failure until all other members have declared it
+/// down.
 fn detection_times(
     hosts: usize,
     weather: LinkConditions,
@@ -84,7 +85,7 @@ fn detection_times(
     let mut times = Vec::new();
     while times.len() < SAMPLES {
         let mut world = Simulation::preloaded(rng.next_u64(), hosts, weather);
-        // Only a tenth fails, so that the cluster keeps roughly its size.
+        // Fail only a tenth of the hosts, so that the cluster keeps roughly its size.
         for host in 0..hosts.div_ceil(10) {
             world.run(Duration::from_millis(2000 + rng.below(1000)));
             let failed = world.now();

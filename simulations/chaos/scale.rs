@@ -24,10 +24,10 @@ const SECOND: Duration = Duration::from_secs(1);
 /// its queue. A tick per message would replan once per node pair. Well below the probe timeout.
 const STARTUP_BATCH: Duration = Duration::from_millis(10);
 
-/// Startup takes about four seconds.
+/// Cluster startup timeout. Startup normally takes about four seconds.
 const STARTUP_SECONDS_MAX: u32 = 60;
 
-/// Keeps the transition from idle to busy out of the measurement.
+/// Warm-up period, which keeps the transition from idle to busy out of the measurement.
 const WARM_UP_SECONDS: u64 = 2;
 
 /// The violated property and the evidence.
@@ -41,7 +41,7 @@ pub struct Report {
     seconds: u64,
     pub idle: Traffic,
     pub loaded: Traffic,
-    /// Includes the warm-up, as does `failed`.
+    /// Number of requests. Like `failed`, it includes the warm-up.
     pub requests: u64,
     pub failed: u64,
     pub heap_per_node: u64,

@@ -139,7 +139,7 @@ struct SearchResults {
 }
 
 impl SeedSearch {
-    /// Returns the exit code.
+    /// Runs the seed search and returns the exit code.
     pub fn run(&self) -> u8 {
         #[expect(
             clippy::disallowed_methods,
@@ -253,7 +253,8 @@ impl SearchResults {
                 return self;
             }
         };
-        // Commutative, so independent of completion order.
+        // Combine trace hashes commutatively, so that the result is independent of completion
+        // order.
         self.trace = self.trace.wrapping_add(first.trace.wrapping_mul(seed | 1));
         if let Some(again) = again {
             self.lived += again.lived;

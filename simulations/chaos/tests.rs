@@ -16,7 +16,7 @@ mod code {
     pub const VIOLATION: u8 = 1;
 }
 
-/// Few seeds, because an unoptimized run takes seconds.
+/// Number of seeds to run. Small, because an unoptimized run takes seconds.
 const SEEDS: u64 = 6;
 
 #[test]

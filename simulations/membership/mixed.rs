@@ -36,8 +36,8 @@ pub fn run(seed: u64, seen: &mut FaultCounts) -> Result<u64, String> {
     }
     world.heal();
     world.set_link_conditions(LinkConditions::CALM);
-    // Restart what is down, as a supervisor does, with one of the seeds that a node never stops
-    // trying.
+    // Restart stopped hosts as a service manager would. Each joins through a running host, because
+    // a real node retries its seeds indefinitely.
     for host in 0..hosts {
         if !world.is_running(host) {
             world.start(host, other(&world, host, &mut chance));

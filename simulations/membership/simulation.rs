@@ -99,7 +99,7 @@ fn address(host: Host) -> SocketAddr {
 }
 
 impl Simulation {
-    /// Hosts without running processes.
+    /// Creates a simulation whose hosts run no processes yet.
     pub fn empty(seed: u64, hosts: usize, weather: LinkConditions) -> Self {
         let mut rng = Rng::from_seed(seed);
         let net = Net::new(rng.child("net"), weather);
@@ -124,7 +124,7 @@ impl Simulation {
         }
     }
 
-    /// Members that have all joined through the first one.
+    /// Creates a cluster whose members have all joined through the first host.
     pub fn joined(seed: u64, hosts: usize, weather: LinkConditions) -> Self {
         let mut world = Self::empty(seed, hosts, weather);
         for host in 0..hosts {
@@ -561,7 +561,7 @@ impl Simulation {
         (0..self.hosts()).filter(|host| self.is_running(*host))
     }
 
-    /// Whether all other running members see this one in this state.
+    /// Whether all other running members see host `of` in `state`.
     pub fn all_see(&self, of: Host, state: State) -> bool {
         self.running()
             .filter(|by| *by != of)

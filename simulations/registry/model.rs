@@ -92,8 +92,9 @@ impl Model {
     fn write(&mut self, made: &PendingWrite) -> Result<(), String> {
         let (key, dot, is_put) = (&made.key, made.dot, made.is_put);
         let seen = self.seen(key, made.before.as_ref());
-        // A node whose disk was restored from an old copy does not know its own later writes. A new
-        // one may replace them or coexist with them, depending on what else they had seen.
+        // A node restored from an old disk copy has lost its own later writes. A new write may
+        // supersede them or become their sibling, depending on their causal history, so they become
+        // indeterminate.
         for (earlier, write) in self.0.get_mut(key).into_iter().flatten() {
             write.is_certain &= earlier.by != dot.by || seen.contains(earlier);
         }

@@ -108,7 +108,7 @@ impl Simulation {
             compare_max: Duration::from_millis(1500),
             retry_max: Duration::from_secs(2),
             stall: Duration::from_millis(500),
-            // Small enough that responses are chunked.
+            // Use a chunk size small enough to split responses.
             chunk: 64 << rng.below(6),
             window: 1 + rng.below(3) as usize,
             push_frame: 100,
@@ -300,7 +300,7 @@ impl Simulation {
         let Some(other) = self.machines.iter().position(|machine| machine.id == to) else {
             return;
         };
-        // Either streams as in the daemon, or less reliable datagrams.
+        // Lossy scenarios send unreliable datagrams; all others use streams, as the daemon does.
         if self.is_lossy {
             self.net.send(host, other, Message { from, to, bytes });
         } else {
@@ -423,7 +423,7 @@ impl Simulation {
             }
         }
         self.seen.count("partitions", 1);
-        // Membership may or may not have noticed it yet.
+        // In half of the cases, membership detects the partition immediately.
         if self.rng.below(2) == 0 {
             self.update_members(false);
         }

@@ -89,8 +89,8 @@ impl Activation {
         })
     }
 
-    /// The time since the current revision's first response. `None` without a ready instance, because no
-    /// timer would then refresh what the caller derives from it.
+    /// Time since the current revision's first response. `None` once the bake is over, or if no
+    /// instance is ready, because no timer would then refresh values derived from this age.
     pub fn bake_age(&self, now: Mono) -> Option<Duration> {
         let first = self
             .trial
@@ -108,7 +108,8 @@ impl Activation {
         let is_in_doubt = last.stage != BakeStage::Over
             && is_error_rate_elevated(tally.failed, tally.responses(), usual.share());
         if is_in_doubt && !before.is_empty() {
-            // A failing revision is unfit as baseline or standby, so inherit the ones it had.
+            // The outgoing revision is failing and unfit as baseline or standby, so keep its
+            // baseline and standby instead.
             (self.trial.before, self.trial.may_keep) = ((before, usual), false);
             self.trial.standby.clone_from(&last.standby);
         } else {
@@ -144,8 +145,8 @@ impl Activation {
         if *stage != BakeStage::Over && tally.responses() > 0 {
             let age = now.since(*first_answer.get_or_insert(now));
             let (failed, all, share) = (tally.failed, tally.responses(), usual.share());
-            // The longer the bake, the more likely an unrelated outage is mistaken for a bad
-            // release.
+            // Pass as early as the evidence allows: a longer bake is more likely to mistake an
+            // unrelated outage for a bad release.
             let has_passed = (tally.good >= MIN_SUCCESSES
                 && !is_error_rate_elevated(failed, all, share))
                 || (all >= BAKE_RESPONSES && !is_error_rate_significant(failed, all, share));
@@ -179,7 +180,8 @@ impl Activation {
             .set_standby(standby.and_then(|one| one.endpoint.as_ref()));
     }
 
-    /// Whether an old instance may run beside the new ones, and one of those could fail a request.
+    /// Whether a standby is possible and useful: an old instance may run alongside the new
+    /// revision, and the new revision could fail a request.
     fn may_have_standby(&self) -> bool {
         let component = &self.component;
         let is_alone = component.max_instances.min(component.max_per_node).get() == 1

@@ -70,7 +70,7 @@ impl Activation {
         if instance.component.kind == Kind::Job
             && let Some(endpoint) = &instance.endpoint
         {
-            // An adopted job that is still waiting for its event.
+            // This adopted job has not received its event yet, so make its permit available.
             endpoint.release_claim();
             return endpoint.release(now.mono);
         }
@@ -209,12 +209,14 @@ impl Activation {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
                 let mut reason = format!("the instance {how} before it was ready");
-                // A worker may exit when it has no work.
+                // A worker may exit with code 0 when it has no work, so do not treat it as a
+                // one-shot command.
                 let is_success = is_success && instance.component.kind != Kind::Worker;
                 if is_success {
                     reason.push_str(EARLY_EXIT_HINT);
                 }
-                // Prevent other nodes from repeating the work as well.
+                // Report a clean exit as a readiness failure, so that other nodes do not rerun the
+                // one-shot command.
                 let phase = if is_success { Phase::Ready } else { phase };
                 self.start_backoff(
                     StartFailureDetails::new(phase, reason, log, now),
@@ -227,7 +229,7 @@ impl Activation {
                 }
             }
             State::Ready | State::Freezing { .. } | State::Frozen | State::Thawing => {
-                // Clean up its container or directory, as for any stopped instance.
+                // Clean up the exited instance's container or directory.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
                     let reason = format!("the instance {how} soon after its start");

@@ -208,8 +208,8 @@ impl StartFailureDetails {
         }
     }
 
-    /// The reason and the last line of output. Only for the owners of the component: it may contain
-    /// passwords.
+    /// The failure reason and the last line of output. May contain passwords, so show it only to
+    /// the component's operators.
     pub fn with_output(&self) -> String {
         format!("{}{}", self.reason, last_output(&self.log))
     }

@@ -33,7 +33,8 @@ pub struct Waiter {
     pub bytes: u64,
     /// Set when the event has reached the forwarding hop limit.
     pub must_not_forward: bool,
-    /// No node had memory for another instance, so the event stays queued until this one does.
+    /// No node had memory for another instance, so the event stays queued until memory is free on
+    /// this node.
     pub waits_for_memory: bool,
     /// The event comes from a schedule, a queue or an invocation, and not from a client.
     pub is_internal: bool,
@@ -61,9 +62,9 @@ struct QueuePosition {
 /// either in `bound` or in `unbound`, and `movable` is a subset of `unbound`.
 #[derive(Debug, Default)]
 pub struct Queue {
-    /// Arrival number to waiter.
+    /// Queued events by arrival sequence number.
     order: BTreeMap<u64, Waiter>,
-    /// Ticket to arrival number.
+    /// Arrival sequence numbers by waiter ID.
     arrivals: BTreeMap<WaiterId, u64>,
     deadlines: BTreeSet<(Mono, u64)>,
     /// The arrival numbers of the events that may be forwarded.

@@ -59,7 +59,7 @@ impl Activation {
         let fresh =
             self.count(|instance| instance.state == State::Ready && !instance.is_unhealthy());
         let spare = if self.target.count == 0 && self.target.placed_total > 0 {
-            // The plan places the component on other nodes now.
+            // The component is moving to other nodes, so their instances count as replacements.
             (fresh + replaced + self.target.serving_elsewhere)
                 .saturating_sub(self.target.placed_total)
         } else {
@@ -94,7 +94,7 @@ impl Activation {
             return 0;
         }
         if self.is_strict() && count == 0 && placed > 0 {
-            // The other node cannot start its instance until this one has stopped.
+            // A strict singleton cannot start on its new node until the local instance has stopped.
             self.drain_where(now, &StopReason::Rescheduled, out, |_| true);
             return 0;
         }
@@ -121,7 +121,8 @@ impl Activation {
         self.drain_some(spare, now, &why, out, |this, instance| {
             let stays = instance.is_last_resort
                 && now.since(instance.timings.ready) < LAST_RESORT_RETENTION;
-            // Connected clients would lose their session state.
+            // Spare instances with open connections unless the node is draining, because their
+            // clients would lose session state.
             let is_free = instance.connections() == 0 || why == StopReason::NodeDrained;
             this.is_current(instance) && is_free && (!stays || why != StopReason::Rescheduled)
         });
@@ -259,7 +260,7 @@ impl Activation {
     ) {
         let request_timeout = self.component.request_timeout;
         let until = match (why.is_operator_initiated(), self.component.kind) {
-            // A job may never finish, and a worker has no events to drain.
+            // Stop immediately: a job may never finish, and a worker has no events to drain.
             (true, Kind::Job | Kind::Worker) => now,
             (true, Kind::Service | Kind::Function) => {
                 now.after(request_timeout.min(OPERATOR_DRAIN_TIMEOUT))

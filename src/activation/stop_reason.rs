@@ -12,9 +12,9 @@ use crate::model::event_kind::EventKind;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StopReason {
-    /// Its component was removed.
+    /// The instance's component was removed.
     Removed,
-    /// An operator stopped it, or its component.
+    /// An operator stopped the instance or its component.
     OperatorRequest,
     /// An operator is moving the instance's volume to another node.
     VolumeMoves,
@@ -22,11 +22,11 @@ pub(super) enum StopReason {
     Replaced,
     /// Replaced because its health checks fail.
     Unhealthy,
-    /// There is not enough memory to start its replacement alongside it.
+    /// There is not enough memory to run the instance and its replacement side by side.
     NoMemoryForReplacement,
     /// The instance was rescheduled to another node.
     Rescheduled,
-    /// Its node is being drained.
+    /// The instance's node is being drained.
     NodeDrained,
     /// Demand is low: fewer instances are enough.
     LowDemand,
@@ -34,11 +34,11 @@ pub(super) enum StopReason {
     Unused(Duration),
     /// Evicted after being idle for this long, to free memory for the named component.
     Evicted(Duration, ComponentName),
-    /// It is surplus but still has open connections, and the named component needs its memory.
+    /// Evicted as surplus, despite open connections, to free memory for the named component.
     Unneeded(ComponentName),
     /// Thawing the instance failed.
     ThawFailed(String),
-    /// It is a strict singleton, and this node does not hold its lease.
+    /// The instance is a strict singleton, and this node does not hold its lease.
     NoLease,
 }
 

@@ -18,7 +18,8 @@ impl Activation {
             return 0;
         }
         if self.is_strict() {
-            // Waiting events raise the demand; the plan decides where the only instance runs.
+            // A strict singleton starts only where the plan places it. Queued events merely raise
+            // the demand.
             return self.target.count.min(1);
         }
         if self.component.kind == Kind::Job {
@@ -63,7 +64,8 @@ impl Activation {
         } = &*self.component;
         let elsewhere = self.target.serving_elsewhere;
         let most = max_instances.get().saturating_sub(elsewhere);
-        // If all events arrive at this node, it takes over the other nodes' quotas.
+        // After a long queueing delay, use the cluster-wide target, because all events may be
+        // arriving at this node.
         let waits_since = self.queue.first_arrival();
         let waits_long = waits_since.is_some_and(|since| self.settled.since(since) >= JOB_WAIT);
         let planned = if waits_long {
@@ -103,8 +105,8 @@ impl Activation {
             .max(self.min_awake())
     }
 
-    /// Instances to keep running without load: the configured minimum, plus those migrating to this
-    /// node. The old ones stop once these are ready, and take events until then.
+    /// Number of instances to keep running without load. Covers the configured minimum and
+    /// instances migrating to this node, whose predecessors keep serving until they are ready.
     pub(super) fn min_awake(&self) -> u32 {
         let NodeTarget {
             count,

@@ -74,7 +74,7 @@ pub const TCP_PROTOCOL: &str = "tcp";
 /// Version precondition of a write, for optimistic concurrency control.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum VersionPrecondition {
-    /// Any version, or none.
+    /// No precondition: the definition may have any version, or not exist.
     #[default]
     Any,
     /// The definition must not exist yet.

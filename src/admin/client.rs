@@ -107,7 +107,7 @@ impl DefinitionKind {
     }
 }
 
-/// A method for each request. All of them fail with a [`ClientError`].
+/// Admin API methods, one per endpoint. Each returns a [`ClientError`] on failure.
 impl Client {
     /// Creates or replaces a definition; with `dry_run` only checks it.
     pub async fn put(
@@ -310,7 +310,7 @@ impl Client {
         self.post(&["queues", name, "peek"], query).await
     }
 
-    /// Moves dead letters back to their queue, as many as one request can.
+    /// Redrives dead letters to their source queue. One request may not move them all.
     pub async fn redrive_queue(
         &self,
         name: &str,

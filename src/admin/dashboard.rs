@@ -49,7 +49,7 @@ pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
         let headers = [
             (CONTENT_TYPE, kind),
             (CONTENT_SECURITY_POLICY, POLICY),
-            // The URL contains the secret key of `maelctl ui`.
+            // Send no `Referer`, because the URL contains the secret key of `maelctl ui`.
             (REFERRER_POLICY, "no-referrer"),
         ];
         router.route(path, get(move || std::future::ready((headers, text))))

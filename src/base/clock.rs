@@ -22,7 +22,7 @@ impl Clock {
     #[expect(clippy::disallowed_methods, reason = "this is where the clock is read")]
     pub(crate) fn mono(&self) -> Mono {
         let elapsed = Instant::now().saturating_duration_since(self.start);
-        // One nanosecond is added because zero means "never" elsewhere.
+        // Add one nanosecond, because a zero `Mono` is the sentinel for "never".
         Mono(
             u64::try_from(elapsed.as_nanos())
                 .unwrap_or(u64::MAX)

@@ -19,7 +19,7 @@ macro_rules! bugs {
             /// All mutants.
             pub const ALL: &[Self] = &[$(Self::$bug,)+];
 
-            /// The name on the command line and of the scenario file.
+            /// The mutant's name, used on the command line and as its scenario's file name.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -70,7 +70,7 @@ bugs! {
 
     // Singletons
 
-    /// A lease lasts until its votes expire, which leaves no time to stop.
+    /// A singleton lease lasts until its votes expire, which leaves no time to stop the instance.
     TermTooLong = "term-too-long";
     /// The quorum for a lease counts only the nodes that voted for it.
     MajorityOfVoters = "majority-of-voters";

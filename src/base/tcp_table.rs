@@ -9,7 +9,7 @@ use procfs_core::{ExplicitSystemInfo, FromBufReadSI as _};
 /// `TCP_LISTEN` in the state column.
 const LISTEN: &str = "0A";
 
-/// The parser of these tables uses only the byte order.
+/// Placeholder system info for the TCP table parser, which reads only the byte order.
 const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
     boot_time_secs: 0,
     ticks_per_second: 0,
@@ -20,7 +20,7 @@ const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
 /// The listening sockets in the network namespace of `process`, which is a PID or `self`.
 pub(crate) fn listeners(process: &str) -> io::Result<Vec<TcpNetEntry>> {
     let mut all = read(&format!("/proc/{process}/net/tcp"))?;
-    // Absent if IPv6 is disabled.
+    // The `tcp6` table is absent if IPv6 is disabled.
     all.extend(read(&format!("/proc/{process}/net/tcp6")).unwrap_or_default());
     Ok(all)
 }

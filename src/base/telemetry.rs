@@ -47,7 +47,8 @@ fn is_free_of_secrets(target: &str, level: Level) -> bool {
 }
 
 fn targets(filter: &str) -> Result<Targets, TracingError> {
-    // A single word that is not a level would be taken for a module name, and silence all others.
+    // Reject a single word that is not a log level. It would parse as a module name and silence all
+    // other modules.
     let is_word = !filter.is_empty() && filter.chars().all(char::is_alphanumeric);
     let is_typo = is_word && filter.parse::<LevelFilter>().is_err();
     let text = if is_typo {
@@ -86,8 +87,8 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
     let lines = tracing_subscriber::fmt()
         .with_max_level(max_level.unwrap_or(LevelFilter::OFF))
         .with_writer(std::io::stderr)
-        // If a line cannot be written because the disk is full, the subscriber would report that
-        // with a macro that then panics.
+        // Ignore write errors: on a full disk, the subscriber would panic while trying to print the
+        // error.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     let no_secrets = filter_fn(|line| is_free_of_secrets(line.target(), *line.level()));

@@ -101,9 +101,9 @@ impl Backoff {
 /// Monotonic and wall-clock time, sampled together once per tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
-    /// For measurements and deadlines.
+    /// Monotonic time, for measurements and deadlines.
     pub mono: Mono,
-    /// For user-facing timestamps and hybrid logical clocks.
+    /// Wall-clock time, for user-facing timestamps and hybrid logical clocks.
     pub wall: Wall,
 }
 

@@ -28,7 +28,7 @@ pub enum WireError {
     /// Trailing bytes follow the message.
     #[error("{0} bytes are left over after the message")]
     Trailing(usize),
-    /// Truncated, of another type, or with an inner length beyond the limit.
+    /// The message is truncated, has the wrong type, or contains a length prefix beyond the limit.
     #[error("the message is malformed: {0}")]
     Malformed(String),
     /// The codec does not support this value, which indicates a bug in a type definition.

@@ -23,8 +23,8 @@ pub(super) enum ServiceRole {
     Worker,
     /// Runs to completion during a release.
     Job,
-    /// Determined at first start, by whether it opens a port. `is_awaited` (it has dependents)
-    /// selects the timeout.
+    /// A server or a worker, depending on whether the service opens a port at its first start.
+    /// `is_awaited` (it has dependents) selects the timeout.
     Unknown {
         is_awaited: bool,
     },
@@ -207,7 +207,8 @@ impl<'n> CallGraph<'_, 'n> {
         let is_named_job = (service.name.split(|c: char| !c.is_ascii_alphabetic())).any(|word| {
             JOB_WORDS.contains(&word) || JOB_STEMS.iter().any(|stem| word.starts_with(stem))
         }) && !service.is_always_restarted();
-        // Development compose files often set `restart: "no"` on every service.
+        // `restart: "no"` suggests a job only if another service always restarts, because
+        // development files often set it on every service.
         let is_one_time = matches!(service.restart(), Some("no" | "none" | "false"))
             && self.others(service).any(Service::is_always_restarted);
         let origin =

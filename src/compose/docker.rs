@@ -1,6 +1,6 @@
-//! The Docker beside `maelctl`: builds the images of a project, and saves them as blobs.
+//! Builds a project's images with the Docker on the `maelctl` host, and saves them as blobs.
 //!
-//! It is used through the program `docker`, so that its contexts, builders and logins apply.
+//! Runs the `docker` CLI, so that the user's contexts, builders and logins apply.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -33,7 +33,7 @@ const CREDENTIAL_SUFFIXES: [&str; 13] = [
     "_TOKEN",
 ];
 
-/// Why an image could not be built or saved.
+/// An error from building or saving an image.
 #[derive(Debug, thiserror::Error)]
 pub enum DockerError {
     #[error("cannot run docker on this machine: {0}")]

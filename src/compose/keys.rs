@@ -14,7 +14,7 @@ pub(super) enum KeySupport {
     Harmless,
     /// Ignored with a warning that gives the consequence and an alternative.
     Ignored(&'static str),
-    /// Rejected, because the project would not work without it.
+    /// Rejected with an error, because ignoring the key would break the project.
     Unsupported(&'static str),
 }
 

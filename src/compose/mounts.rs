@@ -243,8 +243,8 @@ impl MountTranslator<'_> {
         mounts.sort_by_key(|mount| mount.source.is_none());
         for mount in &mounts {
             match (mount.source, mount.local_path(self.files)) {
-                // This anonymous volume only shields image content from a source mount that was
-                // omitted.
+                // Skip an anonymous volume nested in an omitted source code mount. It only kept
+                // that mount from hiding files in the image.
                 (None, _)
                     if left_out
                         .iter()

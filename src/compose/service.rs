@@ -65,7 +65,7 @@ const SECRET_WORDS: [&str; 10] = [
 #[derive(Debug)]
 pub(super) struct Service<'a> {
     pub(super) name: &'a str,
-    /// `PROJECT-service`.
+    /// The component name, of the form `PROJECT-service`.
     pub(super) component: String,
     /// The service's YAML, after interpolation.
     pub(super) node: Node,
@@ -75,7 +75,7 @@ pub(super) struct Service<'a> {
     pub(super) origins: BTreeMap<String, Node>,
     /// All environment variables, including secrets.
     pub(super) environment: BTreeMap<String, String>,
-    /// `None` keeps the value stored in the cluster.
+    /// Secret values by name. `None` keeps the value stored in the cluster.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
     /// Commands and config file contents, scanned for references to other services.
     pub(super) texts: Vec<String>,
@@ -108,7 +108,7 @@ impl Service<'_> {
         self.node.get("x-maelstrom")?.get(path)
     }
 
-    /// The name of its image without registry and tag, such as `postgres`.
+    /// The service's image name without registry and tag, such as `postgres`.
     pub(super) fn image_name(&self) -> &str {
         let image = self.doc["image"].as_str().unwrap_or_default();
         let last = image
@@ -252,7 +252,7 @@ impl Service<'_> {
         };
         if let Some(command) = command {
             self.set("health.command", check, command);
-            // Docker's defaults.
+            // The health check interval and timeout default to 30 s, as in Docker.
             for field in ["interval", "timeout"]
                 .into_iter()
                 .filter(|field| check.get(field).is_none())

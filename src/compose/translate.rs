@@ -342,7 +342,7 @@ impl Service<'_> {
             ServiceRole::Unknown { .. } => {}
         }
         let replicas = self.infer_scale(role);
-        // Docker resolves a container's host name to its own address.
+        // Use the service name as host name, which Docker resolves to the container's own address.
         if is_container
             && replicas == Some(1)
             && role != ServiceRole::Job

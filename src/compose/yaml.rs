@@ -269,7 +269,7 @@ pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
     }
 }
 
-/// Why a file is not a usable YAML document.
+/// An error from parsing a YAML document.
 #[derive(Debug, thiserror::Error)]
 enum ParseError {
     #[error("{0}")]
@@ -327,7 +327,7 @@ impl<'a> TreeBuilder<'a> {
         }
     }
 
-    /// `None` at the end of a list or map.
+    /// Parses the next value. Returns `None` at the end of a list or map.
     fn node(&mut self, depth: usize) -> Result<Option<Node>, ParseError> {
         let (event, place) = (self.next()?, self.place.clone());
         if depth > DEPTH_MAX {

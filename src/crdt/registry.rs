@@ -40,7 +40,7 @@ pub struct Write {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub key: Key,
-    /// Made by [`Register::encode`].
+    /// The register as serialized by [`Register::encode`].
     pub encoded: Bytes,
 }
 
@@ -85,11 +85,11 @@ pub enum PutError {
         found: Version,
         expected: Version,
     },
-    /// Longer than [`ROW_MAX`].
+    /// The row exceeds [`ROW_MAX`].
     #[error("{key} would have {found} bytes; the limit is {ROW_MAX}")]
     TooLong {
         key: Key,
-        /// In bytes.
+        /// The row's size in bytes.
         found: usize,
     },
     /// Two writes of a batch have the same key, so their order would matter.
@@ -448,7 +448,7 @@ impl Registry {
         self.tree.root()
     }
 
-    /// The sums of digests over parts of the key space.
+    /// The hash tree of register digests, used by anti-entropy.
     #[must_use]
     pub fn tree(&self) -> &HashTree {
         &self.tree
@@ -475,8 +475,8 @@ impl Registry {
         &self.context
     }
 
-    /// Extends the version vector. The caller has proof that everything up to these timestamps is
-    /// in the rows or was overwritten.
+    /// Merges `context` into the version vector. The caller must ensure that every write it covers
+    /// is present locally or has been overwritten.
     pub(crate) fn adopt(&mut self, context: &VersionVector) -> bool {
         self.context.adopt(context)
     }

@@ -145,7 +145,7 @@ impl Key {
         }
     }
 
-    /// Sorts before every key; is not a valid key itself.
+    /// A sentinel that sorts before every key and is not itself a valid key.
     pub(crate) fn least() -> Self {
         Self {
             kind: Kind(0),
@@ -190,7 +190,7 @@ impl fmt::Display for Key {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Row {
     pub format: u16,
-    /// At most [`ROW_MAX`].
+    /// The payload, at most [`ROW_MAX`] bytes.
     pub bytes: Bytes,
 }
 
@@ -369,7 +369,7 @@ impl Register {
             .unwrap_or_default()
     }
 
-    /// Whether a version vector covers every dot in its clock.
+    /// Whether a version vector covers every dot in the register's clock.
     #[must_use]
     pub fn is_covered(&self, context: &VersionVector) -> bool {
         self.0

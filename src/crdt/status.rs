@@ -38,13 +38,13 @@ pub struct StatusRow {
 /// The rows that their owner wrote after `from`, up to `upto`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusDelta {
-    /// Increases on every start of the owner.
+    /// The owner's epoch, which increases on every start.
     pub epoch: u64,
-    /// The last write that the reader must already have; with 0 this is a snapshot, and the rows
-    /// replace all that the reader holds.
+    /// Sequence number of the last write that the reader must already have. 0 marks a snapshot,
+    /// which replaces the reader's copy of the owner's rows.
     pub from: u64,
-    /// The last write that is included. Not the owner's latest if not everything fitted into one
-    /// delta.
+    /// Sequence number of the last included write. Below the owner's latest if the delta hit its
+    /// size limit.
     pub upto: u64,
     /// The rows in write order.
     pub rows: Vec<StatusRow>,
@@ -53,10 +53,10 @@ pub struct StatusDelta {
 /// A peer's replication position in this node's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Cursor {
-    /// All writes up to this one have been received.
+    /// The sequence number up to which the peer has received all writes.
     upto: u64,
-    /// Rows removed up to this write need not be reported: it is the last write when the peer's
-    /// snapshot began, or `upto` if that is later.
+    /// The sequence number up to which the peer needs no tombstones: the greater of `upto` and the
+    /// latest write when the peer's snapshot began.
     removals_upto: u64,
 }
 
@@ -82,7 +82,7 @@ pub enum DeltaAck {
 pub enum DeltaError {
     #[error("a row of the delta has no valid key")]
     Key,
-    /// Longer than [`ROW_MAX`].
+    /// A row exceeds [`ROW_MAX`].
     #[error("a row of the delta has {0} bytes; the limit is {ROW_MAX}")]
     TooLong(usize),
     /// The writes are out of order, or outside the delta's declared range.
@@ -100,7 +100,8 @@ pub struct StatusReplica {
     order: BTreeMap<u64, (Key, Option<NodeId>)>,
     /// Number of tombstones in `own`.
     tombstones: usize,
-    /// The latest write whose tombstone was dropped. A peer that lacks it needs a snapshot.
+    /// Sequence number of the latest dropped tombstone. A peer that is further behind needs a
+    /// snapshot.
     floor: u64,
     peers: OwnedRows,
     /// The epoch and the last write that were applied for each owner.
@@ -224,7 +225,8 @@ impl StatusReplica {
             }
             bytes += key.name().len() + row.as_ref().map_or(0, |row| row.bytes.len()) + 32;
             if bytes > DELTA_MAX && !delta.rows.is_empty() {
-                // The next delta begins with this row. The peer needs none of those that were skipped.
+                // The delta is full, so the next one starts at this row. The peer does not need the
+                // rows skipped before it.
                 delta.upto = seq - 1;
                 break;
             }
@@ -253,8 +255,8 @@ impl StatusReplica {
         let rows = validate(&delta)?;
         let head = self.applied.get(&owner).copied();
         match head {
-            // From an earlier epoch or already applied. Includes snapshots that arrive out of
-            // order.
+            // Ignore a delta that is from an earlier epoch or already applied, including an
+            // out-of-order snapshot.
             Some(known) if known >= (delta.epoch, delta.upto) => {
                 return Ok((DeltaAck::Applied, Vec::new()));
             }
@@ -473,8 +475,8 @@ mod tests {
         for number in 0..40 {
             owner.set(key(&format!("k{number}")), row(&"x".repeat(60_000)));
         }
-        // Tombstones are dropped after most of this was written. That must not restart the snapshot
-        // over and over.
+        // Force tombstones newer than the rows above to be dropped. A snapshot that spans several
+        // deltas must still complete.
         for number in 0..=TOMBSTONES_MAX {
             owner.set(key(&format!("gone{number}")), row("1"));
             owner.set(key(&format!("gone{number}")), None);

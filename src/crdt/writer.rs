@@ -114,7 +114,7 @@ pub struct Writer<R> {
     replica: Replica,
     /// Edits applied in memory but not yet committed.
     edits: Vec<(R, WriteReceipt)>,
-    /// Inputs that are handled after these edits: [`BATCH_MAX`] at most.
+    /// Inputs deferred until the pending edits are committed; at most [`BATCH_MAX`].
     inputs: Vec<Input>,
     /// Whether a commit is in flight.
     is_committing: bool,
@@ -127,7 +127,7 @@ pub struct Writer<R> {
 }
 
 impl<R> Writer<R> {
-    /// `disk_works`: whether the last write to the disk succeeded.
+    /// Creates a writer. `disk_works` is whether the last disk write succeeded.
     #[must_use]
     pub fn new(replica: Replica, disk_works: bool, now: Mono) -> Self {
         Self {

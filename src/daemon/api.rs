@@ -22,7 +22,7 @@ use crate::admin::server::{Json, Query, deadline};
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::millis;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::Status;
+use crate::daemon::agent::task::ComponentStatus;
 use crate::daemon::config::Config;
 use crate::daemon::monitor::Monitor;
 use crate::gossip::State as MemberState;
@@ -219,7 +219,8 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(get_version))
         .routes(routes!(get_openapi))
         .layer(middleware::from_fn(deadline))
-        // These may wait indefinitely for a job or a start, so they are exempt from the deadline.
+        // The routes below may wait indefinitely for a job or a start, so they are exempt from the
+        // deadline.
         .routes(routes!(
             components::get_component,
             components::put_component,
@@ -291,8 +292,11 @@ async fn get_openapi(_: Query<()>) -> impl IntoResponse {
 
 impl ApiContext {
     /// Local instance statuses, optionally filtered by component.
-    async fn statuses(&self, component: Option<ComponentName>) -> Result<Vec<Status>, ApiError> {
-        let statuses = Status::query(&self.messages, component).await;
+    async fn statuses(
+        &self,
+        component: Option<ComponentName>,
+    ) -> Result<Vec<ComponentStatus>, ApiError> {
+        let statuses = ComponentStatus::query(&self.messages, component).await;
         statuses.ok_or_else(stopping)
     }
 
@@ -333,7 +337,7 @@ impl ApiContext {
         let definitions = self.catalog.read();
         let names = || definitions.names().map(ComponentName::as_str);
         let error = ApiError::not_found("component", name.as_str(), names());
-        // The service `web` of a compose file is the component `PROJECT-web`.
+        // The name may be a compose service such as `web`, so suggest its component, `PROJECT-web`.
         let suffix = format!("-{name}");
         let services: Vec<&str> = names()
             .filter(|known| known.ends_with(&suffix))

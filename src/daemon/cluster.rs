@@ -85,7 +85,7 @@ impl Cluster {
         member.map(|member| member.peer.address)
     }
 
-    /// The name of a node, or its id if this node never met it.
+    /// The name of a node, or its ID if the name is unknown.
     pub(crate) fn name(&self, node: NodeId) -> String {
         if node == self.me {
             return self.own_name.to_string();

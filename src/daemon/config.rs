@@ -472,7 +472,8 @@ fn log_retention(text: &str) -> Result<Duration, ValueError> {
 }
 
 fn log_max_size(text: &str) -> Result<u64, ValueError> {
-    // The newest lines, which are not compressed yet, take up to a mebibyte.
+    // Require at least 2 MiB, because the newest, still uncompressed log lines alone take up to 1
+    // MiB.
     match units::parse_bytes(text)? {
         bytes if bytes >= 2 << 20 => Ok(bytes),
         _ => Err(ValueError::new(

@@ -37,7 +37,7 @@ mod volumes;
 
 /// Spawns all controllers.
 pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shutdown: &Shutdown) {
-    // These stop as soon as shutdown or an upgrade begins.
+    // The following controllers stop as soon as shutdown or an upgrade begins.
     let runner = ControllerRunner {
         view: Arc::clone(&services.view),
         clock: services.clock,
@@ -56,7 +56,7 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
         runner.spawn(acme::AcmeController::new(services, config));
     }
 
-    // These keep running while the node drains.
+    // The following controllers keep running while the node drains.
     let runner = ControllerRunner {
         stop: shutdown.tasks.clone(),
         ..runner
@@ -83,10 +83,10 @@ trait Controller: Send + 'static {
     /// In-memory state per key, dropped when the key disappears or moves to another node.
     type State: Default + Send;
 
-    /// The keys that may need work, on whichever node.
+    /// Lists the keys that may need reconciling, including those assigned to other nodes.
     fn keys(&mut self) -> BTreeSet<Self::Key>;
 
-    /// Which nodes reconcile a key.
+    /// Selects the nodes that reconcile a key.
     fn scope(&self, _key: &Self::Key) -> Scope {
         Scope::Local
     }
@@ -108,7 +108,7 @@ trait Controller: Send + 'static {
     fn wait(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// The key of a controller that has only one.
+/// The key type for controllers that reconcile a single resource.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SingletonKey;
 
@@ -139,7 +139,8 @@ impl ControllerRunner {
             let keys = controller.keys();
             queue.retain(&keys);
             for key in keys {
-                // Per key, because the previous one may have taken long.
+                // Reread the clock for each key, because the previous reconciliation may have been
+                // slow.
                 let now = self.clock.now();
                 let view = self.view.election_view(C::is_eligible, now);
                 let Some(state) = queue.poll(&key, &controller.scope(&key), &view, now.mono) else {
@@ -162,7 +163,7 @@ impl ControllerRunner {
     }
 
     fn report(&self, controller: &str, key: String, error: String, failures: u32) {
-        // A persistent failure must not flood the log.
+        // Log at exponentially growing intervals, so a persistent failure does not flood the log.
         if failures.is_power_of_two() {
             tracing::warn!(controller, key, error, failures, "reconciliation failed");
         }

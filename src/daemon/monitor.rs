@@ -30,7 +30,7 @@ use crate::base::telemetry;
 use crate::base::time::Wall;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::memory::memory;
-use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::node::ClusterView;
@@ -88,7 +88,8 @@ pub(crate) struct Sample {
 }
 
 impl Monitor {
-    /// Collects until `stop`. The disk has a task of its own, because it may hang.
+    /// Starts collecting metrics until `stop` is cancelled. Disk IO runs in a separate task,
+    /// because it may hang.
     pub(crate) fn start(
         config: &Config,
         services: &Services,
@@ -174,8 +175,8 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<Block>) {
 
 impl Monitor {
     /// Drains all meters into the recorder and publishes locally detected problems.
-    async fn measure(&self) -> Vec<Status> {
-        let statuses = Status::query(&self.messages, None)
+    async fn measure(&self) -> Vec<ComponentStatus> {
+        let statuses = ComponentStatus::query(&self.messages, None)
             .await
             .unwrap_or_default();
         self.record(&statuses);
@@ -183,7 +184,7 @@ impl Monitor {
         statuses
     }
 
-    fn record(&self, statuses: &[Status]) {
+    fn record(&self, statuses: &[ComponentStatus]) {
         let mut samples: BTreeMap<(ComponentName, String), MetricCounters> = BTreeMap::new();
         self.catalog.endpoint_sets.for_each(|endpoints| {
             endpoints.take_counters(|fingerprint, sums| {
@@ -220,7 +221,7 @@ impl Monitor {
         recorder.retain(|name| definitions.versions(name).is_some());
     }
 
-    /// The state of this node now.
+    /// Takes a snapshot of this node's metrics.
     pub(crate) async fn sample(&self, span: MetricsWindow) -> Sample {
         if span == MetricsWindow::TenSeconds {
             self.queue_statuses.request_backlog_refresh();
@@ -278,7 +279,7 @@ impl Monitor {
         queues.collect()
     }
 
-    /// This node's non-empty steps in a range.
+    /// Returns this node's metrics history for a time range, omitting empty steps.
     pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, StepMetrics)> {
         let (files, asked) = (Arc::clone(&self.files), range.clone());
         let mut steps = on_disk(move || files.steps(&asked))
@@ -289,7 +290,7 @@ impl Monitor {
     }
 }
 
-/// The load of the last minute.
+/// The 1-minute load average.
 pub(crate) fn load() -> Option<f64> {
     std::fs::read_to_string("/proc/loadavg")
         .ok()?

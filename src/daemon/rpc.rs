@@ -35,10 +35,11 @@ use server::Router;
 pub(crate) trait Rpc: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Identifies the request on the wire. Must be unique.
     const METHOD: &'static str;
-    /// The default suits a handler that only reads memory: many round trips, and still a quick listing.
+    /// Call timeout. The default suits a handler that only reads memory: it allows many round
+    /// trips, yet keeps cluster-wide listings fast.
     const TIMEOUT: Duration = Duration::from_millis(500);
     type Response: Serialize + DeserializeOwned + Send;
-    /// The handle that the handler needs.
+    /// Shared state passed to the handler.
     type State: Send + Sync + 'static;
 
     /// Runs on the target node in its own task, and completes even if the caller gives up.

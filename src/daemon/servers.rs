@@ -84,7 +84,7 @@ impl Ports {
     }
 }
 
-/// Serves until `stop`.
+/// Starts the client-facing servers, which run until `stop` is cancelled.
 pub(crate) fn start(
     config: &Config,
     ports: Ports,

@@ -25,7 +25,8 @@ const STANDBY_SUCCESS_THRESHOLD: u64 = 5;
 /// How long a deploy waits for the verdict on a revision that fails some requests.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same if it fails all of them. Outlasts the start of [`BakeStage::Long`], which forces a verdict.
+/// How long a deploy waits for the verdict on a revision that fails all requests. Outlasts the
+/// start of [`BakeStage::Long`], which forces a verdict.
 const OUTAGE_VERDICT_TIMEOUT: Duration = Duration::from_secs(330);
 
 /// Bake reports aggregated across all nodes.
@@ -86,8 +87,8 @@ impl BakeAnalysis {
         is_error_rate_elevated(self.all.failed, self.all.responses(), self.baseline_ratio)
     }
 
-    /// Whether a deploy should wait for the verdict, `age` after the first response. Bounded, because a few
-    /// failures on a quiet site never lead to one.
+    /// Whether a deploy should keep waiting for the bake verdict, `age` after the first response.
+    /// The wait is bounded, because a few failures under low traffic never produce a verdict.
     pub fn awaits_verdict(&self, age: Duration) -> bool {
         let is_outage = self.all.good == 0
             && is_error_rate_significant(

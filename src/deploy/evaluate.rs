@@ -20,9 +20,10 @@ pub(super) const SETTINGS_ADVICE: &str = "; the definition is one that worked, s
 /// Observed startup state of the current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observation {
-    /// Time since its first instance or failed start, or since an instance was last ready.
+    /// Time since the revision's first instance or failed start, or since an instance was last
+    /// ready.
     pub tried: Duration,
-    /// Time one of its instances has been ready; `None` if none is.
+    /// How long an instance of the revision has been ready; `None` if no instance is ready.
     pub ready: Option<Duration>,
     /// Failed starts across all nodes.
     pub failures: u32,
@@ -52,7 +53,7 @@ pub fn decide(
 ) -> Option<Decision> {
     let (outcome, back_to) =
         match evaluate_revision(all, number, observed, rollout.deadline, rollout.rollback) {
-            // A failed instance may still start.
+            // Nothing to record: startup may still succeed, or the outcome is already known.
             Verdict::Pending | Verdict::Settled => return None,
             Verdict::Healthy => (Outcome::Healthy, None),
             Verdict::Failed {

@@ -1,14 +1,15 @@
-//! The release of a project: several components that change together, or not at all.
+//! Project releases: all-or-nothing changes to several components.
 //!
-//! A [`Project`] is a row of the registry. It is written together with each change that the release makes,
-//! so any node can go on where another one has ended. [`Release::next`] decides the next step, and
-//! [`Project::merge`] what follows if two nodes have acted at the same time.
+//! A [`Project`] is a registry row, written atomically with each change that the release makes, so
+//! any node can resume the release after a failover. [`Release::next`] decides the next step, and
+//! [`Project::merge`] resolves concurrent writes.
 //!
-//! A change of one component with a `before` job is a release too, in a row of its own.
+//! A change to a single component with a `before` job is also a release, stored in its own row.
 //!
-//! An open release locks its components. Two nodes can each begin one before they see the other's, so a release
-//! runs no job until every live node names it as the [`Project::lock_holder`]. From then on none of them
-//! accepts another. The two sides of a partition do not exclude each other.
+//! An open release locks its components. Two nodes can begin releases concurrently, so a release
+//! runs no job until every live node reports it as the [`Project::lock_holder`]. From then on,
+//! those nodes reject conflicting releases. The lock gives no mutual exclusion across a network
+//! partition.
 //!
 //! The caller observes the components and executes the steps.
 
@@ -67,7 +68,8 @@ pub struct Release {
     /// Random ID. Distinguishes concurrent releases, and keys the rows that hold the definitions.
     pub id: u64,
     pub began: Wall,
-    /// The node that executes it while it is live and can write. Initially the one that received it.
+    /// The node that executes the release, as long as that node is live and can write. Initially
+    /// the node that received the release.
     pub driver: NodeId,
     /// The number of the last release that had succeeded when this one began.
     pub parent: Option<u32>,
@@ -77,19 +79,20 @@ pub struct Release {
     /// The git commit that the client reported.
     pub commit: Option<String>,
     pub stage: Stage,
-    /// Whether all nodes have confirmed its lock. Only releases with jobs request that.
+    /// Whether all nodes have confirmed the release's lock. Only releases with jobs request
+    /// confirmation.
     pub is_locked: bool,
     /// Components changed so far.
     pub put: BTreeSet<ComponentName>,
     /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
-    /// Once it is done, the fingerprints of the revisions that it has introduced.
+    /// Fingerprints of the revisions that the release introduced. Set on completion.
     pub revisions: BTreeMap<ComponentName, String>,
-    /// What its rollback has left in place.
+    /// Components that the release's rollback did not revert, with the reason.
     pub kept: BTreeMap<ComponentName, KeepReason>,
 }
 
-/// Why a rollback does not revert something.
+/// The reason a rollback does not revert a component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeepReason {
@@ -133,7 +136,7 @@ impl fmt::Display for ReleaseFailure {
 pub struct ReleaseComponent {
     /// Dependencies that must be ready, or have run, before this component changes.
     pub after: BTreeSet<ComponentName>,
-    /// Whether its current definition or settings differ from the release's.
+    /// Whether the component's current definition or settings differ from those in the release.
     pub differs: bool,
     /// Whether the component is a job that must run for this release.
     pub runs: bool,
@@ -209,8 +212,8 @@ impl Release {
         self.parent.is_some() && self.undo_to.is_none() && now.since(self.began) < BAKE_TIME_MAX
     }
 
-    /// Why the rollback must leave a component as it is. `before` and `target` are its definitions before
-    /// and in this release.
+    /// Returns the reason the rollback must skip a component, if any. `before` is the component's
+    /// previous definition, and `target` its definition in this release.
     pub fn keeps(
         &self,
         current: &Component,
@@ -343,7 +346,7 @@ impl Project {
         }
     }
 
-    /// Newest first.
+    /// Iterates over the project's releases, newest first.
     pub fn releases(&self) -> impl Iterator<Item = &Release> {
         std::iter::once(&self.release).chain(&self.history)
     }

@@ -23,7 +23,7 @@ pub const REVISION_HISTORY_LIMIT: usize = 10;
 pub enum ChangeReason {
     /// Created by a user's write.
     Put,
-    /// A user rolled back to it.
+    /// A user restored an earlier revision.
     Undo {
         /// The revision that had this definition before.
         to: u32,
@@ -78,11 +78,11 @@ impl Outcome {
 /// One definition in the history of a component.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Increases with each change.
+    /// Revision number, which increases with each change.
     pub number: u32,
     /// Hash of everything whose change requires new instances.
     pub fingerprint: String,
-    /// Time it became current, in Unix milliseconds.
+    /// Time at which the revision became current, in Unix milliseconds.
     at: u64,
     pub why: ChangeReason,
     /// `None` until the outcome is known.
@@ -94,12 +94,12 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Returns the time it became current.
+    /// Returns the time at which the revision became current.
     pub fn at(&self) -> Wall {
         Wall(self.at)
     }
 
-    /// Whether it has served and has not failed its bake.
+    /// Whether the revision has served and has not failed its bake.
     pub fn is_healthy(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Healthy | Outcome::Proven))
     }
@@ -109,7 +109,7 @@ impl Revision {
         matches!(self.outcome, Some(Outcome::Failed { .. }))
     }
 
-    /// Whether it failed its bake.
+    /// Whether the revision failed its bake.
     pub fn has_errors(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Errors { .. }))
     }
@@ -292,7 +292,7 @@ impl Revisions {
             && self.iter().any(|one| one.number < number)
     }
 
-    /// Oldest first.
+    /// Iterates over the revisions, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Revision> {
         self.revisions.iter()
     }

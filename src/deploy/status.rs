@@ -14,7 +14,7 @@ use crate::model::instance::InstanceState;
 pub struct InstanceReport<'a> {
     pub node: NodeId,
     pub id: &'a str,
-    /// The fingerprint of the definition that it was started with.
+    /// Fingerprint of the definition that the instance was started with.
     pub fingerprint: &'a str,
     pub state: InstanceState,
 }
@@ -32,7 +32,7 @@ pub struct StartFailure<'a> {
     pub node: NodeId,
     /// The fingerprint of the definition that was to be started.
     pub fingerprint: &'a str,
-    /// Consecutive failed starts of that definition.
+    /// Consecutive failed starts with this fingerprint.
     pub count: u32,
     pub phase: Phase,
     pub problem: &'a str,

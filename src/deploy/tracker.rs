@@ -9,14 +9,16 @@ use crate::deploy::evaluate::Observation;
 use crate::deploy::status::{InstanceReport, StartFailure};
 use crate::model::instance::InstanceState;
 
-/// Rollout poll interval. Three failed starts take about a second, so another half is negligible.
+/// Rollout poll interval. Three failed starts take about a second, so an extra half second of delay
+/// is negligible.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Tracks rollouts whose outcome is pending.
 #[derive(Debug, Default)]
 pub struct RolloutTracker {
     open: BTreeMap<ComponentName, PendingRollout>,
-    /// Last observed time since which the cluster view has been up to date.
+    /// Time at which the cluster view became up to date, as of the last check. Used to detect
+    /// stalls.
     current_since: Option<Mono>,
 }
 

@@ -45,13 +45,14 @@ const ISOLATED_NOTICE_ROUNDS: u32 = 8;
 /// causes at most two, around a reshuffle of the probe order.
 const ISOLATION_THRESHOLD: u32 = 3;
 
-/// Bounds the traffic that another node's member list can trigger.
+/// Limit on suspicions raised from peers' member lists, which bounds the traffic that a list can
+/// trigger.
 const REPORTED_MAX: usize = 32;
 
 /// The cause of a suspicion, ordered from weakest to strongest evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SuspicionCause {
-    /// Another node's member list has it as down.
+    /// A peer's member list reports the member as down.
     Reported,
     ProbeFailed,
     PortClosed,
@@ -109,7 +110,7 @@ impl Detector {
         }
     }
 
-    /// This node was declared down, and foca has abandoned its probe.
+    /// Resets the detector after this node was declared down, because foca has abandoned its probe.
     pub(super) fn handle_renewal(&mut self) {
         self.probe = None;
         self.restart();
@@ -124,14 +125,15 @@ impl Detector {
     }
 
     pub(super) fn rtt(&self, node: NodeId) -> Duration {
-        // Without a connection there is no measurement, so assume the worst known.
+        // A node without a connection has no RTT sample, so assume the highest known RTT.
         let rtt = self.rtt.get(&node).or_else(|| self.rtt.values().max());
         rtt.copied().unwrap_or_default().min(RTT_MAX)
     }
 }
 
 impl Membership {
-    /// Takes over a timer of foca. `SendIndirectProbe` is implied by [`Self::start_probe`].
+    /// Schedules a timer requested by foca. Ignores `SendIndirectProbe`, which
+    /// [`Self::start_probe`] already covers.
     pub(super) fn schedule(&mut self, timer: Timer<Peer>, delay: Duration) {
         if let Timer::ProbeRandomMember(token) = timer {
             self.detector.token = token;
@@ -185,7 +187,8 @@ impl Membership {
         if detector.probe.is_none() && detector.next_probe.take_if(|due| *due <= now).is_some() {
             self.fire(Timer::ProbeRandomMember(self.detector.token));
             if self.detector.is_isolated() {
-                // Its suspicions are most likely wrong, and gossiping them adds to any congestion.
+                // An isolated node's suspicions are probably false, and gossiping them would add to
+                // any congestion.
                 self.swim.discard_updates();
             }
         }
@@ -203,7 +206,8 @@ impl Membership {
             return;
         }
         let is_live = self.members.live(probe.target.node) == Some(probe.target);
-        // Behind NAT, all twelve packets of an indirect probe would pass through the same relay.
+        // Probe a relayed member indirectly only on the last retry: behind NAT, all twelve packets
+        // would pass through the same relay.
         if !is_live
             || !self.routes.is_relayed(probe.target.node)
             || probe.retries + 1 == PROBE_RETRIES
@@ -293,7 +297,8 @@ impl Membership {
     /// may itself be faulty must not get healthy members evicted cluster-wide.
     fn suspicion_timeout(&self, suspicion: &Suspicion) -> (u32, GossipScope) {
         let is_healthy = suspicion.has_connectivity && !self.detector.is_isolated();
-        // No other member can prove connectivity, and gossip would stay queued until it is stale.
+        // If the suspect is the last live peer, no other member can confirm connectivity, and
+        // gossip would stay queued until it is stale.
         let is_last = self.alive_count() == 1;
         match suspicion.cause {
             SuspicionCause::PortClosed if is_last => (PORT_CLOSED_ROUNDS, GossipScope::Local),

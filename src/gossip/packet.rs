@@ -18,7 +18,8 @@ pub(super) const MESSAGE_MAX: usize = 1128;
 /// The number of worst-case entries that fit a relayed packet.
 pub(super) const ENTRIES_MAX: usize = 23;
 
-/// The decoder counts variable-length integers at their full size.
+/// Decoder size limit in bytes. Exceeds the packet size, because the decoder counts variable-length
+/// integers at their full width.
 const DECODED_MAX: usize = 4 * PACKET_MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,11 +44,12 @@ pub(super) enum Packet {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum SyncKind {
-    /// Answered only if it is wrong about the sender or the receiver.
+    /// A one-way update. The receiver replies only to correct the entry for the sender or for
+    /// itself.
     Push,
     /// Also requests the receiver's member list.
     Pull,
-    /// One page of the answer to a pull.
+    /// One page of the member list, sent in response to a pull.
     Response,
 }
 

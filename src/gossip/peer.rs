@@ -25,15 +25,15 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Whether this peer is later than another one of the same node. A strict total order over
-    /// (start, incarnation, address): were it not strict, two nodes with one id would replace each
-    /// other forever.
+    /// Whether this identity supersedes `other`, which has the same node ID. The order over (start,
+    /// incarnation, address) is strict and total; otherwise two nodes with one ID would replace
+    /// each other forever.
     pub fn wins_over(&self, other: &Self) -> bool {
         (self.start, self.incarnation, self.address)
             > (other.start, other.incarnation, other.address)
     }
 
-    /// An identity that wins over every real one of this node.
+    /// Returns an identity that supersedes every real incarnation of `node`.
     pub(super) fn tombstone(node: NodeId) -> Self {
         Self {
             node,

@@ -65,7 +65,8 @@ impl Membership {
         if target == self.me().node {
             return self.receive_relayed(origin, from, &packet);
         }
-        // Also limits a packet to one relay.
+        // Relay only packets received directly from their origin. This also limits each packet to
+        // one relay.
         if origin != from {
             let claimed = origin;
             return Err(PacketError::Sender { claimed, from });

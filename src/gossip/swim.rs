@@ -24,10 +24,11 @@ const GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
 /// spreads at network latency.
 const BURST_ROUNDS: usize = 3;
 
-/// Eight bursts per second, so that mass churn does not overload the nodes further.
+/// Rate limit tokens per gossip burst. Allows eight bursts per second, so that mass churn does not
+/// overload the nodes further.
 const BURST_COST: u32 = TOKENS_MAX / 8;
 
-/// foca has no state for a graceful leave, so it is `Down` with this incarnation number.
+/// Incarnation number that marks a `Down` entry as a graceful leave, for which foca has no state.
 pub(super) const LEFT: Incarnation = Incarnation::MAX;
 
 type Foca = foca::Foca<Peer, Codec, Rng, NoCustomBroadcast>;
@@ -44,7 +45,8 @@ pub(super) fn entry(peer: Peer, state: State) -> Entry {
     }
 }
 
-/// Never `Suspect`: only the node whose own probe failed reports that state.
+/// Converts a foca entry to a member state. Never returns `Suspect`, which a node reports only
+/// after its own probe fails.
 pub(super) fn state_of(entry: &Entry) -> State {
     match entry.state() {
         foca::State::Alive | foca::State::Suspect => State::Alive,
@@ -85,7 +87,8 @@ impl Swim {
         self.foca.updates_backlog() > 0 && self.foca.num_members() > 0
     }
 
-    /// foca cannot clear its queue, so this uses up the transmissions without sending them.
+    /// Discards pending gossip. foca cannot clear its queue, so this exhausts the transmissions
+    /// without sending them.
     pub(super) fn discard_updates(&mut self) {
         while self.has_updates() && self.foca.gossip(Runtime::new()).is_ok() {}
     }
@@ -176,7 +179,8 @@ impl Membership {
         }
     }
 
-    /// For local input, which fails only if it is redundant, such as an outdated timer.
+    /// Calls foca with local input and ignores errors, which only indicate redundant input such as
+    /// an outdated timer.
     pub(super) fn drive(
         &mut self,
         call: impl FnOnce(&mut Foca, &mut Runtime) -> Result<(), foca::Error>,
@@ -213,7 +217,8 @@ impl Membership {
         }
         while let Some((delay, timer)) = runtime.to_schedule() {
             if let Timer::RemoveDown(peer) = timer {
-                // The only sign that foca recorded the death of a member it never saw alive.
+                // This timer is the only indication that foca marked a previously unknown member as
+                // down.
                 self.reindex(peer);
             } else {
                 self.schedule(timer, delay);
@@ -248,7 +253,8 @@ impl Membership {
         {
             self.swim.incarnation = header.src_incarnation;
             if let Message::Ping(number) = header.message {
-                // Piggybacked updates could be outdated by the time of a retransmission.
+                // Strip the piggybacked updates, which could be outdated by the time the ping is
+                // retransmitted.
                 let ping = message.slice(..message.len() - updates.len());
                 self.start_probe(to, number, ping);
             }

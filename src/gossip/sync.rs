@@ -36,7 +36,7 @@ const SYNC_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
 /// Under constant churn a sync is postponed for at most this many intervals.
 const CHURN_INTERVALS: u32 = 6;
 
-/// Four member lists per second and peer.
+/// Rate limit tokens per member list. Allows four lists per second per peer.
 const LIST_COST: u32 = TOKENS_MAX / 4;
 
 /// Maximum number of recently departed members included in a list.
@@ -105,7 +105,7 @@ impl Membership {
             sender: swim::entry(*self.me(), State::Left),
             entries: Vec::new(),
         };
-        // foca's list is shuffled.
+        // foca's member list is shuffled, so its first entries are a random sample.
         let members = self.swim.foca.iter_members().take(LEAVE_FANOUT);
         for peer in members.map(|entry| *entry.id()).collect::<Vec<_>>() {
             self.send(peer, &packet);
@@ -130,7 +130,8 @@ impl Membership {
         }
     }
 
-    /// Covers all live members including this node, so it is equal on nodes that agree.
+    /// Returns a digest of all live members including this node, so nodes with the same view have
+    /// the same digest.
     pub(super) fn digest(&self) -> u32 {
         self.members.digest() ^ fingerprint(self.me())
     }
@@ -186,7 +187,8 @@ impl Membership {
         match known.filter(|member| member.peer == peer) {
             Some(ours) if ours.state.is_live() == theirs.is_live() => {}
             Some(_) if theirs != State::Left => {
-                // Both sides notify the member, because only one of them may be able to reach it.
+                // Both syncing nodes notify the disputed member, because it may be reachable from
+                // only one of them.
                 if self.take_tokens(peer.node, 1) {
                     self.send_sync(peer, SyncKind::Push, [Entry::down(peer)]);
                 }
@@ -211,7 +213,8 @@ impl Membership {
         } else if claimed == me {
             match state {
                 foca::State::Alive => return false,
-                // Already refuted, and foca would gossip again for each retransmission.
+                // Ignore a suspicion that was already refuted, or foca would gossip again for each
+                // retransmission.
                 foca::State::Suspect if entry.incarnation() < self.swim.incarnation => {}
                 foca::State::Suspect | foca::State::Down => self.apply(entry, GossipScope::Cluster),
             }

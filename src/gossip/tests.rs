@@ -162,7 +162,7 @@ fn foca_evicts_a_member_on_a_stale_suspicion_timer() {
 fn a_closed_port_is_a_crash_unless_it_is_refuted() {
     let mut cluster = Cluster::new(3);
     cluster.report_closed_port(0, 2);
-    // Only through node 1.
+    // Nodes 0 and 2 can communicate only through node 1.
     assert_eq!(cluster.run(5000, |from, to| from + to != 2), []);
     cluster.report_closed_port(0, 2);
     let down = [0, 1].map(|by| (by, Event::Down(peer(2))));

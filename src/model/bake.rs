@@ -81,7 +81,8 @@ pub enum BakeStage {
     #[default]
     WarmUp,
     Counting,
-    /// Running long enough that a single client's failures count, if nothing has succeeded.
+    /// The bake has run long enough that a single client's failures count, provided that no request
+    /// has succeeded.
     Long,
     Over,
 }

@@ -106,7 +106,7 @@ pub struct CfgKey {
 }
 
 impl CfgKey {
-    /// The name of its row in the registry: `NAME`, or `component/NAME`.
+    /// Returns the setting's registry row name: `NAME` or `component/NAME`.
     pub fn row_name(&self) -> String {
         match &self.component {
             Some(component) => format!("{component}/{}", self.name),
@@ -160,7 +160,7 @@ pub enum InjectionMode {
 }
 
 impl InjectionMode {
-    /// The environment variable that it sets, if any.
+    /// Returns the environment variable that this injection mode sets, if any.
     pub fn variable(&self) -> Option<&str> {
         match self {
             Self::Variable(name) => Some(name),

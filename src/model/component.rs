@@ -57,7 +57,7 @@ pub(in crate::model) use volumes::absolute_path;
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Component {
-    /// Unique in the cluster.
+    /// The component name, unique in the cluster.
     pub name: ComponentName,
     pub workload: Workload,
     /// Operator overrides, stored in a separate registry row from the definition.
@@ -91,7 +91,7 @@ pub struct Component {
     pub expose: Vec<NonZeroU16>,
     /// The explicitly configured protocol of the main port; see [`Component::speaks_http`].
     pub protocol: Option<Protocol>,
-    /// The components that its instances may call, ordered by name.
+    /// The components that this component may call, ordered by name.
     pub uses: Vec<ServiceDependency>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
@@ -241,16 +241,16 @@ impl Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum EventFormat {
-    /// Function URLs and HTTP APIs.
+    /// The payload format of Lambda function URLs and API Gateway HTTP APIs.
     #[default]
     #[serde(rename = "2.0")]
     #[strum(serialize = "2.0")]
     V2,
-    /// REST APIs.
+    /// The payload format of API Gateway REST APIs.
     #[serde(rename = "1.0")]
     #[strum(serialize = "1.0")]
     V1,
-    /// Application load balancers.
+    /// The payload format of Application Load Balancers.
     #[serde(rename = "alb")]
     Alb,
 }
@@ -322,7 +322,7 @@ pub struct Command {
     pub argv: Vec<String>,
     /// Working directory; `None` for the instance's own scratch directory.
     pub cwd: Option<String>,
-    /// The API fills in a default. `None` is the user of the daemon.
+    /// The user to run as; `None` means the daemon's user. The admin API fills in a default.
     pub user: Option<User>,
 }
 
@@ -472,7 +472,7 @@ pub enum VolumeKind {
 /// Options of the container runtime's own log driver.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LogOptions {
-    /// `None` for the runtime's default.
+    /// The log driver; `None` for the runtime's default.
     pub driver: Option<String>,
     /// Passed on to the driver unchanged.
     pub options: BTreeMap<String, String>,

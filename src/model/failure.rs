@@ -92,7 +92,7 @@ pub enum Failure {
         component: ComponentName,
         /// Memory reservation per instance, formatted for display.
         reserve: String,
-        /// Unreserved memory.
+        /// Unreserved memory on this node.
         left: String,
         /// Total allocatable memory of this node.
         capacity: String,

@@ -59,9 +59,9 @@ impl FieldSet {
     }
 }
 
-/// Implements `read`, `write` and `specs` for a type. Members in parentheses are arguments of `read`, and are
-/// not written. Those in brackets begin with their default, and are not written either.
-/// `..member: Type` has entries of its own.
+/// Implements `read`, `write` and `specs` for a struct. Members in parentheses are arguments of
+/// `read`, and members in brackets are initialized to their default; neither kind is serialized.
+/// `..member: Type` flattens a type that declares its own fields.
 macro_rules! fields {
     ($type:ident $(($($given:ident: $given_type:ty),+))? $([$($other:ident),+])? {
         $($(#[doc = $help:literal])* $(#[flag $flag:tt])?

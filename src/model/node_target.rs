@@ -13,7 +13,8 @@ pub struct NodeTarget {
     pub placed_total: u32,
     /// Ready instances on other nodes.
     pub serving_elsewhere: u32,
-    /// Instances that this node will have once their clients on other nodes have disconnected.
+    /// Number of instances that will move to this node once their clients on other nodes
+    /// disconnect.
     pub held_elsewhere: u32,
     /// The observed memory usage of an instance on another node, in bytes.
     pub used_memory: u64,

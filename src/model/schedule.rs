@@ -34,11 +34,11 @@ const MACROS: [(&str, &str); 7] = [
 /// A parsed schedule.
 #[derive(Debug, Clone)]
 pub enum ParsedSchedule {
-    /// At the local times that match these fields.
+    /// Fires at the local times that match a cron expression.
     Fields(CronExpression),
-    /// At this interval.
+    /// Fires at a fixed interval.
     Every(Duration),
-    /// Once, at this time.
+    /// Fires once, at the given time.
     At(Wall),
 }
 

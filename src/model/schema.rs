@@ -16,7 +16,7 @@ use crate::model::fields::ToDocValue;
 pub struct FieldSpec {
     /// `NAME` or `GROUP.NAME`.
     pub path: &'static str,
-    /// Empty if the field has no description.
+    /// Help text; empty if the field has no description.
     pub help: &'static str,
     pub value: FieldType,
     pub flag: Option<Flag>,
@@ -46,11 +46,11 @@ pub enum FieldType {
 #[derive(Debug, Default)]
 pub struct Flag {
     pub heading: Heading,
-    /// Sort key under the heading, which need not be unique. Declaration order will not do, because it
-    /// follows the dependencies between defaults.
+    /// Sort key within the `--help` section; need not be unique. Declaration order is unsuitable,
+    /// because it follows the dependencies between defaults.
     pub position: u8,
     pub value_name: &'static str,
-    /// Defaults to the field's path in kebab-case.
+    /// The long flag name. Defaults to the field's path in kebab-case.
     pub long: Option<&'static str>,
     pub short: Option<char>,
     pub aliases: Vec<&'static str>,

@@ -48,7 +48,7 @@ pub use tcp::Tcp;
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
-    /// Unique in the cluster.
+    /// The event source name, unique in the cluster.
     pub name: SourceName,
     /// The component that gets the events.
     pub component: ComponentName,

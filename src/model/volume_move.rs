@@ -161,8 +161,8 @@ impl VolumeMove {
         }
     }
 
-    /// Whether the source may read the data. `instances` is the number of those that mount the volume
-    /// there, including those that start or stop.
+    /// Whether the source node may start reading the volume. `instances` counts the instances that
+    /// mount it on that node, including starting and stopping ones.
     pub fn may_read(&self, instances: usize) -> bool {
         if mutants::is(Mutant::CopiedInUse) {
             return self.stage == Stage::Copying;

@@ -265,9 +265,9 @@ impl Instances {
         self.totals.replace(before, after);
         self.record(&name, now);
         if after.reserved < before.reserved || ends {
-            // This component retries too, because it has not seen the memory it freed. The others
-            // retry even if a replacement instance took that memory, since they were waiting for
-            // it.
+            // Memory was freed. Retry this component too, because its last attempt did not account
+            // for that memory. Retry the other waiting components even if a replacement instance
+            // has already taken it.
             next.push(WorkItem::OfferMemory(short.map(|_| name)));
         } else {
             next.push(WorkItem::SetAwaitingMemory(name.clone(), short.is_some()));

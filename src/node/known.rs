@@ -22,7 +22,7 @@ const MET_MAX: usize = 4096;
 /// The nodes that belong to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownNodes {
-    /// The other nodes that have not left.
+    /// Known peers that have not left the cluster.
     pub others: BTreeSet<NodeId>,
     /// Voters for singleton leases: this node, its peers, and departed nodes until their votes
     /// expire.
@@ -32,11 +32,11 @@ pub struct KnownNodes {
     /// This node has neither bootstrapped the cluster nor been in contact with a member. Other
     /// empty nodes do not count.
     pub is_joining: bool,
-    /// Nodes that were alive at the same time as this one, also those that were removed since: this
-    /// machine is another one, even if it has volumes of the same names.
+    /// Nodes that were alive at the same time as this node, including nodes removed since. They
+    /// cannot be former IDs of this machine, even if their volume names match.
     pub met: BTreeSet<NodeId>,
-    /// This node grants only scheduled times after this one, since peers may have granted earlier
-    /// ones without it.
+    /// This node votes only for runs scheduled after this time, since peers may have granted
+    /// earlier runs without it.
     pub grants_after: Wall,
 }
 

@@ -44,7 +44,8 @@ impl ReportedLoad {
             return true;
         }
         let rises = load.min_events > known.min_events || load.connected > known.connected;
-        // Events that have no instance here may depend on another node to start one.
+        // Debounce only with a ready local instance. Otherwise queued events may need a peer to
+        // start an instance.
         if rises && load.ready > 0 && now.since(since) < DEBOUNCE {
             self.rising_since = Some(since);
             load.min_events = load.min_events.min(known.min_events);
@@ -54,7 +55,7 @@ impl ReportedLoad {
     }
 }
 
-/// The value of one kind of row for each of its readers.
+/// The last unicast value of one kind of status row, per recipient node.
 #[derive(Debug, Default)]
 struct UnicastRows<T>(BTreeMap<NodeId, T>);
 
@@ -111,7 +112,8 @@ impl Node {
         let is_broadcast = {
             let reported = self.reported.entry(name.clone()).or_default();
             if is_job {
-                // Each event starts an instance, which is broadcast anyway.
+                // Report a job's exact event count: each event starts an instance, which triggers a
+                // broadcast anyway.
                 load.min_events = events;
                 has_new_events
             } else {

@@ -87,7 +87,7 @@ pub struct NodeInfo {
     pub shares_user: bool,
     /// The last run of each global job here.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ran: BTreeMap<ComponentName, GlobalRun>,
+    pub ran: BTreeMap<ComponentName, GlobalJobRun>,
     /// Problems that only this node can detect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LocalProblem>,
@@ -95,7 +95,7 @@ pub struct NodeInfo {
 
 /// The run of a global job on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GlobalRun {
+pub struct GlobalJobRun {
     /// The fingerprint of the definition that has run.
     pub version: String,
     /// The failure reason, if any.
@@ -120,7 +120,7 @@ pub struct InstanceStatus {
     pub version: String,
     pub address: Option<String>,
     pub handle: String,
-    /// Milliseconds since the epoch.
+    /// Start time in Unix milliseconds.
     pub started: u64,
 }
 
@@ -164,7 +164,7 @@ pub struct StartFailure {
     /// The failed phase: `pull`, `start` or `ready`.
     pub phase: Phase,
     pub problem: String,
-    /// Milliseconds since the epoch.
+    /// Time of the failure in Unix milliseconds.
     pub at: u64,
 }
 
@@ -191,7 +191,8 @@ impl LoadSample {
     pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
         let trial = activation.bake_report();
-        // A job's instance is removed as soon as it fails.
+        // A failed job instance is removed immediately, so report a job's bake failures even when
+        // it has no instances.
         let is_job = activation.component().kind == ComponentKind::Job;
         let has_failures = is_job
             && trial

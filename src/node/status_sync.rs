@@ -46,7 +46,8 @@ pub(super) struct StatusSync {
 struct PeerState {
     peer: Peer,
     cursor: Cursor,
-    /// The number of the pending delta, and the cursor once it is acknowledged.
+    /// Request number of the in-flight delta, and the cursor to adopt once the delta is
+    /// acknowledged.
     pending: Option<(u64, Cursor)>,
     /// Another delta must follow the pending one.
     is_dirty: bool,
@@ -125,8 +126,8 @@ impl StatusSync {
         Ok((ack, changed))
     }
 
-    /// This node has a new identity. Peers that had declared it down ask for a refresh, so nothing is
-    /// sent unless the epoch changes.
+    /// Handles a change of this node's identity. Sends nothing unless the epoch changed, because
+    /// peers that declared this node down request a refresh.
     pub(super) fn handle_renewed(&mut self, me: Peer, now: Mono) {
         if self
             .replica
@@ -139,11 +140,12 @@ impl StatusSync {
         }
     }
 
-    /// Sends a delta to a peer that is up, or has asked for one. Even an empty delta confirms the rows
-    /// that the peer has retained, or shows that it has lost them.
+    /// Resumes replication to a peer that came up or requested a refresh. Even an empty delta
+    /// confirms the peer's retained rows, or reveals that they were lost.
     pub(super) fn resume(&mut self, peer: Peer, now: Mono) {
         let state = self.peers.entry(peer.node).or_insert_with(|| {
-            // The peer may not know that it was declared down, and then has no reason to send.
+            // Request a refresh: a peer that is unaware of having been declared down would not send
+            // a delta.
             if self.stale.contains(&peer.node) {
                 self.refreshes.set(&peer.node, Some(now));
             }
@@ -162,7 +164,7 @@ impl StatusSync {
         if state.peer.start != peer.start {
             (state.cursor, state.failures) = (Cursor::default(), 0);
         }
-        // A pending delta may be on a connection that the peer has closed.
+        // Stop waiting for any in-flight delta, since the peer may have closed its connection.
         (state.peer, state.pending) = (peer, None);
         self.deltas.set(&peer.node, Some(now));
     }

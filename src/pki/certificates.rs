@@ -52,9 +52,9 @@ pub struct Certificate {
     pub issuer: String,
     pub not_before: Wall,
     pub not_after: Wall,
-    /// Time it was stored, by the storing node's clock.
+    /// Time at which the certificate was stored, by the storing node's clock.
     pub stored: Wall,
-    /// Whether it is user-supplied, and therefore not renewed.
+    /// Whether the certificate is user-supplied, and therefore not renewed.
     pub is_own: bool,
 }
 

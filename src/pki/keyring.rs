@@ -192,7 +192,8 @@ impl LockoutDetector {
         self.pending.is_some()
     }
 
-    /// Returns each verdict once. Of the `others` known nodes, membership lists those at `alive` as alive.
+    /// Returns the verdict on the pending rejection once it is decided, and only once. `alive`
+    /// holds the addresses of live peers, and `others` is the number of known peers.
     pub fn poll(
         &mut self,
         alive: &[SocketAddr],

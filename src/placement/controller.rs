@@ -12,8 +12,8 @@ use super::{Candidate, leader};
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Backoff, Mono};
 
-/// Most failures are a full disk or a restarting container engine. Retries are cheap, and work
-/// should resume within seconds of the fix.
+/// Default reconcile backoff. Most failures are a full disk or a restarting container engine;
+/// retries are cheap, and work should resume within seconds of recovery.
 pub const DEFAULT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 
@@ -58,7 +58,7 @@ pub struct ElectionView {
 }
 
 impl ElectionView {
-    /// `None` if there are no candidates.
+    /// Returns the leader for `key`, or `None` if there are no candidates.
     pub fn leader(&self, key: &Key) -> Option<NodeId> {
         leader(key, self.candidates.iter().copied())
     }
@@ -123,7 +123,7 @@ impl<K: Ord + Clone, S: Default> WorkQueue<K, S> {
         }
     }
 
-    /// Forgets all other keys.
+    /// Drops the state of every key that is not in `keys`.
     pub fn retain(&mut self, keys: &BTreeSet<K>) {
         self.entries.retain(|key, _| keys.contains(key));
     }
@@ -166,7 +166,7 @@ impl<K: Ord + Clone, S: Default> WorkQueue<K, S> {
         entry.failures
     }
 
-    /// When the next retry is due.
+    /// Returns the deadline of the next retry.
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.entries
             .values()

@@ -228,8 +228,8 @@ impl Dispatch {
     ) -> DispatchAction {
         if self.scope == DispatchScope::Node {
             return DispatchAction::Wait {
-                // An instance may already have received the request, and the peer would not count
-                // that attempt.
+                // Do not return a request that may have reached an instance: the forwarding peer
+                // would not count that attempt.
                 must_not_forward: self.peers_left == 0,
                 waits_for_memory: false,
             };
@@ -263,7 +263,7 @@ impl Dispatch {
                     ..Self::default()
                 };
             }
-            // A local start failure says nothing about the peers.
+            // The component runs on a peer, so retry despite the local failure.
             Some(_) if self.runs_elsewhere && self.rounds_left > 0 => {
                 self.rounds_left -= 1;
                 self.restart();
@@ -350,7 +350,7 @@ impl Dispatch {
         }
         let were_peers_asked = self.peers_left < PEERS_MAX;
         let is_nowhere = were_peers_asked && matches!(failure, Failure::Nowhere { .. });
-        // The other nodes were full a moment ago.
+        // Start another round: peers that were full may have capacity by now.
         if (is_nowhere || self.waits_for_memory) && self.rounds_left > 0 {
             self.rounds_left -= 1;
             self.restart();

@@ -18,9 +18,9 @@ use super::view::{Node, NodeMode};
 pub struct Candidate {
     pub id: NodeId,
     pub weight: NonZeroU32,
-    /// Neither cordoned nor draining.
+    /// Whether the node is neither cordoned nor draining.
     pub is_active: bool,
-    /// Its disk is full or hangs.
+    /// Whether the node's disk is full or unresponsive.
     pub lacks_disk: bool,
 }
 
@@ -35,7 +35,7 @@ impl Candidate {
         }
     }
 
-    /// `None` unless the node is live.
+    /// Converts a node to an election candidate. Returns `None` unless the node is live.
     pub(super) fn of((id, node): (&NodeId, &Node)) -> Option<Self> {
         node.presence.can_act().then_some(Self {
             id: *id,

@@ -117,7 +117,7 @@ pub struct SingletonLeases {
     join_acks: Option<BTreeMap<NodeId, JoinAck>>,
     /// Whether this node is rejoining after a leave.
     has_left: bool,
-    /// No other node has left, as far as this one knows.
+    /// Whether this node is the only one known to have left the cluster.
     is_only_one_away: bool,
     /// No votes are given before this time.
     no_votes_before: Mono,
@@ -363,8 +363,8 @@ impl SingletonLeases {
             // All nodes had left, so none continued with a smaller quorum.
             0
         } else if self.has_left && self.is_only_one_away {
-            // At most half of the nodes have not readmitted this one, so they cannot form a
-            // majority, and no other departed node could join them.
+            // Half of the voters suffice to readmit this node: the rest cannot form a majority, and
+            // no other departed node could rejoin to give them one.
             residents.len().div_ceil(2)
         } else {
             residents.len() / 2 + 1

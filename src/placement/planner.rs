@@ -57,8 +57,9 @@ pub use explain::{Explanation, NodeRequirements, NodeVerdict, UnschedulableReaso
 /// has a fifth less headroom than average. HAProxy and Envoy recommend 1.25 to 1.5.
 pub const FACTOR: (u64, u64) = (5, 4);
 
-/// The bound of a node is never below its memory divided by this. In a cluster with little load the
-/// fair share is less than one instance, and each new instance would push others from node to node.
+/// A node's minimum load bound is its memory divided by this value. Without a minimum, the fair
+/// share in a lightly loaded cluster is below one instance, and each new instance would displace
+/// others.
 const BOUND_DIVISOR: u64 = 2;
 
 /// If more than one in this many components has to be corrected, planning everything from scratch

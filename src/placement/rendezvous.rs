@@ -15,8 +15,8 @@ use crate::base::id::{ComponentName, NodeId, SourceName};
 /// indistinguishable from noise with 1,000 nodes.
 const STEPS: usize = 1024;
 
-/// Fractional bits of a logarithm. The integer part is at most 64, and two more bits make the cost
-/// fit.
+/// Number of fractional bits in a fixed-point logarithm. Leaves space for an integer part of up to
+/// 64, plus headroom for computing the cost.
 const POINT: u32 = 56;
 
 /// `1 - log2(1 + i / STEPS)`: from 1 down to 0.
@@ -221,7 +221,7 @@ mod tests {
         }
         for (node, count) in first {
             let fair = if node.0 < 5 { 5_000.0 } else { 15_000.0 };
-            // Four standard deviations.
+            // The tolerance is four standard deviations.
             assert!(
                 (f64::from(count) - fair).abs() < 4.0 * f64::sqrt(fair),
                 "{node}: {count}"

@@ -32,7 +32,7 @@ pub struct UnderReplication {
     pub count: usize,
     /// Candidate nodes in order of preference. A node may decline because its disk is full.
     pub candidates: Vec<NodeId>,
-    /// The holder that initiates replication, unless a release does.
+    /// The node with a replica that initiates replication, unless a release initiates it.
     pub asker: Option<NodeId>,
 }
 

@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Mono;
 
-/// A piggybacked load expires after one to two such intervals, because a peer that is avoided sends no
-/// newer one. By then a peer that is still saturated has broadcast it.
+/// Expiry sweep interval. A piggybacked load expires after one to two intervals, because a peer
+/// that gets no requests sends no updates. By then, a peer that is still saturated has broadcast
+/// its load.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The components and peers to which requests were forwarded recently.

@@ -114,21 +114,21 @@ pub enum ScaleReason {
     Demand {
         /// The average number of events.
         events: u32,
-        /// Events per instance.
+        /// The concurrency target, in events per instance.
         target: u32,
     },
     /// Demand exceeds the instances' capacity, so the moving average is bypassed.
     Burst {
         /// Events in flight and waiting.
         events: u32,
-        /// Events per instance.
+        /// The concurrency target, in events per instance.
         target: u32,
     },
     /// Scale-down is delayed because demand was recently higher.
     Recent {
         /// The highest average of the window.
         events: u32,
-        /// Events per instance.
+        /// The concurrency target, in events per instance.
         target: u32,
     },
 }
@@ -242,7 +242,7 @@ impl Autoscaler {
         let peak = self.peaks.iter().copied().max().unwrap_or(0);
         // The moving average may lag, but there must be enough permits for current events.
         let now_needed = instances(level, rule).max(steady.div_ceil(rule.limit.get()));
-        // Rounding up must not enlarge the margin.
+        // Cap the scale-down margin, so that rounding up to whole instances does not enlarge it.
         let recent = instances(peak, rule);
         let most = recent + (recent * MARGIN as u32 / 100).max(1);
         let kept = instances(peak * (100 + MARGIN) / 100, rule).min(most);
@@ -299,8 +299,8 @@ impl Autoscaler {
         self.updated = self.updated.max(now);
     }
 
-    /// The lowest demand during the last [`BURST`], or during its end if it exceeded the capacity all the
-    /// time.
+    /// Records a sample and returns the sustained demand: the minimum over the last [`BURST`], or
+    /// over the last `BURST_END` if demand exceeded `capacity` throughout.
     fn steady(&mut self, demand: u32, capacity: u32, now: Mono) -> u32 {
         self.recent.push_back((now, demand));
         while self

@@ -559,7 +559,8 @@ impl Scheduler {
             .iter()
             .map(|(node, count)| (*node, count.saturating_sub(present(node))))
             .collect();
-        // Each held instance substitutes for a missing one. All nodes pair them in the same order.
+        // Each instance kept in place by open connections substitutes for a planned instance that
+        // is missing. All nodes pair them in the same order.
         let matched = held.values().sum::<u32>().min(missing.values().sum());
         let share = |of: &BTreeMap<NodeId, u32>| {
             let before: u32 = of.range(..self.me).map(|(_, count)| count).sum();

@@ -28,13 +28,14 @@ pub struct View {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Used only in explanations.
+    /// The node name, used only in placement explanations.
     pub name: NodeName,
     pub presence: NodeLiveness,
     pub mode: NodeMode,
     /// Whether the node is draining but keeps components that no other node can run.
     pub keeps_bound: bool,
-    /// Its disk is full or hangs, so it can neither write nor replicate the registry.
+    /// Whether the node's disk is full or unresponsive, which prevents registry writes and
+    /// replication.
     pub lacks_disk: bool,
     /// Total allocatable memory, in bytes.
     pub capacity: u64,

@@ -39,8 +39,8 @@ pub struct PermitRequest {
     pub client: Option<IpAddr>,
 }
 
-/// The instance that gave an event a permit, or `None` if another node should take the event. Then
-/// [`Admission::forward_ended`] must follow.
+/// The instance that issued the permit, or `None` if the event should be forwarded to a peer. After
+/// `None`, the caller must call [`Admission::forward_ended`].
 pub type WaitResult = Result<Option<Arc<Endpoint>>, Failure>;
 
 /// The data plane's interface to the node state machine.

@@ -135,7 +135,7 @@ pub(super) struct AssetWriter {
 }
 
 impl AssetWriter {
-    /// Returns false if the file is too large.
+    /// Appends a chunk. Returns false if the asset exceeds the size limit.
     pub(super) fn push(&mut self, data: &Bytes) -> bool {
         self.length += data.len();
         self.body.push(data.clone());

@@ -135,7 +135,7 @@ impl BodySource {
                 .as_ref()
                 .map(HttpBody::size_hint)
                 .unwrap_or_default(),
-            // `Content-Length`, if there was one.
+            // The remaining length is known if the message had a `Content-Length`.
             Self::Chunks {
                 left: Some(left), ..
             } => SizeHint::with_exact(*left),
@@ -175,7 +175,7 @@ enum BodySource {
 
 #[derive(Debug)]
 struct Upload {
-    /// `None` after the end of the body.
+    /// The client's body stream; `None` once it has ended.
     body: Option<Incoming>,
     is_http2: bool,
     /// Whether an unread remainder is drained on drop, for up to [`LINGER`].
@@ -399,7 +399,7 @@ pub struct Body {
     watch: Option<Box<ShutdownWatch>>,
     /// Captures the body for the asset cache.
     copy: Option<Box<AssetWriter>>,
-    /// Dropped together with the body.
+    /// Counts the request as active until the body is dropped.
     guard: Option<ActiveRequest>,
     count: Option<Box<dyn ByteCount>>,
 }

@@ -41,7 +41,7 @@ pub use connect::{AcceptedConnection, UpstreamConnection};
 use response::UpstreamResponse;
 pub use serve::StreamHandoff;
 
-/// The shortest time between two sweeps, so that no setting makes the timer spin.
+/// Minimum sweep interval, which prevents a busy loop with very short timeouts.
 const SWEEP_MIN: Duration = Duration::from_millis(10);
 
 /// Poll interval while waiting for upgraded connections to close at shutdown.
@@ -108,8 +108,8 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// A request that finds no free instance on this node may be forwarded to `peers`. Opens no
-    /// connection before the first request.
+    /// Creates a forwarder. Requests that find no free local instance may be forwarded to `peers`.
+    /// Connections are opened lazily.
     pub fn new(
         admission: Arc<dyn Admission>,
         peers: Arc<dyn PeerStreamOpener>,

@@ -59,7 +59,7 @@ pub(crate) struct ForwardingInfo<'a> {
     pub(crate) origin: &'a Origin,
     pub(crate) component: &'a ComponentName,
     pub(crate) request_id: HeaderValue,
-    /// If set, `Upgrade` is passed on with this value.
+    /// The `Upgrade` header value to forward, if any.
     pub(crate) upgrade: Option<HeaderValue>,
 }
 
@@ -142,10 +142,11 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
     headers.insert(REQUEST_ID, info.request_id.clone());
 }
 
-/// The id of a request, and a `traceparent` whose trace id ends with it. Both are parts of one buffer.
+/// Generates a request ID and a `traceparent` whose trace ID ends with the request ID. Both share
+/// one buffer.
 ///
-/// The trace is marked as sampled: OpenTelemetry by default records a request without the header, and would
-/// record none whose parent is not sampled.
+/// The trace is marked as sampled, because by default OpenTelemetry records requests without a
+/// parent but drops those with an unsampled parent.
 pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
     let hex = |number: u64| -> [u8; 16] {
         let digit = |at: usize| b"0123456789abcdef"[(number >> (60 - 4 * at)) as usize & 15];

@@ -121,7 +121,7 @@ pub enum Port {
     Redirect,
 }
 
-/// A running listener.
+/// A running HTTP listener.
 #[derive(Debug)]
 pub struct HttpSource {
     shared: Arc<Server>,
@@ -233,7 +233,8 @@ impl Routes {
 #[derive(Debug)]
 struct Server {
     routes: Routes,
-    /// `None` for service mesh calls, which are unrestricted as on a Docker network.
+    /// Per-client limits. `None` for service mesh calls, which are unrestricted as on a Docker
+    /// network.
     edge: Option<ClientLimits>,
     forwarder: Arc<Forwarder>,
     options: Options,

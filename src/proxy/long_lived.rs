@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::activation::endpoints::{Endpoint, GracePeriod};
 use crate::base::time::Mono;
 
-/// The open connections by number. Bounded by `concurrency.connections`.
+/// Tracks open long-lived connections by ID. Bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
 pub(crate) struct LongLivedTracker {
     next: AtomicU64,

@@ -186,7 +186,7 @@ struct Connection {
     address: HeaderValue,
     /// Our address, for clients that send no `Host`.
     host: HeaderValue,
-    /// `for=ADDRESS;proto=SCHEME;host=`
+    /// Precomputed prefix of the `Forwarded` header: `for=ADDRESS;proto=SCHEME;host=`.
     forwarded: String,
     /// Cached headers for the first requested host, which rarely changes within a connection.
     first_host: OnceLock<HostHeaders>,
@@ -239,9 +239,9 @@ impl Origin {
         matches!(&self.0, OriginKind::Mesh { .. })
     }
 
-    /// This node itself: a schedule, a queue, an invocation. No forwarding headers are added.
-    /// `event_headers` are the `maelstrom-*` headers that describe the event; they replace any that
-    /// the request has.
+    /// Creates the origin of an internal event: a scheduled run, queue message or invocation. No
+    /// forwarding headers are added. `event_headers` are the `maelstrom-*` headers that describe
+    /// the event; they replace any in the request.
     pub fn internal(event_headers: HeaderMap) -> Self {
         Self(OriginKind::Internal(event_headers))
     }
@@ -396,7 +396,8 @@ pub(super) enum HeaderKind {
     Ordinary,
     /// A header in which a proxy describes its client.
     Forwarding,
-    /// Some servers misread it as a forwarding or proxy header. No legitimate request needs it.
+    /// A header that some servers misread as a forwarding or proxy header. No legitimate request
+    /// needs it.
     Lookalike,
     /// A header that some servers let override the path or client address, bypassing the access
     /// policy.
@@ -570,7 +571,7 @@ mod tests {
         assert_eq!(headers["x-forwarded-proto"], "https");
         assert_eq!(headers["x-forwarded-port"], "8443");
         assert_eq!(headers["x-forwarded-host"], "shop.example");
-        // Rack reads `Forwarded` first, and one that we added would say `http`.
+        // No `Forwarded` header is added: it would report `http`, and Rack gives it precedence.
         assert!(!headers.contains_key("forwarded"));
         let headers = marked(true, "a", &[("forwarded", "for=198.51.100.1;proto=https")]);
         assert_eq!(

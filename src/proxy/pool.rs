@@ -55,7 +55,7 @@ pub(crate) struct InstancePool {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Used as a stack, so that surplus connections age and are closed.
+    /// Idle connections, reused in LIFO order so that surplus ones expire.
     idle: Vec<IdleConnection>,
     /// Sweep counter, used to age idle connections without reading the clock.
     sweep: u64,
@@ -203,8 +203,8 @@ impl InstancePool {
         !self.is_parallel.load(Ordering::Relaxed)
     }
 
-    /// Call when a new connection gets a response. If another one is idle, marks the instance as
-    /// concurrent.
+    /// Call when a new connection gets a response. Marks the instance as able to serve connections
+    /// concurrently if another connection is open and idle.
     pub(crate) fn learn(&self) {
         if self.may_be_serial() && !self.state.lock().idle.is_empty() {
             self.is_parallel.store(true, Ordering::Relaxed);
@@ -248,8 +248,8 @@ impl InstancePool {
         let empty = state.idle.is_empty();
         drop(state);
         drop(old);
-        // The count is 1 for the map alone: the sweep shares the whole map and does not clone its
-        // entries.
+        // A strong count of 1 means that only the map holds this pool; the sweep does not clone the
+        // map's entries.
         let shared = self
             .shared
             .try_lock()
@@ -287,8 +287,8 @@ impl InstancePool {
     }
 }
 
-/// HTTP/2 flow control windows: what an instance may send ahead on one stream, and on the whole
-/// connection. The latter is larger, so that a client that does not read cannot stall the others.
+/// HTTP/2 flow control windows in bytes, per stream and per connection. The connection window is
+/// larger so that one stalled client cannot block other streams.
 const WINDOWS: (u32, u32) = (1 << 20, 64 << 20);
 
 /// Runs the background tasks of HTTP/2 connections.

@@ -86,10 +86,10 @@ impl RetryBudget {
             })
     }
 
-    /// The request for the next attempt, after an instance failed.
+    /// Returns the request for the next attempt after an instance failed.
     ///
     /// # Errors
-    /// [`Failure::Upstream`] if there is none.
+    /// [`Failure::Upstream`] if the request cannot be retried.
     pub(crate) fn next(
         &mut self,
         component: &ComponentName,

@@ -120,7 +120,7 @@ impl fmt::Debug for Upstream {
 impl Upstream {
     pub(crate) async fn open(to: Destination, limit: Duration) -> Result<Box<Self>, ConnectError> {
         let stream = dial(to, limit).await?;
-        // The same settings as for the client's connection.
+        // Use the same HTTP/1 settings as for client connections.
         let mut builder = http1::Builder::new();
         builder.max_headers(FIELDS_MAX).preserve_header_case(true);
         builder.max_buf_size(BUFFER_MAX);
@@ -172,8 +172,8 @@ impl Upstream {
             let mut noop = Context::from_waker(Waker::noop());
             let response = response.as_mut().poll(&mut noop);
             if response.is_ready() {
-                // The driver now waits for the reader of the body, which is this task. With the
-                // real waker the task would wake itself for one more poll, and wake another thread.
+                // Poll the driver with a no-op waker: it now waits for this task to read the body.
+                // The real waker would cause a redundant poll and a cross-thread wakeup.
                 drive(driver, &mut noop);
             }
             response
@@ -181,8 +181,8 @@ impl Upstream {
         .await
     }
 
-    /// Turns the connection into the link that delivers the body. `early`: the response began
-    /// before the request was fully sent.
+    /// Converts this connection into the handle that backs the response body. `early` is set if the
+    /// response began before the request was fully sent.
     pub(crate) fn into_link(
         mut self: Box<Self>,
         pool: Arc<InstancePool>,

@@ -20,7 +20,7 @@ const RETAINED_MAX: usize = 1024;
 /// A component's dependent row that a peer deleted.
 #[derive(Debug)]
 struct DeletedRow {
-    /// All rows that one write deletes have the same dot.
+    /// The dot (write ID) of the deletion, shared by all rows deleted in the same write.
     by: Dot,
     component: ComponentName,
     restores: Edit,
@@ -83,7 +83,7 @@ mod tests {
     use crate::model::{Component, Source};
     use crate::registry::rows::{components, sources};
 
-    /// Makes the edits at these times, and returns the definitions afterwards.
+    /// Applies each edit at its timestamp and returns the resulting definitions.
     fn edit(registry: &mut Registry, edits: Vec<(u64, Edit)>) -> Definitions {
         for (at, edit) in edits {
             let definitions = Definitions::of(registry);

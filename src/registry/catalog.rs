@@ -264,8 +264,8 @@ impl ComponentLookup for Catalog {
     }
 }
 
-/// Up to this many items are processed on one thread: at two microseconds each they take a quarter
-/// of a millisecond, less than starting threads.
+/// Maximum item count for single-threaded processing. At 2 µs per item, this takes about 0.25 ms,
+/// less than spawning threads.
 pub(crate) const PARALLEL_THRESHOLD: usize = 128;
 
 /// Order-preserving map that runs in parallel on all CPUs for large inputs.

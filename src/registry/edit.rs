@@ -138,9 +138,9 @@ impl From<WriteError> for EditError {
     }
 }
 
-/// The names of the first components of a list, and how many more there are.
+/// Formats the first few component names, followed by the number omitted.
 fn names(components: &[ComponentName]) -> String {
-    /// As many as fit into two lines of a terminal.
+    /// Maximum names listed; fits in two terminal lines.
     const SHOWN: usize = 8;
     let mut shown: Vec<String> = components
         .iter()

@@ -11,7 +11,7 @@ use crate::base::id::ComponentName;
 use crate::model::Component;
 use crate::model::component::{Credentials, Image, Workload};
 
-/// Begins a password that is encrypted. Distinguishes it from the plaintext that a client submits.
+/// Prefix that distinguishes an encrypted password from the plaintext that a client submits.
 const SEALED: &str = "sealed:";
 
 fn login(component: &Component) -> Option<&Credentials> {
@@ -84,14 +84,15 @@ impl Catalog {
         component
     }
 
-    /// Whether the password of a component was stored before the last rotation.
+    /// Whether the component's image registry password is encrypted under an expired cluster
+    /// secret.
     pub(crate) fn is_login_exposed(&self, component: &Component) -> bool {
         let sealed = login(component).and_then(|login| login.password.strip_prefix(SEALED));
         let both = ComponentRows::key(&component.name).ok().zip(sealed);
         both.is_some_and(|(place, sealed)| self.cluster_key.is_exposed(&place, &row_of(sealed)))
     }
 
-    /// `None` unless the text is a password that was encrypted for this component.
+    /// Decrypts a registry password. `None` unless `text` was encrypted for this component.
     fn password(&self, name: &ComponentName, text: &str) -> Option<String> {
         let row = row_of(text.strip_prefix(SEALED)?);
         let plain = self

@@ -1,6 +1,6 @@
 //! Builds the admin API view of a rollout from the catalog and node statuses.
 //!
-//! Read-only; decisions are made in `rollout`.
+//! Read-only; decisions are made in `deploy`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -191,7 +191,7 @@ pub(crate) fn history(
     Some(views.collect())
 }
 
-/// Whether instances of the definition in force serve.
+/// Whether instances of the current definition are serving.
 pub(crate) fn serves(catalog: &Catalog, view: &ClusterView, name: &ComponentName) -> bool {
     let fingerprint = {
         let definitions = catalog.read();

@@ -48,8 +48,9 @@ const ROW_FORMAT: u16 = 1;
 /// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
 /// [`Definitions`].
 pub(crate) trait Rows: Default {
-    /// Stored in each key, so it never changes. A new kind writes `Kind(N)` with an N from 27 on; two
-    /// kinds with one number do not compile. Messages show it as `kind-N`, unless [`Kind`] has a name for it.
+    /// The row kind's number. Stored in each key, so it must never change. New kinds use `Kind(N)`
+    /// with N of 27 or more; duplicates fail to compile. Displayed as `kind-N` unless [`Kind`] has
+    /// a name for it.
     const KIND: Kind;
 
     /// Row identifier within the kind. Rows with unparsable names are ignored.
@@ -190,7 +191,7 @@ impl Definitions {
             Definition::read(key, Some(register))
         });
         read.into_iter().flatten().for_each(|one| all.set(one));
-        // All components are reconciled at startup anyway.
+        // Discard the change set: all components are reconciled at startup anyway.
         all.node_bindings.take_changed();
         all
     }

@@ -83,7 +83,8 @@ pub struct LoadedState {
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
-    /// `None` after a failure: redb then refuses all work, and the next call opens the file again.
+    /// The database handle. `None` after a failure, since redb then rejects all operations; the
+    /// next call reopens the file.
     database: Option<Database>,
     steps: Arc<AtomicU64>,
     /// Keeps other processes out while the store is open.

@@ -51,7 +51,7 @@ type Reply = oneshot::Sender<Result<EditOutcome, EditError>>;
 /// An edit's reply channel and the result to send once it is durable.
 type PendingReply = (Option<Reply>, EditOutcome);
 
-/// A request to the thread.
+/// A request to the registry writer thread.
 enum Request {
     Edit(Edit, Reply),
     /// A frame from a peer.
@@ -202,7 +202,7 @@ fn check_progress(before: u64, steps: &AtomicU64, disk: &watch::Sender<bool>) ->
 /// Queues a replication frame for a peer. Returns false if the peer is unreachable or its queue is full.
 type FrameSender = Box<dyn Fn(NodeId, Bytes) -> bool + Send>;
 
-/// The state of the thread.
+/// State of the registry writer thread.
 struct WriterThread {
     writer: Writer<PendingReply>,
     store: Store,
@@ -210,7 +210,7 @@ struct WriterThread {
     clock: Clock,
     push: FrameSender,
     disk: watch::Sender<bool>,
-    /// The rows of peers that were parsed during their commit.
+    /// Rows replicated from peers, parsed while they were being committed.
     parsed: Vec<Option<Definition>>,
     /// The error of the last failed commit.
     disk_error: String,
@@ -348,7 +348,8 @@ impl WriterThread {
     }
 
     fn commit(&mut self, commit: Commit<PendingReply>) {
-        // Parsing many rows of peers takes as long as writing them, so both are done at the same time.
+        // Parse large batches of replicated rows in parallel with the disk write, since both take
+        // about as long.
         let is_of_peers = commit.edits().len() == 0;
         let keys: Vec<Key> = commit.keys().filter(|_| is_of_peers).cloned().collect();
         let (registry, mut stored) = (self.writer.replica().registry(), Ok(()));

@@ -198,7 +198,7 @@ impl BlobStore {
             let is_old = time.is_none_or(|time| now.since(Wall(0).after(time)) >= after);
             if is_old && digest.is_none_or(|digest| !needed.contains(&digest)) {
                 removed += usize::from(digest.is_some() && blob == path);
-                // The next sweep tries again.
+                // Ignore errors: the next sweep retries the removal.
                 let _ = fs::remove_file(&path).or_else(|_| self.remove_dir(&path));
             }
         }

@@ -14,13 +14,13 @@ use tokio::net::TcpStream;
 
 use crate::model::component::LOCALHOST;
 
-/// The headers of `src/supervisor/job.rs`.
+/// Header names for job status queries; must match `src/supervisor/job.rs`.
 const TAKEN: &str = "maelstrom-taken";
 const DELIVERY_ID: &str = "maelstrom-delivery-id";
 const END: &str = "maelstrom-end";
 const EXIT_CODE: &str = "maelstrom-exit-code";
 
-/// The longest result in bytes: more than a supervisor keeps.
+/// Maximum job result size in bytes; exceeds what a supervisor retains.
 const RESULT_MAX: usize = 128 * 1024;
 
 /// Response timeout. Supervisors respond within a millisecond unless the host is overloaded.

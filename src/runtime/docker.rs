@@ -88,8 +88,7 @@ struct Shared {
     log_driver: String,
     /// CPU architecture of the Docker host (OCI name). Empty if unknown.
     processor: &'static str,
-    /// Whether `adopt` was called. Before that, a container that is not in the table is not a
-    /// stray.
+    /// Whether `adopt` was called. Until then, untracked containers must not be removed as orphans.
     adopted: AtomicBool,
     /// Cancelled when the daemon stops, to end all tasks of the runtime.
     closed: CancellationToken,

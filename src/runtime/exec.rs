@@ -20,7 +20,7 @@ const TEMPORARY: &str = "temporary";
 /// In-container path of a temporary instance's idle process.
 const IDLE_PROGRAM: &str = "/run/maelstrom/idle";
 
-/// Both directions of a session: to and from the supervisor of a command, or a client.
+/// The input and output streams of an exec session, connected to a supervisor or a client.
 pub struct Pipes {
     pub send: Box<dyn AsyncWrite + Send + Unpin>,
     pub receive: Box<dyn AsyncRead + Send + Unpin>,
@@ -55,7 +55,7 @@ impl InstanceSpec {
             Workload::Command(command) => {
                 let program = supervisor::host_binary().display().to_string();
                 command.argv = vec![program, IDLE.to_owned()];
-                // The port may be in use by another instance.
+                // Run without a port, since another instance may be using the component's port.
                 (component.kind, component.port) = (Kind::Worker, None);
             }
             Workload::Image(image) => {

@@ -26,7 +26,7 @@ const IN_MEMORY: [&str; 2] = ["/dev/shm", "/run"];
 /// The types that `statfs` reports for tmpfs and ramfs.
 const MEMORY_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// The directory of the files that have a name but no path.
+/// Subdirectory for settings files without an explicit path.
 const NAMED: &str = "named";
 
 /// Subdirectory for an instance's mesh names and the socket its socket holder connects to.
@@ -48,9 +48,9 @@ pub(super) enum FileAccess {
 /// The files of one instance.
 #[derive(Debug, Default)]
 pub(super) struct SettingsFiles {
-    /// The directory of the files that have a name but no path, if there are any.
+    /// Directory of the settings files without an explicit path, if any.
     pub(super) dir: Option<PathBuf>,
-    /// The files that have a path: their location on this machine, and the path in the instance.
+    /// Settings files with an explicit path, as pairs of host path and path in the instance.
     pub(super) files: Vec<(PathBuf, String)>,
     /// Variables that hold the path of a file: the name of the variable, and the path or name of
     /// the file.
@@ -189,7 +189,7 @@ impl InstanceFiles {
             }
             for dir in [&instance_dir, &named, &placed, &instance_dir.join(CALLS)] {
                 fs::create_dir(dir)?;
-                // The umask of the daemon must not apply.
+                // Set the mode explicitly to override the daemon's umask.
                 let listing = if uid.is_some() && *dir == named {
                     0o040
                 } else {

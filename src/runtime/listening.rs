@@ -191,10 +191,10 @@ pub enum PortDiagnosis {
     Wait,
     /// Send requests to this address instead, the only one the instance listens on.
     Use(SocketAddr),
-    /// It listens elsewhere, possibly on purpose. Holds a hint for the user.
+    /// The instance listens on a different address, possibly on purpose. Holds a hint for the user.
     Warn(String),
-    /// It listens on the right port but an unreachable address, as some databases do during
-    /// initialization. Holds a hint for the user.
+    /// The instance listens on the right port but an unreachable address, as some databases do
+    /// during initialization. Holds a hint for the user.
     Unreachable(String),
 }
 
@@ -385,7 +385,7 @@ mod tests {
         assert!(
             matches!(container(&["127.0.0.1:9", "127.0.0.1:8080"], false), PortDiagnosis::Unreachable(text) if text.contains("0.0.0.0"))
         );
-        // This may be the port of a debugger.
+        // A lone loopback listener may be a debugger, so it only causes a warning.
         assert!(
             matches!(container(&["127.0.0.1:9229"], false), PortDiagnosis::Warn(text) if text.contains(":9229"))
         );

@@ -59,7 +59,7 @@ pub enum LogKind {
     Output,
     /// One line for each request to a component.
     Access,
-    /// Entries of the event log. The name of such a log is not that of a component.
+    /// Event log entries. Unlike other logs, these are not named after a component.
     Events,
 }
 
@@ -123,7 +123,7 @@ pub struct Line {
     /// The instance that wrote the line, or that the line is about.
     pub instance: InstanceId,
     pub stream: Stream,
-    /// No line feed and at most [`LINE_MAX`] bytes, otherwise as it was written.
+    /// The line's verbatim text, without a line feed and at most [`LINE_MAX`] bytes long.
     pub text: String,
 }
 
@@ -140,14 +140,14 @@ struct Shared {
     followers: Mutex<Vec<Follower>>,
 }
 
-/// One log.
+/// An open log: its write buffer and files.
 #[derive(Debug)]
 struct Log {
     name: LogName,
     shared: Arc<Shared>,
-    /// This lock is held only briefly, so any thread may take it.
+    /// Lines waiting to be written. The lock is held only briefly, so any thread may take it.
     waiting: Mutex<WriteBuffer>,
-    /// Held during disk IO; lock only on blocking threads.
+    /// The log's file writer. The lock is held during disk IO, so take it only on blocking threads.
     stored: Mutex<LogWriter>,
 }
 
@@ -386,7 +386,7 @@ impl LogStore {
     /// Returns an instance's last `count` output lines, oldest first and unsanitized, for failure
     /// reports. Works after it has exited.
     pub fn last_lines(&self, instance: &InstanceId, count: usize) -> Vec<String> {
-        // The node writes only a few lines of its own about an instance.
+        // Fetch extra lines to make up for the few system lines filtered out below.
         let more = count.saturating_add(WAITING_MAX);
         let mut lines = self.tail(&instance.component(), more, Some(instance));
         lines.retain(|line| line.stream != Stream::System);
@@ -416,7 +416,7 @@ impl LogStore {
         logs.iter().for_each(|log| drop(log.stored()));
     }
 
-    /// The log of this name. Closes another one if too many are open.
+    /// Returns the named log, closing the least recently used log if too many are open.
     fn log(&self, name: &LogName) -> Arc<Log> {
         let mut open = self.logs.lock();
         open.uses += 1;

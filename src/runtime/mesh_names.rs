@@ -52,7 +52,7 @@ pub struct Callee {
     pub name: String,
     pub component: ComponentName,
     pub address: Ipv4Addr,
-    /// The ports that follow the name in `uses`, in the variables and in the command of the instance.
+    /// Ports referenced as `name:port` in the instance's `uses`, environment variables or command.
     pub ports: BTreeSet<u16>,
 }
 
@@ -161,7 +161,8 @@ impl MeshNames {
             for (one, address) in self.hosts(spec) {
                 _ = writeln!(hosts, "{address} {}", one.name);
             }
-            // Some resolvers return the addresses of every line that matches a name.
+            // Strip mesh names from the host's entries, since some resolvers return the addresses
+            // of all matching lines.
             let is_ours = |word: &str| spec.component.uses.iter().any(|one| one.name == word);
             for line in fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
                 let words = line.split_whitespace().filter(|word| !is_ours(word));

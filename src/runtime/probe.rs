@@ -28,7 +28,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone)]
 pub struct ProbeTarget {
     pub address: SocketAddr,
-    /// The health settings of its component.
+    /// The component's health check settings.
     pub health: Health,
     /// The host under which clients reach the component, if there is one.
     pub host: Option<String>,
@@ -194,7 +194,7 @@ pub fn is_postgres(component: &Component, address: SocketAddr) -> bool {
 pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
     // A PostgreSQL startup message: length, protocol version 3.0 and one parameter.
     const STARTUP: &[u8] = b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0";
-    // The field with the code `cannot_connect_now`.
+    // The PostgreSQL error field for SQLSTATE 57P03 (`cannot_connect_now`).
     const STARTING: &[u8] = b"\0C57P03\0";
     let asked = async {
         let mut stream = TcpStream::connect(address).await.ok()?;

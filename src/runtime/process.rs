@@ -67,8 +67,8 @@ const POLL_QUIET: Duration = Duration::from_millis(200);
 /// How long the last output of an instance may take to be copied. A full backlog takes 0.1 s.
 const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the creation of a process and its few files may take: a hundred times as long as usual on
-/// an SD card. It is longer only if the disk hangs.
+/// Timeout for creating a process and its files: 100 times the usual duration on an SD card, so
+/// only a disk stall exceeds it.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait for a killed process to exit. This takes milliseconds unless it is stuck in the
@@ -379,7 +379,8 @@ impl Inner {
         if let Workload::Command(workload) = &mut beside.workload {
             workload.argv = argv(login.as_ref());
         }
-        // Run it as a worker, because unlike a job or function it does not wait for an event.
+        // Run the auxiliary command as a worker: unlike a job or function, it does not wait for an
+        // event.
         beside.kind = Kind::Worker;
         let spec = InstanceSpec {
             component: Arc::new(beside),
@@ -474,8 +475,8 @@ impl Inner {
         new: bool,
     ) {
         if new {
-            // Done here so that `start` need not wait: the kernel takes 10 ms and more to move a
-            // process. The pid cannot be reused before this task has waited for the process.
+            // Move the process into its cgroup here rather than in `start`, since this takes 10 ms
+            // or more. The PID cannot be reused until this task reaps the process.
             let joining = Arc::clone(&running);
             let joined =
                 tokio::task::spawn_blocking(move || joining.group.add_tree(joining.record.pid))
@@ -646,8 +647,8 @@ impl Inner {
         for (id, home) in record::instance_dirs(&self.instances).map_err(io)? {
             self.adopt_one(&id, home)?;
         }
-        // Starts that were interrupted after the process was spawned and before its record was
-        // written.
+        // Clean up after starts that were interrupted between spawning the process and writing its
+        // record.
         for id in tree::of_owner(&self.owner) {
             if self.get(&id).is_none() {
                 self.clear(

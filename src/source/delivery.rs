@@ -17,7 +17,8 @@ use crate::source::event_sender::EventResponse;
 /// (`src/supervisor/job.rs`), after which an orphaned job is terminated.
 pub const SEARCH: Duration = Duration::from_secs(16);
 
-/// Poll interval. The jobs concerned run longer than a daemon restart anyway.
+/// Interval for polling a delivery's status. Can be coarse, since recovered jobs run longer than a
+/// daemon restart.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Status of a delivery across the cluster.

@@ -69,8 +69,8 @@ impl Event {
             Trigger::Once(_) => "once",
         };
         event_headers.insert(EVENT, HeaderValue::from_static(cause));
-        // Both were validated when the source was put, and an identity consists of names, numbers
-        // and times.
+        // No header is dropped here: user headers were validated when the source was stored, and
+        // `identity` contains only names, numbers and timestamps.
         let header = |name: &str, value: &str| {
             Some((
                 HeaderName::try_from(name).ok()?,
@@ -194,7 +194,8 @@ impl EventSender {
             .map(drop)
     }
 
-    /// Waits for a component's definition, which may reach the calling node first.
+    /// Waits for a component's definition to replicate to this node; the calling node may have
+    /// received it earlier.
     async fn defined(&self, name: &ComponentName) -> Result<LiveComponent, Failure> {
         let defined = async {
             loop {
@@ -434,7 +435,8 @@ impl EventSender {
         if let Some((component, _)) = &target.live
             && !request.headers().contains_key(header::HOST)
         {
-            // Frameworks reject unknown hosts.
+            // Default `Host` to the component's hostname, since web frameworks reject unknown
+            // hosts.
             let route = self.components.host(&component.name);
             let host = component.health.host_or(route.as_deref());
             if let Ok(host) = HeaderValue::from_str(host) {

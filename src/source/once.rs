@@ -27,8 +27,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 /// Poll interval while the cluster view is stale.
 const STALE_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How late the first attempt may be to count as new. If it is later, this node has been restarted or has
-/// taken the event over from another node, and a job may have the event already.
+/// Maximum delay for a first attempt to count as new. A longer delay implies a restart or failover,
+/// so a job may already be handling the event.
 const ON_TIME: Duration = Duration::from_secs(1);
 
 /// Retry backoff: spares a failing component, yet resumes soon after it recovers.

@@ -145,7 +145,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
 fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
     let mut command = Command::new("/proc/self/exe");
     command.arg(BECOME).args(&exec.command);
-    // Job containers have this variable set.
+    // Do not pass on the supervisor configuration variable, which is set in job containers.
     command.env_remove(VARIABLE);
     command.envs(exec.term.iter().map(|term| ("TERM", term)));
     let file = |end: OwnedFd| File::from(end);

@@ -57,7 +57,7 @@ const NODE_AWAY: Duration = Duration::from_secs(15);
 /// Grace period between the stop signal and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// The event, as the connection hands it to the job.
+/// An event passed from the HTTP connection to the job.
 struct Event {
     headers: HeaderMap,
     arguments: Vec<String>,
@@ -191,7 +191,8 @@ impl Limits {
             time: time.map(Duration::from_millis),
             without_caller: match text("maelstrom-event") {
                 None | Some("http") => None,
-                // The call is not retried, and its client can stop the job by ID.
+                // Keep the job running: this invocation is not retried, and its client can stop the
+                // job by delivery ID.
                 Some("call") if has_id && !is_repeated => None,
                 // Treat a disconnect as Ctrl-C.
                 Some("call") => Some(Signal::INT),

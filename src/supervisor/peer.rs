@@ -20,7 +20,8 @@ const LISTEN: u8 = 10;
 /// The socket is closed, or the kernel does not support the lookup.
 pub fn user_of(peer: SocketAddr, local: SocketAddr) -> io::Result<u32> {
     match look_up(peer, local)? {
-        // Reject closed sockets, which report root, and the kernel's fallback to a listener.
+        // Reject closed sockets, which report UID 0, and listeners, which the kernel returns if no
+        // connection matches.
         (state, user, inode) if state != LISTEN && inode != 0 => Ok(user),
         _ => Err(io::ErrorKind::NotConnected.into()),
     }

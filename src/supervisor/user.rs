@@ -39,7 +39,8 @@ impl Account {
         thread::set_thread_res_gid(gid, gid, gid)?;
         thread::set_thread_res_uid(uid, uid, uid)?;
         thread::set_no_new_privs(true)?;
-        // The working directory was entered as root and may have an inaccessible ancestor.
+        // Verify that the user can access the program and the working directory, which was entered
+        // as root and may have an inaccessible ancestor.
         let is_closed =
             |path: &Path| access(path, Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS);
         let program = program

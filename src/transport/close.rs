@@ -38,8 +38,8 @@ impl CloseCode {
     }
 }
 
-/// Whether the peer closed the connection as a duplicate. Unfinished messages may then be sent
-/// again on the other one.
+/// Whether the peer closed the connection as a duplicate. Unfinished messages may then be resent on
+/// the surviving connection.
 pub(super) fn is_duplicate(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::ApplicationClosed(close) if CloseCode::of(close.error_code) == Some(CloseCode::Duplicate))
 }
@@ -51,8 +51,9 @@ pub enum CloseReason {
     Goodbye,
     /// Nothing was received for the idle timeout.
     TimedOut,
-    /// The process is gone: its port is closed, or a new process at its address does not know the
-    /// connection. A live process also resets a connection that it has dropped while this node was paused.
+    /// The peer process is gone: its port is closed, or a new process at its address sent a
+    /// stateless reset. A live peer also resets a connection that it dropped while this node was
+    /// paused.
     Reset,
     /// Any other reason, as a message.
     Failed(String),
@@ -100,7 +101,7 @@ pub enum DialError {
     /// The peer's certificate was issued by a different CA.
     #[error("it belongs to another cluster: one of the two was started with the wrong join token")]
     OtherCluster,
-    /// The cluster id is the same, but not the secret.
+    /// The peer has the same cluster ID but a different secret.
     #[error(
         "it has another secret of the same cluster: one of the two has missed a rotation, and needs `maelstromd join` with a new token"
     )]

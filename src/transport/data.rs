@@ -70,7 +70,7 @@ impl DataStream {
 #[derive(Debug)]
 pub(super) struct DataLink {
     pub(super) node: NodeId,
-    /// `Data` or `Relay`.
+    /// The connection's kind: `Data` or `Relay`, never `Control`.
     pub(super) kind: ConnectionKind,
     pub(super) connection: Connection,
     usage: Arc<LinkActivity>,
@@ -187,7 +187,8 @@ pub(super) fn dials(inner: &Inner, node: NodeId, kind: ConnectionKind) -> Arc<Di
 pub(super) fn cancel_dials(inner: &Inner, node: NodeId) {
     for kind in [ConnectionKind::Data, ConnectionKind::Relay] {
         let dials = dials(inner, node, kind);
-        // Reset the flag, because a returning node is a new process or on a different network.
+        // Clear the unreachable flag: if the node returns, it is a new process or on a different
+        // network.
         dials.is_unreachable.store(false, Ordering::Relaxed);
         dials.gone.notify_waiters();
     }
@@ -231,8 +232,8 @@ async fn dial(
         }
     }
     if inner.is_cut_off(node, address) {
-        // The caller can try another node instead of waiting here. A later caller may find the
-        // connection.
+        // Fail fast so that the caller can try another node. The background redial may succeed for
+        // later callers.
         return Err(DialError::Backoff);
     }
     // Prefer the control connection's address, which is known to work even through NAT. The
@@ -309,8 +310,8 @@ pub(super) fn register(
                 break;
             }
         }
-        // If this side closed the connection, the silence is no reason to mark the node as
-        // unreachable: it was known to be gone, and can be reached if it returns.
+        // Do not mark the node unreachable if we closed the connection: the node was known to be
+        // gone, and must be dialled normally if it returns.
         let is_ours = matches!(
             connection.close_reason(),
             Some(ConnectionError::LocallyClosed)

@@ -25,8 +25,8 @@ use crate::base::telemetry;
 /// 0.6 s, then 1.2 s.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many accepted connections may be in their handshake at once. Each costs some 50 KiB. If a
-/// cluster of a thousand nodes starts at once, all get in within a few tries.
+/// Maximum concurrent inbound handshakes, at about 50 KiB each. If 1,000 nodes start at once, all
+/// connect within a few retries.
 const HANDSHAKES_MAX: usize = 256;
 
 /// Delay before the first closed-port probe of an unresponsive address; longer than any LAN round
@@ -166,7 +166,8 @@ impl Inner {
                 .map_err(unusable)?;
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
             match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
-                // An on-path attacker can forge the rejection, but not the certificates.
+                // Confirm expiry from the peer's certificates, which unlike the rejection cannot be
+                // forged by an on-path attacker.
                 Err(DialError::OtherSecret) if self.is_expired_for(&connection) => {
                     Err(DialError::SecretExpired)
                 }
@@ -197,7 +198,7 @@ impl Inner {
         } else {
             return;
         };
-        // If the queue is full, the next attempt reports it again.
+        // If the queue is full, the next dial reports the rejection again.
         let _ = self.events.try_send(report);
     }
 
@@ -244,7 +245,8 @@ impl Inner {
             }
             for bytes in added.waiting {
                 link.expect_ack();
-                // A datagram that no longer fits is lost, like any other.
+                // Ignore errors: datagrams are unreliable, so one that exceeds the current size
+                // limit is dropped.
                 let _ = link.connection.send_datagram(bytes);
             }
             let current = table.current(node).cloned();
@@ -343,7 +345,8 @@ impl Inner {
                 }
             });
         }
-        // Otherwise quinn's driver has died, and no peer can reach this node.
+        // The accept loop may exit only at shutdown. Any other exit means that quinn's driver died
+        // and no peer can reach this node.
         if self.table.lock().stopping {
             guard.allow_exit();
         }
@@ -361,7 +364,7 @@ impl Inner {
         let transport = Transport(Arc::clone(self));
         let answer = transport.call(claimant.node, address, question, HOLDER_TIMEOUT);
         let is_alive = answer.await.is_ok();
-        // The call may have reached the claimant itself.
+        // A response counts only if it came from the incumbent, not from the claimant itself.
         let table = self.table.lock();
         let answering = table.current(claimant.node);
         is_alive && answering.is_none_or(|link| link.peer.start != claimant.start)

@@ -18,8 +18,8 @@ pub const MESSAGE_MAX: usize = 4 << 20;
 /// runs on.
 pub(super) const MESSAGE_TIME: Duration = Duration::from_secs(10);
 
-/// The unit of budgets in bytes. It keeps them within the 32 bits of a semaphore permit, and each
-/// small message counts as one unit.
+/// Bytes per semaphore permit in memory budgets. Keeps permit counts within 32 bits; a small
+/// message costs one permit.
 pub(super) const BUDGET_UNIT: usize = 1 << 10;
 
 /// Error reading or writing a framed message.
@@ -100,8 +100,8 @@ pub(super) async fn write(stream: &mut SendStream, bytes: &Bytes) -> Result<(), 
     stream.finish().map_err(|_| FrameError::Ended)
 }
 
-/// If the stream ends early, the sender is at fault; any other error means that the connection has
-/// ended.
+/// Classifies a read error. A truncated stream is the sender's fault; any other error means that
+/// the connection closed.
 fn ended(error: &quinn::ReadExactError) -> FrameError {
     match error {
         quinn::ReadExactError::FinishedEarly(_) => FrameError::Malformed,

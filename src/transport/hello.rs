@@ -39,8 +39,8 @@ pub struct Hello {
     pub start: u64,
     /// The node's software version, for display: 1 to 64 printable ASCII characters without spaces.
     pub version: String,
-    /// The TCP port of its HTTP listener, to which watch connections are made
-    /// ([`super::Transport::watch`]); 0 if it cannot be reached there.
+    /// TCP port of the node's HTTP listener, used for watch connections
+    /// ([`super::Transport::watch`]); 0 if peers cannot reach it.
     pub http: u16,
     /// The sender's wall clock at send time, set by the transport.
     pub wall: Wall,
@@ -68,7 +68,7 @@ impl Deref for PeerInfo {
 /// the RTT of the connection does not show, so only the distance from that interval is skew.
 #[must_use]
 pub fn clock_offset_ms(sent: Wall, began: Wall, received: Wall) -> i64 {
-    // Not `clamp`, which panics if our clock was set back.
+    // Avoid `clamp`, which would panic if our clock was set back.
     let nearest = sent.max(began).min(received);
     let offset = i128::from(sent.0) - i128::from(nearest.0);
     i64::try_from(offset).unwrap_or(if offset < 0 { i64::MIN } else { i64::MAX })

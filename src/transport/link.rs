@@ -38,14 +38,14 @@ pub(super) struct Link {
     pub(super) peer: PeerInfo,
     /// Whether this side dialled.
     pub(super) dialled: bool,
-    /// The reason, if this side closed the connection.
+    /// The close reason, if this side closed the connection.
     ended: Mutex<Option<CloseReason>>,
     /// Whether this side closed the connection because another one to the same peer is in use.
     retired: AtomicBool,
     budget: Arc<Semaphore>,
     /// Whether a sent packet awaits acknowledgement.
     awaits_ack: AtomicBool,
-    /// The number of packets received when that packet was sent.
+    /// Received packet count at the time the ACK timeout was armed.
     received: AtomicU64,
     wake: Notify,
 }
@@ -99,7 +99,8 @@ impl Link {
         );
     }
 
-    /// Whether unfinished messages may simply be sent again on the other connection.
+    /// Whether this connection was closed as a duplicate, so unfinished messages may be resent on
+    /// the surviving connection.
     pub(super) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::Relaxed)
             || self

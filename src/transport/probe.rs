@@ -92,7 +92,7 @@ mod tests {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("loopback");
         let address = socket.local_addr().expect("bound");
         let closing = async move {
-            // The first byte has arrived by then.
+            // Close the port only after the first probe byte has arrived.
             socket.readable().await.expect("a byte");
             drop(socket);
         };

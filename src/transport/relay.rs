@@ -262,7 +262,7 @@ async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
 
 /// Resets the stream to signal that there is no route. A clean EOF would look like success.
 fn reject(mut from: DataStream) {
-    // Fails only if the peer has given up.
+    // Fails only if the peer has already abandoned the stream.
     let _ = from.send.reset(CloseCode::Unused.number());
 }
 

@@ -56,7 +56,7 @@ pub enum TransportEvent {
     /// A message accepted by [`super::Transport::push`] did not arrive, or it is unknown whether it
     /// did.
     PushFailed {
-        /// The node that should have received it.
+        /// The message's destination node.
         node: NodeId,
     },
 }

@@ -25,12 +25,12 @@ const STREAMS: u32 = 64;
 /// not.
 pub(super) const DATA_STREAMS_OPEN: u32 = 4096;
 
-/// How many streams a peer may have relayed by this node at once. Each takes one of those that this node
-/// may open to the third node, so most are left for its own requests.
+/// Maximum concurrent streams that this node relays for one peer. Each counts against this node's
+/// stream limit to the destination, so most of that limit is left for its own requests.
 pub(super) const RELAYED_OPEN: u32 = DATA_STREAMS_OPEN / 4;
 
-/// Maximum growth factor of both stream limits, needed for long-lived TCP connections between
-/// components.
+/// Maximum growth factor of `DATA_STREAMS_OPEN` and `RELAYED_OPEN`, needed for long-lived TCP
+/// connections between components.
 pub(super) const STREAMS_GROWTH: u32 = 8;
 
 /// Flow control window of a stream in bytes: 256 KiB at a round trip of 1 ms allow 250 MB/s. Data
@@ -104,8 +104,8 @@ impl QuicConfigs {
     ) -> Result<Self, TrustError> {
         let clock = Arc::new(TlsClock(Arc::clone(clock)));
         let mut server = quinn::ServerConfig::with_crypto(trust.server(Arc::clone(&clock))?);
-        // Only the dialling side keeps the connection alive: the accepting side does not know yet
-        // whether it is for data.
+        // Only the dialling side sends keepalives, since the accepting side learns the connection
+        // kind only after the handshake.
         server.transport_config(Arc::new(transport(IDLE, None)));
         let mut control = quinn::ClientConfig::new(trust.client(CONTROL, Arc::clone(&clock))?);
         control.transport_config(Arc::new(transport(IDLE, Some(KEEP_ALIVE))));
@@ -159,17 +159,17 @@ pub(super) fn endpoint(key: &hmac::Key) -> EndpointConfig {
     config
 }
 
-/// Random connection ids. quinn's own ids identify their process, so a restarted node would
-/// silently drop packets for its earlier process. With random ids it answers them with a reset, and
-/// the peer knows at once.
+/// Random connection ID generator. quinn's default IDs are tied to their process, so a restarted
+/// node would silently drop packets for old connections. With random IDs it sends a stateless
+/// reset, and peers detect the restart immediately.
 #[derive(Debug)]
 struct RandomIds(SystemRandom);
 
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut id = [0; ID_LENGTH];
-        // The system has just provided randomness for the TLS keys, and quinn tries again if an id
-        // is taken.
+        // Ignore RNG errors: the RNG just worked for the TLS keys, and quinn retries on an ID
+        // collision.
         let _ = self.0.fill(&mut id);
         ConnectionId::new(&id)
     }

@@ -55,7 +55,7 @@ pub(super) struct PeerTable {
     me: NodeId,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) banned: BTreeSet<NodeId>,
-    /// Start id and address of each node that membership considers alive.
+    /// Incarnation and address of each node that membership considers alive.
     pub(super) members: BTreeMap<NodeId, (u64, SocketAddr)>,
     pub(super) stopping: bool,
 }
@@ -93,7 +93,7 @@ impl PeerTable {
         })
     }
 
-    /// The connection to use.
+    /// Returns the preferred connection to `node`.
     pub(super) fn current(&self, node: NodeId) -> Option<&Arc<Link>> {
         let open = || {
             self.peers

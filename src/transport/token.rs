@@ -133,7 +133,7 @@ pub(super) fn pack(prefix: &str, mut bytes: Vec<u8>, seeds: &[String]) -> String
     format!("{prefix}{}", encode(&bytes))
 }
 
-/// The inverse of [`pack`] for `length` bytes.
+/// The inverse of [`pack`]: returns the `length`-byte payload and the seeds.
 pub(super) fn unpack(
     prefix: &str,
     text: &str,

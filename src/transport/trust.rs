@@ -34,7 +34,7 @@ use crate::model::authority::{self as named, CaPublicKey};
 /// by their certificate authority.
 pub(super) const SERVER_NAME: &str = "cluster.maelstrom";
 
-/// The second name in a certificate is the node id with this suffix.
+/// Suffix appended to the node ID to form a certificate's second subject alternative name.
 const NODE_SUFFIX: &str = ".node.maelstrom";
 
 /// Backdating of certificates, to tolerate clock skew. Beyond two days so much else breaks (logs,
@@ -54,7 +54,7 @@ pub(super) const DATA: &[u8] = b"maelstrom-data/3";
 /// The ALPN protocol name of connections whose streams are relayed to a third node.
 pub(super) const RELAY: &[u8] = b"maelstrom-relay/3";
 
-/// The ALPN protocol name of a machine that has only a join token.
+/// The ALPN protocol name of connections that redeem a join token.
 pub(super) const JOIN: &[u8] = b"maelstrom-join/1";
 
 /// Serial number that marks a cross-certificate issued by an expired secret. All others have 1.
@@ -292,7 +292,8 @@ pub(crate) fn derive(
     Ok(key)
 }
 
-/// Contains the cluster id, so that TLS reports another cluster and another secret as two different errors.
+/// The CA's name. It contains the cluster id, so that TLS reports a wrong cluster and a wrong
+/// secret as different errors.
 fn authority_name(cluster: ClusterId) -> String {
     format!("maelstrom cluster {cluster}")
 }

@@ -49,8 +49,9 @@ impl LinkActivity {
     }
 }
 
-/// Datagrams received, and probes sent. quinn requests an immediate acknowledgement with each of
-/// its probes and with nothing else; a test of the transport would notice a change.
+/// Returns the numbers of datagrams received and probes sent. Probes are counted by their
+/// `IMMEDIATE_ACK` frames, which quinn sends with every probe and nothing else; a transport test
+/// verifies this.
 fn counts(connection: &Connection) -> (u64, u64) {
     let stats = connection.stats();
     (stats.udp_rx.datagrams, stats.frame_tx.immediate_ack)

@@ -26,8 +26,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Reconnect backoff. A firewalled port need not be retried often.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// A connection that closes sooner did not hit the idle timeout (at least 75 s on our HTTP server):
-/// the process is exiting or rejecting it.
+/// Lifetime below which a closed connection means that the peer is exiting or rejecting
+/// connections. The HTTP server's idle timeout is at least 75 s.
 const SHORT_LIVED: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for the control connection. A LAN handshake is much shorter.

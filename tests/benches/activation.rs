@@ -23,7 +23,8 @@ use cluster::daemon::{Daemon, Docker, IMAGE, SOCKET, first_200, free_port, get, 
 
 const PROCESS_ROUNDS: usize = 60;
 const DOCKER_ROUNDS: usize = 20;
-/// Many rounds, since events take under a millisecond and vary by a factor of two.
+/// Rounds of the event latency measurement. Many are needed, since events take under a millisecond
+/// and vary by a factor of two.
 const EVENT_ROUNDS: usize = 2000;
 
 fn main() {

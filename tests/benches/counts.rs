@@ -278,7 +278,8 @@ impl Node {
             .env("TOKIO_WORKER_THREADS", "1")
             .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
             .env("FAKETIME", "+0 x0.02")
-            // Otherwise some CPUs copy with `rep movsb`, which counts once per byte.
+            // Stop glibc from copying with `rep movsb` on some CPUs, which callgrind counts once
+            // per byte.
             .env(
                 "GLIBC_TUNABLES",
                 "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000",
@@ -309,7 +310,7 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// Removes what libfaketime leaves behind.
+    /// Removes libfaketime's leftover files.
     fn drop(&mut self) {
         let pid = self.process.0.id();
         for name in ["faketime_shm", "sem.faketime_sem"] {
@@ -391,7 +392,8 @@ fn http2(address: SocketAddr) -> anyhow::Result<Client> {
             stream.read_exact(&mut header)?;
             let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
             stream.read_exact(&mut payload)?;
-            // The type and the flags: SETTINGS, and DATA that ends the stream.
+            // Match on frame type and flags: `(4, 0)` is SETTINGS, `(0, 1)` is DATA that ends the
+            // stream.
             match (header[3], header[4]) {
                 (4, 0) => stream.write_all(SETTINGS_ACK)?,
                 (0, 1) => {

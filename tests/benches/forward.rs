@@ -153,7 +153,8 @@ impl Harness {
         (self.home + 2) % 3
     }
 
-    /// Cuts the link between the third node and that of the instance, until the result is dropped.
+    /// Cuts the link between the third node and the node hosting the instance, until the returned
+    /// guard is dropped.
     fn cut_relayed(&self) -> anyhow::Result<LinkCut> {
         let ports = [self.home, self.relayed()].map(|place| self.cluster.nodes[place].peer.port());
         let cut = LinkCut(ports);

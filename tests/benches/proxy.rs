@@ -38,7 +38,7 @@ use bench::{
 
 /// The host name that all proxies route to the backend.
 const HOST: &str = "bench.localhost";
-/// One connection to measure the added latency, and enough to keep a proxy busy.
+/// Connection counts to test: one for added latency, and enough to saturate a proxy.
 const CONNECTIONS: [u32; 2] = [1, 64];
 const OURS: &str = "maelstrom";
 const OPEN: &str = "with_open";
@@ -200,7 +200,7 @@ fn open_websockets(address: SocketAddr, count: u64) -> anyhow::Result<Vec<TcpStr
             "{:?}",
             String::from_utf8_lossy(&answer)
         );
-        // The rest of the head.
+        // Let the rest of the response head arrive.
         std::thread::yield_now();
         socket.set_nonblocking(true)?;
         Ok(socket)

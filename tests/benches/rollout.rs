@@ -289,7 +289,7 @@ fn has_drain() -> bool {
         .is_ok_and(|status| status.success())
 }
 
-/// The node that was affected, the start of the event and its duration.
+/// A disruption: the affected node's index, the start time and the duration.
 type Event = (usize, Instant, Duration);
 
 fn report(

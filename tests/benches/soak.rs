@@ -34,7 +34,7 @@ use cluster::daemon::Daemon;
 
 const HOST: &str = "bench.localhost";
 
-/// Requests per second, on this many connections.
+/// Requests per second, spread over `CONNECTIONS` connections.
 const RATE: u64 = 60;
 const CONNECTIONS: usize = 6;
 

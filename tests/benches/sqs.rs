@@ -39,7 +39,7 @@ use cluster::Cluster;
 use fault::Proxy;
 use queue::{Kind, Server};
 
-/// Enough for a round of some seconds.
+/// Default number of messages per round, enough to take several seconds.
 const MESSAGES: u64 = 3_000;
 const ROUNDS: u64 = 5;
 /// Concurrent messages for both consumers.
@@ -125,7 +125,8 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
     );
     let (mut plain, mut ours) = (Vec::new(), Vec::new());
     for round in 0..=rounds {
-        // The first round of both is a warm-up and not counted. The order alternates.
+        // Each consumer's first round is an uncounted warm-up. The consumers alternate in going
+        // first.
         let order = if round % 2 == 0 {
             ["plain", "ours"]
         } else {
@@ -217,7 +218,7 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
         0,
     );
     lines.put("sqs.rate_ratio_vs_plain_loop", ratio(|round| round.rate), 3);
-    // Above 1 means fewer calls than the plain loop.
+    // A ratio above 1 means that our source makes fewer calls than the baseline loop.
     lines.put(
         "sqs.calls_ratio_vs_plain_loop",
         1.0 / ratio(|round| round.calls),

@@ -108,7 +108,7 @@ fn sender_failure_and_recovery_are_each_notified_once() {
     });
 
     let mut heard = heard();
-    // Under load, a false failure detection can make two nodes send.
+    // Under load, a false failure detection can make two nodes send the same alert.
     let deaths = cluster
         .nodes
         .iter()

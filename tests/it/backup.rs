@@ -107,7 +107,7 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     let (_, text) = code_and_text(&new, &["run", "bound"]);
     assert!(text.contains("there"), "{text}");
 
-    // The others join with empty data directories and the token that they always had.
+    // Further nodes join the restored node with empty data directories and the original join token.
     let more = ["--join", &new.peer.to_string(), "--token", &token];
     let other = Daemon::start_at(kept.path().join("other"), "process", Ports::free(), &more);
     new.until("they are a cluster", || count(&new, "alive") == 2);

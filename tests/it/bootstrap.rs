@@ -41,7 +41,7 @@ fn an_empty_node_with_https_joins_and_discards_its_tls_keys() {
     let node = Daemon::start_at(dir("https-join-new"), "process", Ports::free(), &https);
     node.until("it has session ticket keys", || has_tls_keys(&node));
 
-    // Without https, so that no node generates new keys.
+    // Restart without HTTPS, so that no node generates new session ticket keys.
     let node = Daemon::start_in(node.stop(), "process", &["--token", &cluster.token]);
     cluster.nodes.push(node);
 

@@ -332,8 +332,8 @@ fn missing_setting_is_reported_with_a_hint_and_component_recovers() {
         code == 6 && error.contains("component api") && error.contains("--force"),
         "{code} {error}"
     );
-    // A component's own setting overrides the global one, which can then be removed. It also
-    // reaches the component if its definition does not name it.
+    // A component-scoped setting overrides the global one, which can then be removed. Scoped
+    // settings apply even if the definition does not list them.
     put(&node, "GREETING?component=api", "own");
     put(&node, "EXTRA?component=api", "unnamed");
     node.until("both are in use", || {

@@ -318,7 +318,7 @@ fn nodes_that_are_not_found_after_a_start_are_listed_as_down_and_logged_as_a_war
     // An acknowledged put makes earlier writes durable.
     put(&cluster.nodes[0], "later");
     let first = cluster.kill_9(0);
-    // Stop the others, as if they had new addresses.
+    // Stop the other nodes, as if their addresses had changed.
     cluster.nodes.clear();
     cluster.start_again(0, first);
     let expected = [("n0", "alive"), ("n1", "down"), ("n2", "down")]

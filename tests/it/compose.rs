@@ -218,7 +218,7 @@ fn built_here(sample: &Sample<'_>) {
     assert_has(&sample.page("/"), &["hello from built"]);
     assert_has(&sample.apply(0, ""), &["no changes"]);
     sample.laptop.write("07/hello", "a second build");
-    // The manifest, the configuration and one layer.
+    // Three blobs are uploaded: the manifest, the configuration and one layer.
     assert_has(&sample.apply(0, ""), &["another build", ": 3 of "]);
     assert_has(&sample.exec("web", "cat /src/hello"), &["a second build"]);
 }
@@ -284,7 +284,7 @@ const SAMPLES: [(&str, &str, Check); 10] = [
 fn run_samples(test: &str, nodes: u8) {
     let machines = Machines::start(test, nodes);
     let (cluster, laptop) = (&machines.cluster(), &laptop());
-    // Both tests build this image, from files that change.
+    // Use a per-test image name, because two tests build this sample from files that they modify.
     laptop.edit(
         "07-built-here.yaml",
         "    build:",

@@ -112,8 +112,8 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
     });
     assert_eq!(bound(&cluster.nodes[1]), home);
 
-    // Its machine loses the data directory, and joins again under another ID. The other node has a
-    // volume of the same name, because both use one Docker engine, and never gets the component.
+    // Wipe the bound node, which rejoins under a new ID. The other node must never run the
+    // component, although the shared Docker engine gives it a volume of the same name.
     let place: usize = found[0].trim_start_matches('n').parse().expect("a number");
     let (dir, site) = cluster.kill_9(place);
     std::fs::remove_dir_all(&dir).expect("wiped");

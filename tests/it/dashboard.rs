@@ -71,7 +71,8 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 403, "{path}");
     }
 
-    // Other users can read the command line of the browser.
+    // The browser must get a single-use ticket instead of the key, because other users can read its
+    // command line.
     let read = || std::fs::read_to_string(&opened).unwrap_or_default();
     daemon.until("the browser is opened", || read().ends_with('\n'));
     let (_, ticket, _) = parts(&read());

@@ -92,7 +92,7 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
     let states: Vec<u16> = cluster.nodes.iter().map(health).collect();
     assert_eq!(states.iter().filter(|state| **state == 200).count(), 2);
     assert_eq!(states[old], 503, "a load balancer stops sending requests");
-    // This includes requests that arrive at the drained node itself.
+    // Requests succeed through every node, including the drained one.
     for node in &cluster.nodes {
         assert_eq!(node.get("api.localhost"), 200, "{}", cluster.logs());
     }
@@ -177,7 +177,7 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
     let data = json!({"command": [testapp()], "constraints": ["node=n0"]});
     node.put("components", "data", &data.to_string());
     std::thread::scope(|scope| {
-        // Outlasts the rest of the test, even under load.
+        // This request outlasts the rest of the test, even under load.
         let open = scope.spawn(|| node.ask("nap.localhost", "/sleep?ms=10000").0);
         node.until("it has the request", || {
             node.instances()
@@ -248,7 +248,8 @@ fn one_off_events_whose_node_is_drained_meanwhile_are_handled_once() {
     let script = format!("echo $MAELSTROM_RUN_ID >> {}; sleep 2", file.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script], "max": 100});
     cluster.nodes[0].put("components", "slow", &job.to_string());
-    // While a node begins to take event sources, two nodes may send the same event. That is not tested here.
+    // While a node takes over event sources, two nodes may send the same event. This test does not
+    // cover such duplicates.
     cluster.nodes[0].put(
         "components",
         "quick",

@@ -181,7 +181,8 @@ fn idle_connections_do_not_exhaust_the_admin_api() {
     maelctl(&node, "node ls");
     let socket = format!("unix:{}", node.dir.join("maelstrom.sock").display());
     assert_eq!(maelctl_at(&socket, &["node", "ls"]).0, 0);
-    // The last connections have not timed out, so the commands did not merely outwait them.
+    // The last idle connection must still be open, which proves that the commands did not simply
+    // wait for idle connections to time out.
     let last = silent.last().expect("a connection");
     last.set_nonblocking(true).expect("an option");
     assert!(last.peek(&mut [0]).is_err(), "it is still open");

@@ -233,7 +233,7 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
             has(&all, "removed", asked, "removed")
                 && has(&all, "uncordon", asked, "new instances again")
                 && has(&all, "put", asked, "created, for all")
-                // The plan decides which node had the instance.
+                // Placement may have put the instance on either node.
                 && (has(&all, "stopped", "n0", "component removed") || has(&all, "stopped", "n1", "component removed"))
         });
         assert!(

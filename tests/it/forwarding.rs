@@ -169,7 +169,7 @@ fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
         cluster.all_alive();
     });
     all_served(&cluster, &answers);
-    // As above, two nodes may have started an instance.
+    // Two nodes may each have started an instance, so wait for the surplus one to stop.
     cluster.until("one is left", || {
         instances(&cluster).iter().sum::<usize>() == 1
     });

@@ -127,7 +127,7 @@ fn invocations_survive_a_daemon_upgrade() {
             daemon.log().matches("serving node=").count() == 2
         });
         let _successor = SuccessorProcess::of(&daemon);
-        // Longer than the drain timeout of the admin API.
+        // The invocation must stay open for longer than the admin API's drain timeout.
         consistently(Duration::from_secs(6), "the call stays open", || {
             !long.is_finished()
         });

@@ -319,7 +319,7 @@ fn all_nodes_serve_one_certificate_despite_ca_outage_and_controller_crashes() {
         lab.route(name);
         lab.cluster.until(step, || lab.ca_said(step) > before);
         let killed = lab.cluster.kill_9(orderer);
-        // The event source may have been lost with the node.
+        // Put the event source again, since it may have been lost with the killed node.
         lab.route(name);
         lab.until_served(name, "root.pem");
         lab.cluster.start_again(orderer, killed);

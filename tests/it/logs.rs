@@ -133,7 +133,7 @@ fn logs_can_be_filtered_by_run() {
         assert_eq!(output(&node, &words), format!("I am {run}\n"));
     };
     runs.iter().for_each(check);
-    // After this, the runs exist only in the log.
+    // Remove the schedule, so that its runs exist only in the log.
     assert_eq!(maelctl(&node, &["es", "rm", "nightly"]).0, 0);
     runs.iter().for_each(check);
     let (code, _, error) = maelctl(&node, &["logs", "--run", "nightly/never"]);

@@ -69,7 +69,8 @@ fn release_returning_500_is_rolled_back_while_the_standby_serves() {
         });
     });
     let failed = answers.iter().filter(|(status, _)| *status != 200).count();
-    // Requests in flight while the standby is added or removed miss it.
+    // Allow a few failures: requests in flight while the standby is added or removed cannot fall
+    // back to it.
     assert!(
         failed <= 2 * entrances.len(),
         "{failed} of {}\n{}",

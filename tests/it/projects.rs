@@ -311,7 +311,8 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
     write_site(&laptop, 500, &["worker"]);
     std::thread::scope(|scope| {
         let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
-        // A verdict takes 100 failures of one client. At this rate that outlasts the wait of an idle site.
+        // The bake verdict needs 100 failures from one client. At this request rate, that takes
+        // longer than a release without traffic would wait.
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);

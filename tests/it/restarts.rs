@@ -29,7 +29,8 @@ fn a_rolling_restart_loses_no_acknowledged_put() {
                 if try_put(apis[round % apis.len()], &name) {
                     acknowledged.insert(name);
                 }
-                // A slow machine takes longer to reach the minimum.
+                // Continue until more than 50 puts are acknowledged, which takes longer on a slow
+                // machine.
                 if done.load(Ordering::Relaxed) && (acknowledged.len() > 50 || round > 1_000) {
                     break;
                 }

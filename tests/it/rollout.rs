@@ -453,7 +453,7 @@ fn check_owner_failover(test: &str, fault: impl FnOnce(&Cluster, usize)) {
         json!({"constraints": pinned, "env": {"EXIT_AT_ONCE": "7"}}),
     );
     cluster.until("it is rolled back", || state(node) == "rolled-back");
-    // No node has this name yet, so the put cannot bind it.
+    // No node is named `late` yet, so the put cannot bind the component.
     put(node, json!({"constraints": ["node=late"]}));
     let third = format!("/v1/nodes/n{}", (other + 1) % 3);
     let id = node.get_json(&third)["id"].clone();

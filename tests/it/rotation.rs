@@ -98,7 +98,8 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
         cluster.until("the third node has the new secret", || {
             cluster.nodes[0].get_json("/v1/rotation")["waiting_for"] == json!(["n3"])
         });
-        // A second rotation, because no test may depend on how long the first one takes.
+        // Rotate again with a short grace period, so that the test does not depend on how long the
+        // first rotation takes.
         expect(0, &cluster.nodes[2], "cluster rotate --grace 5s");
         until_complete(&cluster, 2);
         expect(0, &cluster.nodes[1], "cfg put LATER=after --secret");

@@ -453,7 +453,8 @@ async fn host_network_instances_never_share_a_port() {
     drop(listener);
     let first = spec();
     node.start(&first).await;
-    // On the host network, its listening ports are indistinguishable from those of other processes.
+    // On the host network, a container's listening ports are indistinguishable from those of other
+    // processes.
     assert_eq!(node.runtime.listening(&first.id).await, None);
     let error = node.refused(&spec()).await;
     assert!(

@@ -222,7 +222,7 @@ impl CustomerLoad {
     }
 }
 
-/// Kills these instances of the node with this number.
+/// Callback that kills the given instances on the node with the given index.
 type KillInstances<'a> = &'a dyn Fn(usize, &[Value]);
 
 /// Kills a daemon, and optionally its instances to simulate host loss. Restarts it once peers have

@@ -46,7 +46,7 @@ struct SqsTestbed {
     client: Client,
     cluster: Cluster,
     log: PathBuf,
-    /// Dropped after the nodes, which need it to finish their work.
+    /// The SQS server. Dropped after the nodes, which need it to finish their work.
     server: Server,
 }
 
@@ -392,7 +392,7 @@ async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_t
         let receives = proxy.count("ReceiveMessage");
         receives.calls > receives.answers
     });
-    // That receive is not aborted.
+    // The pending `ReceiveMessage` call is not aborted.
     stage
         .node()
         .put("components", "broken", r#"{"command": ["false"]}"#);
@@ -531,7 +531,7 @@ async fn failed_broken_and_late_calls_lose_no_message() {
     );
 }
 
-/// Long-poll duration for the next test.
+/// Long-poll duration in the test that counts SQS calls.
 const POLL: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -577,7 +577,7 @@ async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_cal
     );
 }
 
-/// The counters of the large test.
+/// Totals of handled messages, requests and failures.
 #[derive(Debug, Default)]
 struct Counts {
     handled: usize,

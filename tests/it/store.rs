@@ -338,7 +338,7 @@ fn every_acknowledged_put_survives_a_kill() {
     println!("{} acknowledged puts outlived 8 kills", acknowledged.len());
 }
 
-/// The subprocess of the test above.
+/// Subprocess of the crash recovery test: writes to the store until it is killed.
 fn write_until_killed(dir: &Path) {
     let (mut store, loaded) = open(dir);
     let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);

@@ -30,7 +30,7 @@ use tokio::sync::mpsc::Receiver;
 use crate::support::daemon::{Ports, kill};
 use crate::support::relay::Relay;
 
-/// Long enough for a busy machine. Only a failing test waits this long.
+/// Timeout for any wait, long enough for a busy machine. Only a failing test reaches it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const DAY: u64 = 86_400_000;
 
@@ -530,7 +530,7 @@ async fn clone_is_rejected_until_the_original_is_gone() {
     let (one, far) = (node(1), node(3));
     let original = node(2);
     original.dial(&one).await.expect("connected");
-    // This node has the original only in its member list.
+    // `far` has the original node in its member list, but no connection to it.
     let member = (1, original.at);
     far.transport.set_members([(original.id, member)].into());
     let original = serve(original);
@@ -642,7 +642,7 @@ async fn a_call_without_an_answer_ends_by_its_deadline_or_when_the_reply_is_drop
     let first = call(b"first", Duration::from_millis(300)).await;
     assert_eq!(first, Err(CallError::Deadline));
     let second = call(b"second", TEST_TIMEOUT);
-    // The first call may never have arrived.
+    // Wait only for the second call, because the first may never have arrived.
     let drops = two.until(|incoming| match incoming {
         TransportEvent::Call { bytes, .. } => (&*bytes == b"second").then_some(()),
         _ => None,
@@ -662,7 +662,7 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
     let (mut full, mut sent) = (false, 0);
     let how = soon(async {
         loop {
-            // Fails once the connection is closed, which the next event reports.
+            // The push fails once the connection is closed, which the next event reports.
             full |= one.transport.push(two.id, two.at, message.clone()) == Err(PushError::Full);
             let views = one.transport.connections();
             sent = views
@@ -925,7 +925,7 @@ async fn a_stream_that_is_idle_for_long_stays_open() {
     out.shutdown().await.expect("ended");
     let (_, stream) = soon(two.transport.accept_data()).await.expect("a stream");
     let (_receive, mut stream) = stream.into_halves();
-    // Longer than the connection idle timeout.
+    // Wait longer than the connection idle timeout.
     tokio::time::sleep(Duration::from_secs(7)).await;
     stream.write_all(b"done").await.expect("written");
     stream.shutdown().await.expect("ended");
@@ -1177,7 +1177,8 @@ async fn a_paused_process_is_not_reported_as_crashed() {
         .expect("connected");
     assert_eq!(one.connected().await, NodeId(2));
     child.signal("STOP");
-    // Several port checks fit into this window.
+    // Wait long enough for several port checks, none of which may report the paused process as
+    // dead.
     let report = tokio::time::timeout(Duration::from_millis(700), one.incoming.recv());
     let report = while_probing(one.transport.clone(), &child, report).await;
     child.signal("CONT");

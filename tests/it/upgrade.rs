@@ -29,7 +29,7 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
     assert_eq!(daemon.get("api.localhost"), 200);
     let instance = daemon.instances()[0]["id"].clone();
     std::thread::scope(|scope| {
-        // Longer than the whole replacement takes, also on a busy machine.
+        // This request outlasts the whole daemon handover, even on a busy machine.
         let long = scope.spawn(|| daemon.ask("api.localhost", "/sleep?ms=15000"));
         daemon.until("the long request is under way", || {
             daemon.instances()[0]["in_flight"].as_u64() >= Some(1)
@@ -232,7 +232,8 @@ fn serve_with_failing_listener(flags: &str) {
 fn a_daemon_whose_listener_fails_exits_and_the_next_one_adopts_its_instances() {
     use std::io::Write as _;
 
-    // No input is known to break a task, so this test runs itself as the daemon.
+    // No known input makes a daemon task fail, so the test re-executes itself as a daemon with a
+    // failing listener.
     const FLAGS: &str = "FAILING_DAEMON_FLAGS";
     if let Ok(flags) = std::env::var(FLAGS) {
         return serve_with_failing_listener(&flags);

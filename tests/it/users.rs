@@ -11,7 +11,7 @@ use crate::support::daemon::Daemon;
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::workstation::assert_has;
 
-/// A node with the default rule for users.
+/// Starts a node without `MAEL_RUN_AS`, so that the default user isolation applies.
 pub(crate) fn node(test: &str) -> Daemon {
     let node = Daemon::start_changed(dir(test), "process", |command| {
         _ = command.env_remove("MAEL_RUN_AS")

@@ -354,7 +354,8 @@ fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
     put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
     together(&cluster, 1);
 
-    // Maelstrom has created the first lost volume, and a sidecar the second.
+    // The volume deleted in the first iteration was created by Maelstrom, and in the second by a
+    // sidecar.
     for mode in ["ro", "rw"] {
         while_down(&mut cluster, engine, |engine| {
             engine.call("DELETE", "/volumes/data", None);

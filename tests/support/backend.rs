@@ -31,7 +31,8 @@ use tokio::net::TcpStream;
 const RESPONSE: &[u8] =
     b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 13\r\n\r\nHello, world\n";
 
-/// Large enough for a request head. Bodies are read and written in parts of this size.
+/// Buffer size in bytes, large enough for a request head. Bodies are read and written in chunks of
+/// this size.
 const BUFFER: usize = 64 * 1024;
 
 /// Chunk size of `/echo`. Its client sends the body after receiving the response head.
@@ -218,7 +219,7 @@ impl Backend {
 }
 
 async fn echo(mut stream: TcpStream) -> std::io::Result<()> {
-    // Small, because there are thousands of connections and their messages are short.
+    // Keep the buffer small: there are thousands of connections, and their messages are short.
     let mut buffer = [0; 512];
     loop {
         match stream.read(&mut buffer).await? {

@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-/// Generous, because the machine may be busy with other builds.
+/// Timeout for any wait. Generous, because the machine may be busy with other builds.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runtime-specific hooks for the contract tests.

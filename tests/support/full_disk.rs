@@ -23,7 +23,8 @@ impl ClusterDisks {
             cluster.nodes[index].api("PUT", &path, &large).0 >= 500
         };
         assert!((0..400).any(is_rejected), "the disk is not full");
-        // Small writes may still fit. A backlog of replicated rows blocks those too.
+        // Small writes may still fit on the disk, so block them too with a backlog of replicated
+        // rows.
         let peer = &cluster.nodes[(index + 1) % cluster.nodes.len()];
         for n in 0..20 {
             peer.put("components", &format!("backlog-{n}"), &large);

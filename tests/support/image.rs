@@ -112,7 +112,7 @@ fn filter(label: &str) -> String {
 /// The image of the sample component. Its entry point is `/testapp`, and it contains `/bin/sh`.
 #[derive(Debug)]
 pub struct TestImage {
-    /// The name in Docker.
+    /// The image's name in Docker.
     pub name: String,
 }
 

@@ -18,7 +18,8 @@ pub mod workstation;
 
 pub use cluster::{daemon, relay, sample};
 
-/// Fails early, with a clearer message than the permission error that would follow.
+/// Panics unless running as root, with a clearer message than the permission error that would
+/// follow.
 #[track_caller]
 pub fn assert_root() {
     assert!(

@@ -254,7 +254,7 @@ fn ip(arguments: &[&str]) -> Result<(), String> {
     ))
 }
 
-/// Removes what killed test runs left behind.
+/// Removes network namespaces left behind by killed test runs.
 fn remove_leftovers() {
     for entry in std::fs::read_dir("/run/netns")
         .into_iter()

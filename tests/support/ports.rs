@@ -6,7 +6,8 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{Mutex, PoisonError};
 
-/// Below the ephemeral range, so the kernel never assigns one of these while a daemon restarts.
+/// Ports to allocate from. They are below the ephemeral range, so the kernel never assigns one
+/// while a daemon restarts.
 const PORTS: Range<u16> = 10_000..32_000;
 
 /// Ports per reservation. Each reservation costs a file descriptor.
@@ -29,8 +30,8 @@ fn is_free(port: u16) -> bool {
     TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
 }
 
-/// The lock is an abstract Unix socket: the kernel releases it when the process exits, and it is
-/// shared by all users and checkouts of the machine.
+/// Reserves a block of ports. The lock is an abstract Unix socket, which the kernel releases on
+/// process exit and which is shared by all users and checkouts on the machine.
 fn reserve_block() -> Range<u16> {
     let mut blocks = Vec::from_iter(PORTS.step_by(BLOCK.into()));
     // Avoids reusing the block of the previous test while its processes are still exiting.

@@ -25,7 +25,8 @@ use super::cluster::sample::tools_dir;
 /// The region of all queues. Both servers keep queues of different regions apart.
 pub const REGION: &str = "us-east-1";
 
-/// Both servers exit when stdin closes, so they do not outlive a killed test.
+/// Launcher script for fauxqs. Like moto's, it exits when stdin closes, so the server does not
+/// outlive a killed test.
 const FAUXQS: &str = "\
 import { buildApp } from 'fauxqs';
 const app = buildApp({ logger: false });

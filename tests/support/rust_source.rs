@@ -176,7 +176,7 @@ pub(crate) fn spread(
 }
 
 pub(crate) struct File {
-    /// Relative to the root of the repository, with `/`.
+    /// File path relative to the repository root, with `/` as separator.
     pub(crate) path: String,
     pub(crate) text: String,
 }

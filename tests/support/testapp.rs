@@ -136,8 +136,7 @@ fn main() {
     }
 }
 
-/// Appends the instance id to a file every 10 ms, to show that this instance lives. Instances may
-/// share the file.
+/// Appends the instance id to a file every 10 ms as a heartbeat. Instances may share the file.
 fn witness(path: &str) -> io::Result<()> {
     let line = format!(
         "{}\n",
@@ -372,23 +371,22 @@ fn handle_request(
     writer.flush()
 }
 
-/// An event, for the file in `LEDGER`.
+/// Record of a handled event, appended to the file named by `LEDGER`.
 #[derive(Default)]
 struct EventRecord<'a> {
     method: &'a str,
     query: &'a str,
     /// The receive count of a message.
     count: &'a str,
-    /// The schedule.
+    /// Name of the schedule that sent the event.
     source: &'a str,
     planned: &'a str,
     body: &'a str,
 }
 
 impl EventRecord<'_> {
-    /// Appends a line about the event to `LEDGER`, with tabs between the fields: milliseconds since
-    /// 1970, version, instance, status of the answer, and the fields of this type. Returns the
-    /// status.
+    /// Appends a tab-separated line to `LEDGER`: Unix time in milliseconds, version, instance,
+    /// response status and this record's fields. Returns the status.
     fn write(&self) -> io::Result<u16> {
         let env = |name: &str| std::env::var(name).unwrap_or_default();
         let is_good = !self.body.contains("fails") || self.count != "1";

@@ -53,7 +53,7 @@ impl Workstation {
         outcome(self.command(line).env("MAEL_NODE", maelctl::address(node)))
     }
 
-    /// The output of a command that must end with this exit code.
+    /// Runs a command, asserts its exit code and returns its output.
     pub fn expect(&self, code: i32, node: &Daemon, line: &str) -> String {
         let (found, text) = self.run(node, line);
         assert_eq!(found, code, "maelctl {line}:\n{text}");

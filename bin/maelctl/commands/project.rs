@@ -373,7 +373,7 @@ async fn follow(
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
             Err(error @ ClientError::Api(_)) => return Err(error.into()),
-            // Transient, e.g. the client was suspended or the node is restarting.
+            // Keep polling after a transient error, e.g. a suspended client or a restarting node.
             Err(error) => {
                 if !std::mem::replace(&mut is_lost, true) {
                     context.print_status(&format!(

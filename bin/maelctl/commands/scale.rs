@@ -36,7 +36,7 @@ fn changes(text: &str) -> anyhow::Result<Value> {
 }
 
 fn changes_to_none() -> Value {
-    // A worker's minimum would otherwise default to 1.
+    // Set the minimum explicitly, because a worker's defaults to 1.
     json!({"instances": {"min": 0}, "min": null})
 }
 

@@ -148,7 +148,8 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
             let answer = context.client.set_stopped(name, false).await?;
             let view = context.client.component(name).await?;
             if view.definition["kind"] == "service" {
-                // Other kinds start only on events.
+                // Start an instance immediately only for a service; jobs and functions start on
+                // events.
                 context.client.start(name).await?;
             }
             let text = match answer.changed {

@@ -148,8 +148,8 @@ async fn serve(gate: Arc<DashboardProxy>, stream: TcpStream) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT);
-    // Browsers close connections at any time, and the dashboard itself reports an unresponsive
-    // node.
+    // Ignore connection errors: browsers disconnect at any time, and the dashboard itself reports
+    // an unresponsive node.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 

@@ -31,7 +31,7 @@ pub struct Violation {
     pub property: &'static str,
     /// Evidence, with names and times.
     pub text: String,
-    /// The time since the start of the run.
+    /// Time of the violation, in milliseconds since the start of the run.
     pub at_ms: u64,
 }
 

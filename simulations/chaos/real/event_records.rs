@@ -120,8 +120,8 @@ fn fire(note: &EventRecord<'_>, clock: &Clock) -> Option<CronFiring> {
     })
 }
 
-/// Returns an instance that appears again after another one, which means that two ran at the same
-/// time.
+/// Returns an instance whose heartbeats are interleaved with another's, which means that both ran
+/// concurrently.
 pub fn two_at_once(witness: &str) -> Option<String> {
     let mut stretches: Vec<&str> = witness.lines().collect();
     stretches.dedup();

@@ -80,7 +80,7 @@ pub struct Request {
     pub method: String,
     pub component: String,
     pub answer: ClientOutcome,
-    /// Number of times a component handled it.
+    /// Number of times a component handled the request.
     pub handled: u32,
 }
 

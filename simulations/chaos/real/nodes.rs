@@ -32,7 +32,7 @@ pub struct Node {
     pub dir: PathBuf,
     pub log: PathBuf,
     pub runtime: &'static str,
-    /// The arguments of every start.
+    /// Command-line flags passed on every start of the daemon.
     pub flags: Vec<String>,
     /// Held while starting, stopping or modifying the node. Not needed for API calls.
     pub lifecycle_lock: Mutex<()>,
@@ -162,7 +162,7 @@ impl Node {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    /// Describes an unexpected exit, once.
+    /// Describes the daemon's unexpected exit, if any. Each exit is reported only once.
     pub fn has_ended(&self) -> Option<String> {
         let mut state = self.state();
         let status = state.child.as_mut()?.try_wait().ok()??;

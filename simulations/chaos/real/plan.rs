@@ -59,7 +59,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// The name in the history.
+    /// The name under which this fault kind is recorded in the history.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill -9",

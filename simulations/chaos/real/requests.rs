@@ -10,7 +10,7 @@ use super::load::{IngressPool, OpenLoop, RequestResult};
 use super::testbed::Testbed;
 use super::workload::{BOX, CALLER, FUNCTION, WEB};
 
-/// The first id of the requests to [`BOX`]. The ids of an hour of other requests are below it.
+/// First request id for [`BOX`]. The range below it holds an hour of other requests.
 const BOXES: u64 = 10_000_000;
 
 /// The first id of the requests to [`FUNCTION`].
@@ -59,7 +59,8 @@ impl Load {
         }
     }
 
-    /// The addresses of the nodes. The caller can restore those that refused a connection.
+    /// Returns each generator's ingress pool, so that the caller can restore nodes ejected for
+    /// refusing a connection.
     pub fn entrances(&self) -> Vec<Arc<IngressPool>> {
         self.entrances.clone()
     }

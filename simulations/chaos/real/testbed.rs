@@ -348,7 +348,7 @@ impl Drop for Testbed {
     fn drop(&mut self) {
         self.nodes.iter().for_each(|node| node.signal("CONT"));
         self.nodes.iter().for_each(Node::kill);
-        // Instances that killed daemons left behind.
+        // Kill the instances that the killed daemons left behind.
         self.processes()
             .into_iter()
             .for_each(|pid| send(pid, "KILL"));
@@ -405,7 +405,7 @@ fn sweep(root: &Path) {
     let _ = std::fs::remove_dir_all(root);
 }
 
-/// Removes what killed runs left behind.
+/// Cleans up after earlier runs that were killed.
 fn sweep_leftovers() {
     for entry in std::fs::read_dir(std::env::temp_dir())
         .into_iter()

@@ -108,7 +108,7 @@ fn calm(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bottom: f
 fn marks(canvas: &mut Canvas, violations: &[Violation], axis: &Axis, top: f64, bottom: f64) {
     let mut sorted: Vec<&Violation> = violations.iter().collect();
     sorted.sort_by_key(|violation| violation.at_ms);
-    // The width of a mark.
+    // Group violations that are less than one marker width apart.
     let is_near = |a: &&Violation, b: &&Violation| axis.x(b.at_ms) - axis.x(a.at_ms) < 9.0;
     for near in sorted.chunk_by(is_near) {
         let Some(first) = near.first() else { continue };

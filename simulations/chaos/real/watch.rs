@@ -14,13 +14,13 @@ use super::testbed::{Testbed, alive};
 /// sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Runs until `is_over`.
+/// Samples the cluster and restarts exited nodes until `is_over` returns true.
 pub fn watch(stage: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
     while !is_over() {
         let sample = take_sample(stage, waiting);
         stage.history().samples.push(sample);
         for node in &stage.nodes {
-            // A thread that holds the lock restarts the node itself.
+            // Skip a locked node: the thread that holds the lock will restart it.
             let Ok(_hands) = node.lifecycle_lock.try_lock() else {
                 continue;
             };

@@ -41,7 +41,8 @@ pub const SCALE: [(&str, u32, u32); 8] = [
     (JOBS, 0, 4),
     (TASK, 0, 4),
     (FUNCTION, 0, 4),
-    // It has a minimum of 1, but waits for an operator if its node was wiped during a move.
+    // The volume writer has a minimum of 1, but waits for an operator if its node was wiped during
+    // a move.
     (VOLUME_WRITER, 0, 1),
 ];
 
@@ -157,8 +158,8 @@ pub fn http(component: &str) -> Value {
     json!({"component": component, "http": {"host": component}})
 }
 
-/// A schedule. The at-least-once one has retries, because an unreachable component in a partition
-/// counts as failed.
+/// Builds a cron source. At-least-once schedules get retries, because a run fails if a network
+/// partition makes its component unreachable.
 pub fn schedule(component: &str, seconds: u64, at_most_once: bool) -> Value {
     let mut cron =
         json!({"schedule": format!("*/{seconds} * * * * *"), "path": "/note", "missed": "all"});

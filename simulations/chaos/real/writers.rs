@@ -23,7 +23,7 @@ const PAUSE_MS: (u64, u64) = (200, 800);
 /// every 20 s with two writers.
 const ROLLOUT: u64 = 40;
 
-/// Writes until `is_over`.
+/// Issues registry writes until `is_over` returns true.
 pub fn write(stage: &Testbed, writer: usize, seed: u64, is_over: impl Fn() -> bool) {
     let mut rng = Rng::from_seed(seed).child(&format!("writer {writer}"));
     for number in 1.. {

@@ -70,10 +70,10 @@ pub struct ColdStartStats {
 }
 
 impl ColdStartStats {
-    /// Hosts with the same plan start one instance. Their plans differ, or move the instance, while the
-    /// demand of other components changes, and then each choice costs a start.
-    /// A request in transit between two nodes
-    /// may briefly be counted at both, which allows one start more than needed.
+    /// Whether more instances started than the placement choices explain. Each distinct choice
+    /// allows one start, since plans diverge or change while other components' demand changes. One
+    /// extra start is allowed because a forwarded request may briefly count as demand on both
+    /// nodes.
     fn has_too_many(&self) -> bool {
         let planned = self.planned.iter().copied().map(Some);
         let chosen: BTreeSet<_> = self.firsts.values().copied().chain(planned).collect();
@@ -264,7 +264,8 @@ impl Simulation {
         let mut end = self.net.now().after(CONVERGENCE_TIMEOUT);
         let mut why;
         while self.failure.is_none() {
-            // Not a multiple of a second, because schedules write every second.
+            // The poll interval is not a whole number of seconds, to avoid lockstep with schedules,
+            // which write every second.
             let next = self.net.now().after(Duration::from_millis(1_130));
             let deleted = self.deleted_messages();
             self.run_until(next);
@@ -421,7 +422,7 @@ impl Simulation {
             }
             let registry = process.writer.replica().registry();
             copies.insert(registry.root());
-            // Schedules keep producing runs indefinitely.
+            // Ignore requests for cron runs, which schedules keep producing indefinitely.
             let is_other =
                 |request: &super::request::Request| !matches!(request.kind, RequestKind::Run(..));
             let here = machine
@@ -702,7 +703,8 @@ impl Simulation {
             .iter()
             .flat_map(|one| one.components.all().keys().cloned().collect::<Vec<_>>())
             .collect();
-        // If memory is scarce, other components that start at the same time may displace it.
+        // If memory is scarce, a cold component's instance may be displaced by other components
+        // starting at the same time.
         let shapes = self.script.mix.components.iter();
         let all = shapes
             .map(|shape| u64::from(shape.min.max(1)) * shape.memory_mib * MIB)
@@ -805,7 +807,8 @@ impl Simulation {
             }
             for (name, (component, _)) in first.components.all().iter() {
                 let needs = maelstrom::placement::scheduler::needs(component);
-                // Desired counts decrease over time, and other nodes learn of that a moment later.
+                // Compare plans only between nodes with identical views: desired counts decrease
+                // over time and propagate with a delay.
                 let sees = |one: &Process| {
                     let words: Vec<_> = self
                         .machines

@@ -132,8 +132,8 @@ impl Simulation {
                 }
             }
             ScriptAction::Clog { from, to, ms } => {
-                // No packet is lost and all other hosts see each other, so only these two count as
-                // disturbed.
+                // Only the two ends of the delayed link count as disturbed: no packet is lost, and
+                // all other hosts see each other.
                 self.disturb(&[from, to], after(ms));
                 self.net.clog(from, to, after(ms));
             }
@@ -244,7 +244,7 @@ impl Simulation {
                 takes_ms,
             } => self.move_volume(&component(index), to, Duration::from_millis(takes_ms)),
             ScriptAction::Note { host, key, is_put } => {
-                // Several clients at once, whose edits share a commit.
+                // Simulate up to three concurrent clients whose edits share a commit.
                 let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
                 let edits = (0..1 + self.chance.below(3)).map(|_| {
                     self.count += 1;
@@ -619,7 +619,7 @@ impl Simulation {
             rows = vec![(key.clone(), Some(row(&doc)))];
             match self.resolve_binding(host, &name, &doc) {
                 Some(home) => rows.extend(home),
-                // The name is not known yet, or belongs to several nodes.
+                // Skip the put: the node name to bind to is unknown or ambiguous.
                 None => return,
             }
         }
@@ -651,7 +651,8 @@ impl Simulation {
         name: &ComponentName,
         doc: &Value,
     ) -> Option<Option<(Key, Option<Row>)>> {
-        // A daemon also knows the names of nodes that are down.
+        // Resolve names against all machines, because a real daemon also stores the names of nodes
+        // that are down.
         let machines = self.machines.iter();
         let names = machines.map(|one| (one.id, host_name(one.named))).collect();
         let may_have_forgotten = self.has_disk_rollbacks && self.volumes.contains_key(name);

@@ -31,7 +31,8 @@ use crate::registry::disk::Disk as Rows;
 /// Rejoining takes some time.
 pub const SETTLED: Duration = Duration::from_secs(10);
 
-/// The equivalent of `SETTLED` once all faults have ended. No earlier suspicion outlasts it.
+/// Time after the last fault from which no healthy host may be declared down. Longer than any
+/// pending suspicion; see also `SETTLED`.
 const CALM: Duration = Duration::from_secs(5);
 
 /// Hosts behind NAT miss each other's leave messages and rely on anti-entropy, which takes this
@@ -74,7 +75,8 @@ pub struct Instance {
     pub woken: u32,
     /// Number of requests handled.
     pub handled: u32,
-    /// Completion time of its accepted events. Functions process them serially.
+    /// Time at which the instance finishes the events it has accepted. Functions process events
+    /// serially.
     pub busy_until: Mono,
 }
 
@@ -308,8 +310,8 @@ impl Simulation {
     pub fn stops(&mut self, host: Host, name: &ComponentName, id: &InstanceId) {
         let machine = &self.machines[host];
         let is_used = self.is_in_use(host, id);
-        // A strict singleton may have to stop at once, even while it handles requests, and so does
-        // a job whose component was deleted, or that an operator has ended.
+        // Some instances may be stopped while in use: strict singletons, and jobs whose component
+        // was deleted or that an operator terminated.
         let is_ended = |process: &Process| {
             let component = process.components.component(name);
             component
@@ -431,7 +433,8 @@ impl Simulation {
             .process
             .as_ref()
             .is_some_and(|one| *one.node.membership().me() == peer && !one.stops);
-        // There is no guarantee on worse networks; `--scenario churn` measures those.
+        // Failure detection must be accurate only without partitions, at up to 10 % loss and 20 ms
+        // delay. `--scenario churn` measures worse networks.
         let is_fair = !self.is_partitioned && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
         // A pause may extend into the recovery phase.
         let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());

@@ -84,7 +84,7 @@ pub struct Process {
     pub epochs: BTreeMap<NodeId, u64>,
     /// Times of recent peer failures.
     pub losses: VecDeque<Mono>,
-    /// Additional live members needed for these losses not to count as a mass failure.
+    /// Additional live members needed for the failures in `losses` not to count as a mass failure.
     pub shortfall: usize,
     pub components: Arc<Components>,
     pub overrides: BTreeMap<ComponentName, OperatorOverrides>,
@@ -101,7 +101,7 @@ pub struct Process {
     /// Requests that arrived at this node and were forwarded to another one.
     pub away: BTreeMap<u64, ForwardedRequest>,
     pub calls: BTreeMap<u64, super::wire::PendingCall>,
-    /// Whether it accepts requests, i.e. the first placement plan exists.
+    /// Whether the node accepts requests, i.e. its first placement plan exists.
     pub is_serving: bool,
     pub stops: bool,
     pub is_draining: bool,

@@ -43,13 +43,13 @@ const NAMES: [[&str; 3]; 2] = [
     ["jobs-a.fifo", "jobs-b.fifo", "jobs-dead.fifo"],
 ];
 
-/// The position of the dead-letter queue among these names.
+/// Index of the dead-letter queue in each row of `NAMES`.
 const DEAD: usize = 2;
 
 #[derive(Debug)]
 struct StoredMessage {
     seq: u64,
-    /// The position of its queue in [`NAMES`].
+    /// Index of the message's queue in [`NAMES`].
     position: usize,
     group: Option<Arc<str>>,
     visible: Mono,
@@ -82,7 +82,7 @@ pub struct Poller {
 }
 
 impl Poller {
-    /// The name of a queue and the number of its call or delivery; see [`join`].
+    /// Unpacks an id from [`join`] into the queue name and the call or delivery number.
     fn split(&self, number: u64) -> (&'static str, u64) {
         (self.names[position(number)], number / 2)
     }

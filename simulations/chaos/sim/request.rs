@@ -68,12 +68,12 @@ pub struct Request {
     pub dispatch: Dispatch,
     /// Whether this is a service mesh call whose callee has not been reported as failing.
     pub may_wait: bool,
-    /// Nodes that rejected it since the last backoff.
+    /// Nodes that rejected the request since the last backoff.
     refused_by: Vec<NodeId>,
     /// Identifies the stream to the other node. Each attempt has a new one.
     hop: u64,
-    /// Whether the ingress node redirected it. It counts as demand there until it is requeued or
-    /// completes.
+    /// Whether the ingress node redirected the request, which counts as demand there until it is
+    /// requeued or completes.
     is_redirected: bool,
 }
 
@@ -280,7 +280,7 @@ impl Simulation {
     /// Accepts a request that another node forwarded. It is never forwarded again.
     pub fn hop(&mut self, host: Host, mut request: Request) {
         if self.net.now() >= request.deadline {
-            // The node that forwarded it has given up and closed the stream.
+            // The forwarding node has abandoned the request and closed the stream.
             return;
         }
         request.dispatch = Dispatch::new(DispatchScope::Node, request.dispatch.instance().cloned());
@@ -402,7 +402,7 @@ impl Simulation {
             .process
             .as_ref()
             .is_some_and(|process| process.start == start);
-        // Longer than the visibility timeout.
+        // The host must have been healthy for longer than the visibility timeout.
         let long = Duration::from_secs(8);
         let is_healthy = machine
             .healthy_since

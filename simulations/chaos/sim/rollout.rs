@@ -69,7 +69,8 @@ impl Simulation {
             .position(|shape| shape.rolls_back)
     }
 
-    /// The row of revisions that is written with a new definition. `None` for the first one.
+    /// Builds the revision history row to write with a new definition. Returns `None` for a
+    /// component's first definition.
     pub fn next_revision(
         &self,
         host: Host,

@@ -33,7 +33,7 @@ const RESULT_RETENTION: Duration = Duration::from_secs(15);
 pub struct RunningJob {
     pub host: Host,
     pub instance: InstanceId,
-    /// Dispatch time of its event.
+    /// Time at which the job's event was dispatched.
     pub sent: Mono,
     /// Success flag and exit time.
     pub result: Option<(bool, Mono)>,
@@ -62,7 +62,8 @@ impl Simulation {
             incarnation: process.start,
         };
         let rng = process.rng.child("schedule");
-        // The worker may still have runs from a previous ownership.
+        // Reuse an existing worker, which may still have runs from when this node last owned the
+        // partition.
         process
             .schedule_workers
             .entry(name.clone())
@@ -205,8 +206,8 @@ impl Simulation {
             of == source && *id == run.id() && *attempt < run.attempt && counts && is_there
         });
         let Some((_, job)) = earlier else { return };
-        // Longer than the job lookup timeout. During a fault several nodes may have sent the run,
-        // and failed attempts are retried.
+        // Require a fault-free period longer than the job lookup timeout. During a fault several
+        // nodes may have sent the run, and failed attempts are retried.
         let is_healthy = now.since(self.last_fault_at) > JOB_LOOKUP_TIMEOUT + OWNERSHIP_OVERLAP_MAX
             && job.sent > self.last_fault_at;
         if is_healthy && !self.is_partitioned && self.air.loss <= 100 && !self.book.has_wrong_clock
@@ -383,7 +384,7 @@ impl Simulation {
         let dropped = dropped.filter(|id| is_full && ledger.run(*id).is_none());
         let ended = ledger.ended().iter().map(FinishedAttempt::id);
         let ends: Vec<_> = dropped.chain(ended).map(|id| (name.clone(), id)).collect();
-        // Likewise, only the latest of many skipped runs are retained.
+        // If many runs are skipped at once, the history retains only the latest.
         let is_new =
             |end: &&FinishedAttempt| before.is_some_and(|before| !before.is_done(end.id()));
         let skipped = ledger

@@ -14,7 +14,7 @@ pub struct Script {
     pub seed: u64,
     pub hosts: usize,
     pub mix: ScenarioConfig,
-    /// Ordered by time.
+    /// The scenario's steps, ordered by time.
     pub steps: Vec<Step>,
 }
 
@@ -66,14 +66,14 @@ pub struct ComponentProfile {
     pub max: u32,
     pub slots: u32,
     pub memory_mib: u64,
-    /// Whether it is a strict singleton.
+    /// Whether the component is a strict singleton.
     pub strict: bool,
     /// Percentage of starts that fail.
     pub bad_starts: u64,
-    /// The host it is bound to, which holds its data.
+    /// The host to which the component is bound, which holds its data.
     #[serde(default)]
     pub home: Option<usize>,
-    /// Whether it has revisions and automatic rollback.
+    /// Whether the component has revisions and automatic rollback.
     #[serde(default)]
     pub rolls_back: bool,
 }
@@ -194,7 +194,7 @@ pub enum ScriptAction {
     Rollback {
         host: usize,
     },
-    /// The host gets the name that another one has, and its daemon restarts.
+    /// The host takes another host's name, and its daemon restarts.
     Rename {
         host: usize,
         other: usize,
@@ -249,7 +249,7 @@ pub enum ScriptAction {
         host: usize,
         component: usize,
     },
-    /// An operator moves the volume of a component to a host. The copy takes this long.
+    /// An operator moves a component's volume to a host. Copying takes `takes_ms`.
     MoveVolume {
         component: usize,
         to: usize,
@@ -894,8 +894,8 @@ fn draw_bake(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<
     (0..8).map(step).collect()
 }
 
-/// What people do in a healthy cluster, after all other faults: they start a copy of a data directory,
-/// and restart one daemon after the other.
+/// Generates operator actions for the healthy period after all faults: starting a cloned data
+/// directory, and a rolling restart.
 fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let step = |after: u64, act: ScriptAction| Step {
         at_ms: end_ms + after,
@@ -935,7 +935,7 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
         };
         return (0..hosts).map(|_| draw(rng)).collect();
     }
-    // Runs after all other faults, so that nothing else can explain a stalled schedule.
+    // Fill the disks after all other faults, so that nothing else can explain a stalled schedule.
     let step = |after: u64, act: ScriptAction| Step {
         at_ms: end_ms + after,
         act,

@@ -65,7 +65,7 @@ pub enum SimTask {
     BrowserRequest(usize),
     /// The daemon checks the open rollouts.
     Rollouts,
-    /// The source of a move takes its next step.
+    /// The source node advances a volume move.
     AdvanceMove(ComponentName),
     NoBody(u64),
     Overdue(u64),
@@ -212,8 +212,8 @@ pub struct Simulation {
     pub deferred_turns: Option<BTreeSet<Host>>,
 }
 
-/// Used in scenarios with a disk restore. Long enough that a missing member is awaited until the
-/// run ends.
+/// The replica's `vouch_after` in scenarios with a disk restore. Long enough that a missing member
+/// is awaited until the run ends.
 const VOUCH_AFTER_MS: u64 = 10_000;
 
 /// Initial name of a host.
@@ -377,7 +377,8 @@ impl Simulation {
 
     /// Continues until the given time, or until a property fails.
     pub fn run_until(&mut self, end: Mono) {
-        // Above 130 nodes, a few calls between each pair exceed the fixed limit.
+        // Scale the limit with cluster size: above 130 nodes, a few calls between each pair exceed
+        // `PENDING_EVENTS_MAX`.
         let waiting_max = PENDING_EVENTS_MAX.max(16 * self.machines.len().pow(2));
         while self.failure.is_none()
             && let Some(event) = self.net.next(end)
@@ -421,7 +422,8 @@ impl Simulation {
                 return if matches!(message, Message::SimTask(..)) {
                     self.net.later(host, until, message)
                 } else {
-                    // Buffered in this process's socket, so lost on restart.
+                    // The message waits in the paused process's socket buffer, so a restart loses
+                    // it.
                     self.later(host, until, SimTask::Buffered(message.into()))
                 };
             }
@@ -465,7 +467,7 @@ impl Simulation {
                 if process.map(|process| process.start) == by {
                     self.instance_gone(host, &id);
                 } else {
-                    // A restarted daemon adopted it and observes the exit.
+                    // A restarted daemon has adopted the instance and observes its exit.
                     self.instance_exits(host, &id, false);
                 }
             }
@@ -611,7 +613,7 @@ impl Simulation {
         self.tick(host);
     }
 
-    /// Reports disk health to the node. The daemon detects it on the first write.
+    /// Reports disk health to the node. A real daemon detects a change on its next write.
     pub fn report_disk_health(&mut self, host: Host) {
         let now = self.net.now();
         let machine = &self.machines[host];
@@ -634,7 +636,8 @@ impl Simulation {
             .collect();
         let turn = (now.0 / 1_000_000_000) as usize;
         let mut dial = None;
-        // These visit every connection, and only matter once a step breaks a link or moves a host.
+        // Skip connection upkeep for an empty script: it visits every connection, and only matters
+        // once a step breaks a link or moves a host.
         if !self.script.steps.is_empty() {
             self.close_dead_connections(host);
             self.keep_alive(host);

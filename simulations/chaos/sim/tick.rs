@@ -147,7 +147,8 @@ impl Simulation {
                 if is_down {
                     process.lose(now.mono);
                 } else {
-                    // This peer left after the losses, so it belongs to the members that `lose` had to count.
+                    // A peer that leaves gracefully was still a live member during the recent
+                    // failures, so it reduces the shortfall that `lose` computed.
                     process.shortfall = process.shortfall.saturating_sub(1);
                 }
                 process.met.remove(&peer.node);
@@ -333,7 +334,8 @@ impl Simulation {
             Effect::Log(id, _, text) => {
                 if text.contains("needs its memory") {
                     self.seen.note("evicted for its memory");
-                    // Memory is scarce after all: jobs take an instance for each probe.
+                    // Skip the cold start check: the eviction shows that memory is scarce, since
+                    // jobs need one instance per probe.
                     self.cold.clear();
                 }
                 if text.contains("needs the votes") {

@@ -58,7 +58,7 @@ pub struct StreamEnvelope {
     pub from: (NodeId, u64),
     pub to: NodeId,
     until: Mono,
-    /// Whether it passed through a relay.
+    /// Whether the message passed through a relay.
     is_relayed: bool,
 }
 
@@ -145,7 +145,7 @@ impl Simulation {
             // A hello re-resolves the host name.
             return !self.net.is_cut(host, to);
         }
-        // These need a response on the same connection.
+        // Hops and RPCs also need the reverse path, because the response uses the same connection.
         let is_asking = matches!(message, Message::Hop(_) | Message::RpcRequest(..));
         self.reaches(host, to) && (!is_asking || self.reaches(to, host))
     }

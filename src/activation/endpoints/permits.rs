@@ -18,7 +18,7 @@ use crate::observe::metrics::{Meter, MetricCounters};
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StartTimings {
-    /// The start was requested.
+    /// When the start was requested.
     pub asked: Mono,
     /// When the image became available.
     pub pulled: Mono,
@@ -66,7 +66,7 @@ pub struct Endpoint {
     pub meter: Arc<Meter>,
     /// The hard concurrency limit.
     limit: AtomicU32,
-    /// The number of permits held, [`CLOSED`] and [`RETIRING`].
+    /// The number of permits held, packed with the [`CLOSED`] and [`RETIRING`] flag bits.
     state: AtomicU32,
     /// Open WebSockets and event streams. They hold no permit.
     connections: AtomicU32,
@@ -253,8 +253,8 @@ impl Endpoint {
         is_closed
     }
 
-    /// Starts draining: accepts no new connections, but serves requests of existing sticky sessions
-    /// while any is connected, as they depend on this instance.
+    /// Starts draining. The instance accepts no new connections, but keeps serving its sticky
+    /// sessions while any connection is open, because those sessions depend on it.
     pub fn drain(&self) {
         self.is_draining.store(true, Ordering::SeqCst);
         self.set_retiring(true);

@@ -165,7 +165,8 @@ fn unreachable_instance_fails_fast() {
     let refused = world.rejections();
     assert_eq!(refused.len(), 2);
     assert!(refused.iter().all(|(_, failure)| is_told(failure)));
-    // A database may be unreachable during first-time initialization.
+    // An unreachable instance can still become ready, like a database after first-time
+    // initialization.
     world.handle_input(ActivationInput::Ready(id));
     world.wait(3);
     assert!(world.rejections().is_empty());

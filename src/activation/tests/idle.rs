@@ -47,7 +47,7 @@ fn frozen_instance_thaws_to_take_over_from_remote_instance() {
     world.pass(Duration::from_secs(31));
     world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
     world.out.clear();
-    // Another node serves with an old definition until this one is ready.
+    // Another node serves the old definition until the local instance is ready.
     world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,

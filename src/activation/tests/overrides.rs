@@ -50,7 +50,7 @@ fn an_outdated_plan_starts_no_worker_that_was_scaled_to_0() {
     let fingerprint = world.activation.fingerprint().to_owned();
     world.handle_input(ActivationInput::Define(Arc::new(component), fingerprint));
     world.handle_input(ActivationInput::Stopped(id, Ok(())));
-    // As if its instance were moving here from another node.
+    // Set a target as if the component's instance were migrating here from another node.
     world.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,

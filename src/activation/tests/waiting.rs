@@ -204,8 +204,8 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
             ..NodeTarget::default()
         })
     };
-    // Instances on other nodes when the event arrives and soon after, whether the event must stay
-    // here, and how many instances are left after 25 s.
+    // Columns: remote instances when the event arrives, remote instances soon after, whether
+    // forwarding is forbidden, and expected local instances after 25 s.
     for (before, after, stays, kept) in [
         (1, 1, false, 0),
         (1, 1, true, 1),

@@ -153,7 +153,7 @@ pub struct RotationView {
 #[serde(default, deny_unknown_fields)]
 pub struct NodeChange {
     pub name: Option<String>,
-    /// `null` removes a label. Omitted labels are unchanged.
+    /// Labels to set; `null` removes a label. Omitted labels are unchanged.
     pub labels: BTreeMap<String, Option<String>>,
 }
 

@@ -11,9 +11,10 @@ use crate::model::alert::{AlertFormat, ProblemKind};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AlertSpec {
-    /// `https://...`, `http://...` or `mailto:...`. It is stored encrypted and never shown again.
+    /// The receiver URL: `https://...`, `http://...` or `mailto:...`. Stored encrypted and never
+    /// returned.
     pub url: String,
-    /// Inferred from the URL by default.
+    /// The notification format. Inferred from the URL by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<AlertFormat>,
     /// The problem kinds to notify about. Defaults to all except `slow`.

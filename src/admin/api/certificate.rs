@@ -25,7 +25,7 @@ impl fmt::Debug for CertificateSpec {
 /// The certificate status of a host name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CertificateView {
-    /// A host, or `*.` and a domain.
+    /// A host name, or a wildcard such as `*.example.com`.
     pub name: String,
     pub state: CertificateState,
     /// Whether the certificate is user-provided.
@@ -37,7 +37,7 @@ pub struct CertificateView {
     /// Time of the next renewal or retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_try_at: Option<String>,
-    /// Why the last attempt failed, or why none is made.
+    /// The reason the last certificate order failed, or the reason no order is attempted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// The name of the node currently ordering the certificate.

@@ -67,7 +67,7 @@ pub struct InvokeRequest {
 pub struct CallView {
     /// The instance that runs the job.
     pub instance: String,
-    /// Absent while the job is running.
+    /// The job's exit code. Absent while the job is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
 }
@@ -83,7 +83,7 @@ pub struct Timing {
     pub start_ms: f64,
     /// Time spent waiting for readiness.
     pub ready_ms: f64,
-    /// Waiting for the component's response head.
+    /// Time spent waiting for the component's response head.
     pub handler_ms: f64,
     pub total_ms: f64,
 }

@@ -23,17 +23,17 @@ pub struct Overview {
     pub at: u64,
     /// The name of the responding node.
     pub node: String,
-    /// Keyed by node name.
+    /// Node summaries, keyed by node name.
     pub nodes: BTreeMap<String, NodeSummary>,
-    /// Keyed by component name.
+    /// Component summaries, keyed by component name.
     pub components: BTreeMap<String, ComponentSummary>,
-    /// Keyed by instance id.
+    /// Instance summaries, keyed by instance id.
     pub instances: BTreeMap<String, InstanceSummary>,
-    /// Keyed by component name. Omits components without recent requests.
+    /// Request metrics, keyed by component name. Omits components without recent requests.
     pub rates: BTreeMap<String, Rates>,
-    /// Keyed by event source name.
+    /// Schedule summaries, keyed by event source name.
     pub schedules: BTreeMap<String, ScheduleSummary>,
-    /// Keyed by queue name.
+    /// Queue summaries, keyed by queue name.
     pub queues: BTreeMap<String, QueueSummary>,
     /// Open problems, keyed by `key`, and resolved problems of the last month, keyed by
     /// `key@since`.
@@ -87,13 +87,13 @@ pub struct ComponentSummary {
     /// Updated and total instance counts. Present while instances of an earlier revision run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolling: Option<[u32; 2]>,
-    /// Its first event source: the kind (`http`, `tcp`, `cron`, `sqs`, `once`), and its address, schedule or
-    /// queue.
+    /// The component's first event source: the kind (`http`, `tcp`, `cron`, `sqs`, `once`), then
+    /// the address, schedule or queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<[String; 2]>,
     /// The maximum instance count.
     pub max: u32,
-    /// Whether an operator has stopped it.
+    /// Whether an operator has stopped the component.
     pub stopped: bool,
 }
 
@@ -137,7 +137,7 @@ pub struct Rates {
 pub struct RecentRates {
     /// The window over which the rates are computed.
     pub span_ms: u64,
-    /// Keyed by component name. Omits components without requests.
+    /// Request metrics, keyed by component name. Omits components without requests.
     pub rates: BTreeMap<String, Rates>,
     /// Names of the nodes that did not respond, whose metrics are excluded.
     pub missing: Vec<String>,

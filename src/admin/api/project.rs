@@ -12,9 +12,9 @@ use crate::admin::api::{ComponentDefinition, SourceDefinition};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectSpec {
-    /// Keyed by component name.
+    /// The project's components, keyed by name.
     pub components: BTreeMap<String, ComponentSpec>,
-    /// The definitions of its event sources, by name.
+    /// The project's event source definitions, keyed by name.
     #[schema(value_type = BTreeMap<String, SourceDefinition>)]
     pub sources: BTreeMap<String, Value>,
     /// Initial contents of new volumes: the blob digest of a tar archive containing the directory
@@ -34,7 +34,8 @@ pub struct ComponentSpec {
     pub definition: Value,
     /// Dependencies that must be ready, or have run, before this component is updated.
     pub after: Vec<String>,
-    /// Whether this is a job to run in every release that changes it or one of its dependents.
+    /// Whether the component is a job that runs in every release that changes the job or one of its
+    /// dependents.
     pub runs: bool,
     /// Component-scoped secrets, in base64. `null` keeps the stored value. Always `null` in
     /// responses.
@@ -73,7 +74,7 @@ pub struct ProjectPlan {
     pub warnings: Vec<String>,
     /// Images not found in any image registry.
     pub unresolved: Vec<String>,
-    /// Identifies this plan, with the state on which it is based.
+    /// A token that identifies this plan and the cluster state it was computed from.
     pub base: String,
     /// The ID of the release, if one has begun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,7 +84,7 @@ pub struct ProjectPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedChange {
     pub action: Action,
-    /// `component` or `source`.
+    /// The kind of the changed resource: `component` or `source`.
     pub kind: String,
     pub name: String,
     /// The changed fields. Potentially secret values are omitted.
@@ -123,10 +124,10 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// What the rollback of the latest release has left in place, with the reason for each component.
+    /// The components that the rollback of the latest release left in place, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, String>,
-    /// What the release in progress is waiting for.
+    /// The conditions that the release in progress is waiting for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,
     /// A short status for each component.
@@ -140,7 +141,7 @@ pub struct ProjectView {
 pub struct ReleaseView {
     pub number: u32,
     pub state: ReleaseState,
-    /// Whether it is the last release that succeeded.
+    /// Whether this is the latest successful release.
     pub current: bool,
     pub began_at: String,
     pub author: Option<String>,
@@ -148,7 +149,7 @@ pub struct ReleaseView {
     pub commit: Option<String>,
     /// For an undo, the release that it restored.
     pub undo_to: Option<u32>,
-    /// Why it was rolled back.
+    /// The reason the release was rolled back.
     pub problem: Option<String>,
 }
 

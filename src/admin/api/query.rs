@@ -20,7 +20,8 @@ pub const NEXT_MAX: u32 = 100;
 /// Maximum number of queue messages per response.
 pub const PEEK_MAX: u32 = 100;
 
-/// The largest `timeout_ms` of an event: after an hour a connection is more likely lost than slow.
+/// Maximum `timeout_ms` of an invocation. After an hour without a response, the connection has
+/// probably been lost.
 pub const INVOKE_TIMEOUT_MAX: u32 = 3_600_000;
 
 /// Query parameters for writing a definition.
@@ -128,7 +129,7 @@ pub struct PeekQuery {
     /// The event source that reads the queue, if several regions have a queue of this name.
     #[param(value_type = Option<String>)]
     pub source: Option<SourceName>,
-    /// Show the messages of its dead-letter queue instead.
+    /// Peek at the queue's dead-letter queue instead.
     pub dlq: bool,
     /// Number of messages to return. Defaults to 10.
     #[param(maximum = 100)]
@@ -156,7 +157,7 @@ pub struct PurgeQuery {
     /// The event source that reads the queue, if several regions have a queue of this name.
     #[param(value_type = Option<String>)]
     pub source: Option<SourceName>,
-    /// Delete the messages of its dead-letter queue instead.
+    /// Purge the queue's dead-letter queue instead.
     pub dlq: bool,
 }
 

@@ -14,7 +14,7 @@ pub struct QueueView {
     pub name: String,
     /// The name of the event source that consumes the queue.
     pub source: String,
-    /// The name of the component that handles its messages.
+    /// The name of the component that handles the queue's messages.
     pub component: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
@@ -31,7 +31,7 @@ pub struct QueueView {
     /// Messages whose delay has not passed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delayed: Option<u64>,
-    /// The name of its dead-letter queue.
+    /// The name of the dead-letter queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dlq: Option<String>,
     /// Messages in the dead-letter queue.
@@ -71,7 +71,7 @@ pub struct MessageView {
     /// The receive count, including this receive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receives: Option<u64>,
-    /// Its message group in a FIFO queue.
+    /// The message group ID, for a FIFO queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
     /// The message attributes. Binary values are shown as their size.

@@ -32,7 +32,7 @@ pub struct RolloutView {
     pub min: u32,
     /// The nodes that have instances, by name.
     pub nodes: Vec<RolloutNode>,
-    /// Why the last start failed, or why the revision before was rolled back.
+    /// The reason the last start failed or the previous revision was rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// When the revision became the current one.
@@ -78,7 +78,7 @@ pub struct RevisionView {
     /// The cause of this revision: `put`, `undo to revision N` or
     /// `rollback of revision N to revision M: ...`.
     pub reason: String,
-    /// `healthy` or `failed`, as soon as it is known.
+    /// The rollout outcome: `healthy` or `failed`. Absent until known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<RevisionOutcome>,
     /// The failure reason.
@@ -137,7 +137,7 @@ pub struct PlanNode {
     pub waits_for: Option<String>,
 }
 
-/// Whether a revision worked.
+/// The outcome of a revision's rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]

@@ -53,6 +53,6 @@ pub struct NextRunsView {
     pub enabled: bool,
     /// Delay between a run's scheduled time and its start.
     pub jitter_ms: u64,
-    /// RFC 3339 with the offset of the time zone.
+    /// The upcoming run times, in RFC 3339 with the time zone's offset.
     pub times: Vec<String>,
 }

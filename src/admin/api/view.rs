@@ -86,15 +86,16 @@ pub struct CfgView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
     pub secret: bool,
-    /// Missing if the setting is a secret or binary. A list leaves out values above 1 KiB.
+    /// The setting's value. Absent if it is secret or binary. List responses omit values above 1
+    /// KiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The size of the value in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
-    /// The names of the components that use it.
+    /// The names of the components that use the setting.
     pub users: Vec<String>,
-    /// Changes on every write.
+    /// The setting's version, which changes on every write.
     pub version: String,
     pub updated_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -114,7 +115,7 @@ pub struct ComponentView {
     pub instances: BTreeMap<InstanceState, u32>,
     /// Number of events queued for an instance.
     pub waiting: u64,
-    /// The names of its event sources.
+    /// The names of the component's event sources.
     pub sources: Vec<String>,
     /// Whether an operator has stopped the component. No instances run until it is started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -141,12 +142,12 @@ pub struct ComponentView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeView {
     pub name: String,
-    /// The name of its node.
+    /// The name of the node that holds the volume.
     pub node: String,
     pub node_id: String,
     /// Names of the components that own the volume, including removed ones.
     pub components: Vec<String>,
-    /// Whether a container mounts it.
+    /// Whether a container mounts the volume.
     pub in_use: bool,
     /// Whether this copy was left behind by a move or is still being written. No instance mounts
     /// it.
@@ -158,7 +159,7 @@ pub struct VolumeView {
     /// Whether the volume held data and was removed from its node.
     #[serde(default)]
     pub missing: bool,
-    /// Whether another volume has taken the name of the missing one.
+    /// Whether the missing volume has been replaced by a new volume of the same name.
     #[serde(default)]
     pub recreated: bool,
 }
@@ -183,7 +184,7 @@ pub struct NodeBindingView {
 pub struct ConflictView {
     /// Describes when and on which node each of the other versions was written.
     pub others: Vec<String>,
-    /// The other definitions in the same order, without secrets.
+    /// The conflicting definitions, in the order of `others`, without secrets.
     #[schema(value_type = Vec<Object>)]
     pub definitions: Vec<Value>,
 }
@@ -208,9 +209,9 @@ pub struct SourceView {
     pub name: String,
     /// The version of the definition.
     pub version: String,
-    /// `http`, `cron`, `sqs` or `once`.
+    /// The kind of event source, such as `http`, `cron`, `sqs` or `once`.
     pub kind: String,
-    /// The name of the component that gets its events.
+    /// The name of the component that receives the source's events.
     pub component: String,
     pub enabled: bool,
     /// Whether the source is suspended because its component is stopped.
@@ -219,7 +220,7 @@ pub struct SourceView {
     /// The whole definition, without secrets.
     #[schema(value_type = SourceDefinition)]
     pub definition: Value,
-    /// Whether its component does not exist.
+    /// Whether the source refers to a component that does not exist.
     pub orphaned: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conflict: Option<ConflictView>,
@@ -292,7 +293,7 @@ pub struct InstanceView {
     pub id: String,
     /// The name of the component.
     pub component: String,
-    /// The version of the definition that it runs.
+    /// The version of the definition that the instance runs.
     pub version: String,
     pub state: InstanceState,
     /// The name of the node.
@@ -300,10 +301,10 @@ pub struct InstanceView {
     /// The listen address. Absent until the instance has started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Its process id or container id.
+    /// The instance's process id or container id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handle: Option<String>,
-    /// `process` or `docker`.
+    /// The instance's runtime: `process` or `docker`.
     pub runtime: String,
     pub started_at: String,
     /// Number of events in flight.
@@ -324,7 +325,7 @@ pub struct InstanceView {
 /// A node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
-    /// 16 hexadecimal digits.
+    /// The node ID, as 16 hexadecimal digits.
     pub id: String,
     pub name: String,
     /// The HTTP listen address.
@@ -334,7 +335,7 @@ pub struct NodeView {
     pub version: String,
     /// The node's uptime.
     pub age_ms: u64,
-    /// `process` or `docker`.
+    /// The instance's runtime: `process` or `docker`.
     pub runtime: String,
     /// CPU architecture (OCI name), such as `amd64`. Empty if unknown.
     #[serde(default)]
@@ -360,7 +361,7 @@ pub struct NodeView {
     /// Round-trip time from the responding node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
-    /// Time since its registry was last in sync with the responding node's.
+    /// Time since the node's registry was last in sync with that of the responding node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registry_lag_ms: Option<u64>,
     /// Clock offset from the responding node; negative if behind.
@@ -397,7 +398,7 @@ pub struct NodeView {
 /// A failed reconciliation. A later retry may have succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ControllerErrorView {
-    /// What was being reconciled, such as a project or a component.
+    /// The key being reconciled, such as a project or component name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
     pub error: String,
@@ -411,7 +412,7 @@ pub struct ControllerErrorView {
 pub struct NodeMemory {
     pub total: u64,
     pub available: u64,
-    /// Reserved for instances.
+    /// Bytes reserved for instances.
     pub reserved: u64,
 }
 
@@ -419,7 +420,7 @@ pub struct NodeMemory {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogLine {
     pub at: String,
-    /// The name of the node that has the line.
+    /// The name of the node that stores the log line.
     pub node: String,
     /// The component name. Empty for notices about the response itself: missing lines, or a range
     /// that starts before the oldest retained line.
@@ -427,7 +428,7 @@ pub struct LogLine {
     pub component: String,
     /// The id of the instance that wrote the line, or that it is about.
     pub instance: String,
-    /// `stdout`, `stderr`, `system` or `access`.
+    /// The log stream: `stdout`, `stderr`, `system` or `access`.
     pub stream: String,
     pub text: String,
     /// Marks a notice that a node's lines are missing.
@@ -440,7 +441,7 @@ pub struct LogLine {
 pub struct EventView {
     /// Event timestamp, from the reporting node's clock.
     pub at: String,
-    /// The name of the node that reported it.
+    /// The name of the node that reported the event.
     pub node: String,
     /// The event kind: `starting`, `ready`, `stopped`, `crashed`, `put`, `down`, ... Later versions
     /// may add kinds.

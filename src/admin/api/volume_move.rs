@@ -24,7 +24,7 @@ pub struct MoveView {
     pub to: String,
     /// The volumes that move together.
     pub volumes: Vec<String>,
-    /// The components that mount them.
+    /// The components that mount the moving volumes.
     pub components: Vec<String>,
     /// Bytes copied so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -9,7 +9,8 @@ use crate::admin::api::{
     VersionPrecondition,
 };
 
-/// A method for each request. All of them fail with a [`ClientError`].
+/// Token, secret rotation and node label endpoints. Each method returns a [`ClientError`] on
+/// failure.
 impl Client {
     pub async fn tokens(&self) -> Result<List<TokenView>, ClientError> {
         self.get(&["tokens"], &()).await

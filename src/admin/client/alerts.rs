@@ -7,7 +7,7 @@ use crate::admin::api::{
     AlertSpec, AlertTestResult, AlertView, List, PutResponse, VersionPrecondition,
 };
 
-/// A method for each request. All of them fail with a [`ClientError`].
+/// Alert endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {
     pub async fn alerts(&self) -> Result<List<AlertView>, ClientError> {
         self.get(&["alerts"], &()).await

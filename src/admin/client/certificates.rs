@@ -5,7 +5,7 @@ use http::Method;
 use super::{Client, ClientError};
 use crate::admin::api::{CertificateSpec, CertificateView, List, PutResponse, VersionPrecondition};
 
-/// A method for each request. All of them fail with a [`ClientError`].
+/// Certificate endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {
     pub async fn certificates(&self) -> Result<List<CertificateView>, ClientError> {
         self.get(&["certificates"], &()).await

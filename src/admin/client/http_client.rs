@@ -55,14 +55,14 @@ impl<B> RequestBody for B where
 /// An admin API client with failover across nodes.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// Never empty.
+    /// The node addresses in failover order. Never empty.
     targets: Arc<[Target]>,
     /// Per-target state shared by SSH connections.
     sessions: Arc<[ssh::Session]>,
     /// Index of the target that last responded.
     current: Arc<AtomicUsize>,
     token: Option<ApiToken>,
-    /// Identifies the requests that may run a job.
+    /// The call ID sent with requests that may run a job, so the job can be queried or terminated.
     pub(super) call: Option<CallId>,
 }
 
@@ -101,7 +101,7 @@ impl Client {
         path: &[&str],
         query: &impl Serialize,
     ) -> Result<T, ClientError> {
-        // A hung node accepts connections but never responds.
+        // Fail over on a timeout too, because a hung node accepts connections but never responds.
         for _ in 1..self.targets.len() {
             let request = self.request(Method::GET, path, query, "")?;
             match self.request_json(request, FAILOVER_TIMEOUT).await {
@@ -149,9 +149,9 @@ impl Client {
         expect: &VersionPrecondition,
     ) -> Result<T, ClientError> {
         let limit = match (&method, path) {
-            // A job may run before the change.
+            // A component update may wait for a pre-deploy job, so use the long timeout.
             (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
-            // Images are replicated to a second node first.
+            // A project update waits for its images to replicate to a second node.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,
         };
@@ -238,7 +238,7 @@ impl Client {
         request: Request<impl RequestBody>,
         limit: Duration,
     ) -> Result<T, ClientError> {
-        // Not covered by the timeout: ssh may prompt for a password.
+        // Connect outside the timeout, because `ssh` may prompt for a password.
         let stream = self.connect().await?;
         let answer = async {
             let response = self.send_over(stream, request, limit).await?;

@@ -26,7 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Read buffer size for blob uploads, in bytes.
 const CHUNK: u64 = 256 * 1024;
 
-/// A method for each request. All of them fail with a [`ClientError`].
+/// Project and blob endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {
     pub async fn projects(&self) -> Result<List<ProjectView>, ClientError> {
         self.get(&["projects"], &()).await

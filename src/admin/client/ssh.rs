@@ -148,7 +148,7 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
              package maelstrom"
                 .to_owned(),
         ),
-        // The exit codes of `maelctl`.
+        // The following exit codes come from the remote `maelctl`.
         Some(2) => (io::ErrorKind::Unsupported, "maelctl is too old there; upgrade the node".to_owned()),
         Some(4) => (io::ErrorKind::PermissionDenied, said.to_owned()),
         Some(8) => (io::ErrorKind::ConnectionRefused, format!("maelstromd does not run there ({said})")),

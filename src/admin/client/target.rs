@@ -12,7 +12,7 @@ const DEFAULT_PORT: u16 = 8374;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     Tcp {
-        /// Name or address, without brackets.
+        /// Host name or IP address, without IPv6 brackets.
         host: String,
         port: u16,
         /// Whether to use TLS. The CA comes from the token.

@@ -33,7 +33,7 @@ const OVERHEAD: usize = 64;
 pub enum FrameError {
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// Decoded, but its contents are inconsistent.
+    /// The frame was decoded, but its contents are inconsistent.
     #[error("the frame is invalid: {0}")]
     Invalid(&'static str),
 }
@@ -239,7 +239,8 @@ impl SyncState {
     /// The bytes are invalid. The node must not start in that case, as deleted rows could be
     /// resurrected.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        // Two numbers of at most nine bytes for each writer, and the other fields.
+        // Size limit: two varints of at most nine bytes per writer, plus 64 bytes for the other
+        // fields.
         const LIMIT: usize = WRITERS_MAX * 18 + 64;
         let (synced, context) = wire::decode::<(u64, Vec<(u64, u64)>), LIMIT>(bytes)?;
         Ok(Self {

@@ -30,8 +30,8 @@ pub(super) struct PullSession {
     pub(super) deadline: Mono,
     /// The peer's version vector from its first response.
     pub(super) context: Option<VersionVector>,
-    /// Whether every row that arrived could be merged, and no other peer sent one of these rows
-    /// meanwhile. Only then may this node adopt the peer's version vector.
+    /// Whether every fetched row was merged, and no concurrent push carried a row that the peer's
+    /// version vector covers. Only then may this node adopt that version vector.
     pub(super) is_clean: bool,
     /// Whether the fetch changed local state.
     pub(super) has_changed: bool,
@@ -210,7 +210,8 @@ impl PullSession {
         }
     }
 
-    /// Handles hashes for which the peer has no key.
+    /// Handles key hashes that the peer lacks: local values that its version vector covers are
+    /// recorded as overwritten.
     pub(super) fn miss(&mut self, registry: &Registry, hashes: impl Iterator<Item = u64>) {
         for hash in hashes {
             for (_, key, register, _) in registry.range(hash, hash) {

@@ -5,7 +5,7 @@ use crate::crdt::registry::Registry;
 use crate::crdt::replica::frame::{Frame, add_row, pack, version_vector_to_wire};
 use crate::crdt::tree::FAN;
 
-/// Compares the requester's group sums with ours.
+/// Compares the requester's hash tree group sums with the local ones.
 pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process: u64) -> Frame {
     let tree = registry.tree();
     let mut mask = 0_u64;

@@ -372,7 +372,7 @@ fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
         "{why}"
     );
 
-    // A peer that always differs and only has that row to offer.
+    // Simulate a peer whose root hash always differs and that offers only the invalid row.
     let (mut now, mut asks) = (Mono(1), 0);
     while now < Mono(0).after(Duration::from_secs(300)) {
         while let Some(output) = node.poll_output() {

@@ -22,7 +22,7 @@ pub const REGISTER_MAX: usize = SIBLINGS_MAX * ROW_MAX + (512 << 10);
 pub enum RowError {
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// Decoded, but an invariant does not hold.
+    /// The register was decoded, but violates an invariant.
     #[error("the register is invalid: {0}")]
     Invalid(&'static str),
 }

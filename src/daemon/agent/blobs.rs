@@ -32,7 +32,7 @@ pub(crate) mod repair;
 /// Disk write size in bytes.
 const CHUNK: u64 = 1 << 20;
 
-/// Why a blob was not stored or replicated. Nodes are given by name.
+/// An error from storing or replicating a blob. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
     #[error(
@@ -49,7 +49,7 @@ pub(crate) enum TransferError {
     PeerGone,
     #[error("the blob store failed, see the log of maelstromd")]
     Panicked,
-    /// The message that the peer sent.
+    /// An error message from the peer.
     #[error("{0}")]
     Remote(String),
     #[error("this node cannot get a blob from node {0}: {1}")]

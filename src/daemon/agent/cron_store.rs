@@ -115,7 +115,8 @@ impl CronRecords for CronStore {
         let now = self.clock.now();
         WorkerContext {
             now,
-            // Read after `now`, so a stall between the two reads cannot go unnoticed.
+            // Read `current_since` after `now`, so a stall between the two reads cannot go
+            // unnoticed.
             current_since: self.event_sender.current_since(),
             ledger: self.catalog.read().run_history(&source.name),
             members: members.collect(),
@@ -179,7 +180,7 @@ impl CronRecords for CronStore {
             match call {
                 AsyncOperation::FetchRuns(node) => {
                     let runs = self.cluster.call(node, &GetRuns(source.name.clone())).await;
-                    // Merging restores the invariants of a peer's data.
+                    // Normalize the peer's run history with `merge`, which enforces its invariants.
                     Input::Fetched(runs.ok().flatten().map(|runs| RunHistory::merge([runs])))
                 }
                 AsyncOperation::Record { old, new } => self.record(&source.name, old, new).await,

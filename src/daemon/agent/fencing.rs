@@ -34,7 +34,7 @@ pub const COMMAND: &str = "guard";
 #[derive(Debug, Clone)]
 pub struct WatchdogConfig {
     pub data_dir: PathBuf,
-    /// `docker` or `process`.
+    /// The instance's runtime: `docker` or `process`.
     pub runtime: String,
     /// Docker's address, or empty for the default.
     pub docker_host: String,
@@ -94,7 +94,7 @@ impl FencingWatchdogs {
             node,
             cluster,
         } = &self.config;
-        // Refers to the running binary, even if an upgrade has replaced its file.
+        // `/proc/self/exe` refers to the running binary, even if an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         command
             .arg(COMMAND)

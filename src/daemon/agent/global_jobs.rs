@@ -15,7 +15,7 @@ use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
 use crate::base::time::{Backoff, Mono};
 use crate::model::Component;
-use crate::node::status::GlobalRun;
+use crate::node::status::GlobalJobRun;
 use crate::placement::scheduler::needs;
 
 /// Poll interval for due jobs.
@@ -29,7 +29,8 @@ pub(crate) async fn run(services: Arc<Services>, file: PathBuf, stop: Cancellati
     let work = async {
         let path = file.clone();
         let read = on_disk(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok());
-        let mut ran: BTreeMap<ComponentName, GlobalRun> = read.await.flatten().unwrap_or_default();
+        let mut ran: BTreeMap<ComponentName, GlobalJobRun> =
+            read.await.flatten().unwrap_or_default();
         let (mut published, mut failures) = (BTreeMap::new(), BTreeMap::<_, (u32, Mono)>::new());
         loop {
             if ran != published {
@@ -59,7 +60,7 @@ pub(crate) async fn run(services: Arc<Services>, file: PathBuf, stop: Cancellati
             let (count, at) = failures.entry(job.name.clone()).or_default();
             *count += 1;
             *at = (services.clock.mono()).after(RETRY.pause(*count, services.admission.random()));
-            ran.insert(job.name.clone(), GlobalRun { version, problem });
+            ran.insert(job.name.clone(), GlobalJobRun { version, problem });
         }
     };
     stop.run_until_cancelled(work).await;
@@ -84,7 +85,7 @@ impl Services {
     }
 
     /// Persists the run results and publishes them to peers.
-    async fn publish_runs(&self, ran: &BTreeMap<ComponentName, GlobalRun>, file: PathBuf) {
+    async fn publish_runs(&self, ran: &BTreeMap<ComponentName, GlobalJobRun>, file: PathBuf) {
         let bytes = serde_json::to_vec(ran).unwrap_or_default();
         let written = on_disk(move || atomic_file::write(&file, &bytes, Durability::Synced));
         if let Some(Err(error)) = written.await {

@@ -112,15 +112,16 @@ pub(crate) enum WorkerCommand {
     Stop(Option<Arc<Component>>),
 }
 
-/// Why an instance is not ready or not healthy.
+/// A readiness or health check failure.
 #[derive(Debug, thiserror::Error)]
 enum HealthError {
     #[error(transparent)]
     Probe(#[from] probe::ProbeError),
-    /// With advice for the user.
+    /// The probe failed. Carries a user-facing hint about the instance's port.
     #[error("{0}; {1}")]
     WrongPort(probe::ProbeError, String),
-    /// Only the advice, because the probe of a function targets its supervisor.
+    /// A function's probe failed. Carries only a user-facing hint, because the probe error concerns
+    /// the supervisor.
     #[error("{0}")]
     FunctionPort(String),
     #[error("the program listens on {0}, but accepts no connection")]
@@ -390,7 +391,8 @@ impl InstanceTask {
                     component,
                     fingerprint,
                 } => self.start(component, fingerprint).await,
-                // An adopted job may already have its event.
+                // An adopted job may already be handling an event, so report it ready only if it is
+                // still waiting.
                 WorkerCommand::Watch { component, address } if component.kind == Kind::Job => {
                     if probe::waits_for_event(address).await {
                         self.report(ActivationInput::Ready(self.id.clone())).await;
@@ -428,7 +430,8 @@ impl InstanceTask {
                         Some(component) => (&*component.stop.signal, component.stop_grace()),
                         None => ("SIGTERM", SHORT_GRACE),
                     };
-                    // Many servers exit only once all their connections are closed.
+                    // Keep no idle pooled connections during the stop, because many servers exit
+                    // only once all their connections are closed.
                     let _no_idle_connections = self.worker_context.forwarder.pool().pause(&self.id);
                     let is_worker =
                         (component.as_ref()).is_some_and(|one| one.kind == Kind::Worker);
@@ -527,7 +530,8 @@ impl InstanceTask {
             started.handle,
         ))
         .await;
-        // Claim before reporting readiness, so that the claim is durable before the first request.
+        // Claim the volumes before reporting readiness, so that the claim is durable before the
+        // first request.
         let context = &self.worker_context;
         let claim = context
             .volume_guard
@@ -553,7 +557,8 @@ impl InstanceTask {
             // The node task responds with a stop command.
             Some(Err(error)) => self.start_failed(Phase::Ready, error.to_string()).await,
             None => {
-                // A process that needs no port may already be doing work.
+                // A worker may be mid-task even before it is ready, so give it the full stop grace
+                // period.
                 let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
                 let grace = may_work.then(|| component.stop_grace());
                 self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
@@ -773,7 +778,8 @@ impl InstanceTask {
             }
             match self.advise(component, address).await {
                 PortDiagnosis::Use(found) if found.port() == address.port() => return found,
-                // The process may open a debugger or metrics port first.
+                // Switch ports only after a delay and an HTTP probe, because the process may open a
+                // debugger or metrics port first.
                 PortDiagnosis::Use(found)
                     if waited >= OTHER_PORT_AFTER && probe::speaks_http(found).await =>
                 {

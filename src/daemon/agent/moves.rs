@@ -51,7 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct VolumeMover {
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
-    /// `None` with the process runtime.
+    /// Copies Docker volumes. `None` with the process runtime.
     pub(crate) copier: Option<VolumeCopier>,
     /// Lock that limits this node to one move at a time.
     pub(crate) move_lock: Arc<Mutex<()>>,
@@ -132,7 +132,7 @@ impl VolumeMover {
     }
 }
 
-/// Gives up after `limit`. `step` is the subject of the error.
+/// Runs `work` with the timeout `limit`. `step` names the operation in the timeout error.
 pub(super) async fn within<T, E: From<StepTimeout>>(
     limit: Duration,
     step: &'static str,

@@ -45,7 +45,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for sessions to close on shutdown. The next daemon cleans up the rest.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a session did not start.
+/// An error from starting an exec session.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
     #[error("its node is stopping; try again")]
@@ -181,7 +181,8 @@ impl Sessions {
             self.volume_guard.check(&spec.component).await?;
             let started = self.runtime.start(&spec, Arc::new(|_| {})).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
-            // Recheck to close the race: any later move sees the container and does not copy.
+            // Recheck for a volume move that began during the start. Any later move sees the
+            // container and does not copy.
             self.check_volumes(&request.component)?;
             (spec, started.address, None)
         } else {

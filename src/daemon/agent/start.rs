@@ -1,4 +1,4 @@
-//! Starts the node: the way of an event, the workers of event sources, and the node task.
+//! Starts the node agent: the request path, the event source workers and the node task.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -94,7 +94,7 @@ pub(crate) struct Services {
     pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
     /// The last error of each controller.
     pub(crate) controller_errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
-    /// Held shared by deploys that run a job, and exclusively by a daemon upgrade.
+    /// Lock held in shared mode by deploys that run a job, and exclusively by a daemon upgrade.
     pub(crate) deploys: Arc<RwLock<()>>,
     /// Cancelled when shutdown or an upgrade begins.
     pub(crate) stopping: CancellationToken,
@@ -137,7 +137,7 @@ pub(crate) fn start(
     let adopted = runtime_events::adopted(runtime.found, shared_until);
     node.adopt(adopted, clock.now());
 
-    // The request path.
+    // Set up the request path.
     let (me, view) = (joining.me, Arc::clone(node.view()));
     let (messages, inbox) = mpsc::channel(MESSAGES);
     let missed = Arc::new(AtomicBool::new(false));
@@ -348,7 +348,7 @@ impl Services {
         running
     }
 
-    /// Every kind of event source that is divided into partitions has an entry here.
+    /// Creates the source workers. Every partitioned kind of event source is registered here.
     fn source_workers(
         &self,
         config: &Config,

@@ -83,9 +83,9 @@ pub(crate) enum Message {
     /// Queries the status of one or all components.
     GetStatus {
         component: Option<ComponentName>,
-        reply: oneshot::Sender<Vec<Status>>,
+        reply: oneshot::Sender<Vec<ComponentStatus>>,
     },
-    /// Queries the node's totals.
+    /// Queries the node's resource totals.
     Total {
         reply: oneshot::Sender<ResourceTotals>,
     },
@@ -120,7 +120,7 @@ impl fmt::Debug for InfoChange {
 
 /// The state of one component.
 #[derive(Debug, Clone)]
-pub(crate) struct Status {
+pub(crate) struct ComponentStatus {
     pub(crate) component: ComponentName,
     pub(crate) instances: Vec<InstanceView>,
     pub(crate) waiting: u32,
@@ -129,7 +129,7 @@ pub(crate) struct Status {
     pub(crate) is_kept: bool,
 }
 
-impl Status {
+impl ComponentStatus {
     /// Queries the node task for one component, or for all. `None` once the task has exited.
     pub(crate) async fn query(
         messages: &mpsc::Sender<Message>,
@@ -220,7 +220,7 @@ pub(crate) struct NodeTask {
 }
 
 impl NodeTask {
-    /// `planned` is signalled once requests can be served.
+    /// Creates the node task. `planned` is signalled once requests can be served.
     pub(crate) fn new(node: Node, context: NodeContext, planned: oneshot::Sender<()>) -> Self {
         let notes = PeerMetadata {
             known: node.known().clone(),
@@ -364,7 +364,7 @@ impl NodeTask {
         self.context.source_workers.set_idle(is_idle);
     }
 
-    /// Returns false if this was the last message.
+    /// Handles one message. Returns false if the node task must exit.
     fn handle(&mut self, message: Message) -> bool {
         let now = self.context.clock.now();
         match message {
@@ -391,8 +391,12 @@ impl NodeTask {
             Message::GetStatus { component, reply } => {
                 let instances = self.node.instances();
                 let _ = reply.send(match &component {
-                    Some(name) => instances.get(name).into_iter().map(Status::of).collect(),
-                    None => instances.iter().map(Status::of).collect(),
+                    Some(name) => instances
+                        .get(name)
+                        .into_iter()
+                        .map(ComponentStatus::of)
+                        .collect(),
+                    None => instances.iter().map(ComponentStatus::of).collect(),
                 });
             }
             Message::Total { reply } => {

@@ -75,7 +75,8 @@ impl VolumeGuard {
 
     /// Checks the volumes of a component before an instance starts.
     pub(super) async fn check(&self, component: &Component) -> Result<(), MountError> {
-        // Replicas without a node binding start with an empty volume on every new node anyway.
+        // Skip the missing-volume check for components without a node binding, which start with an
+        // empty volume on every new node anyway.
         if component.home.is_some() || !component.kept_volumes().is_empty() {
             for volume in component.named_volumes() {
                 self.check_not_missing(&volume.source).await?;
@@ -112,7 +113,8 @@ impl VolumeGuard {
 
     /// Fails if a claimed volume was removed, even if another one has its name by now.
     pub(crate) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
-        // Read first, or a volume that is claimed during the inspection would look missing.
+        // Read the expected state before inspecting the volume, or a concurrent claim would make it
+        // look missing.
         let expected = self.expected(volume);
         if expected == VolumeState::Absent {
             return Ok(());

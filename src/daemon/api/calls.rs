@@ -69,7 +69,8 @@ impl ApiContext {
             end,
         };
         let found = self.jobs.find(&call).await;
-        // Otherwise the job would start after its client has given up.
+        // Abort the release if its job has not started, or the job would run after the client
+        // cancelled it.
         if let Some((seen, job)) = deploy
             && call.end.is_some()
             && found.0.is_none()

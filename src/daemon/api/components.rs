@@ -19,7 +19,7 @@ use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::crdt::Sibling;
-use crate::daemon::agent::task::Status;
+use crate::daemon::agent::task::ComponentStatus;
 use crate::daemon::rpc::instances::PurgeAssets;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
@@ -293,7 +293,9 @@ impl ApiContext {
         Ok(change::put_response(name.as_str(), self.edit(edit).await?))
     }
 
-    /// [`HomeFinder::bind`](crate::daemon::cluster::node_bindings::BindingResolver::bind) with errors for clients.
+    /// Calls
+    /// [`BindingResolver::bind`](crate::daemon::cluster::binding_resolver::BindingResolver::bind)
+    /// and converts its error to an API error.
     pub(super) fn bind(
         &self,
         new: Component,
@@ -455,7 +457,7 @@ impl ApiContext {
         &self,
         definitions: &Definitions,
         entry: &Entry<Component>,
-        status: Option<&Status>,
+        status: Option<&ComponentStatus>,
     ) -> ComponentView {
         let name = &entry.value.name;
         let mut instances = BTreeMap::new();

@@ -153,7 +153,7 @@ async fn stored_events(
     tail: usize,
     known: usize,
 ) -> Vec<LogLine> {
-    // The archive search cannot filter by node.
+    // The archive search cannot filter by node, so fetch the maximum when a node filter is set.
     let most = if filter.nodes.is_empty() {
         tail
     } else {
@@ -194,7 +194,7 @@ fn names_of(
     if found.len() > 1 {
         return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
     }
-    // Departed nodes can still have events.
+    // An unknown name is not an error, because departed nodes can still have events.
     let status = view.status();
     let names = found
         .iter()

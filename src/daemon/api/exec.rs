@@ -173,8 +173,8 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
     };
     match opened {
         Ok(PeerStream { send, receive }) => {
-            // Only a backstop: once the command runs, the remote node applies a shorter idle
-            // timeout.
+            // This idle timeout is only a backstop: once the command runs, the remote node applies
+            // a shorter one.
             let (silence, never) = (
                 START_TIMEOUT + SESSION_IDLE_TIMEOUT,
                 CancellationToken::new(),

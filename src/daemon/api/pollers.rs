@@ -9,7 +9,8 @@ use crate::daemon::rpc::Rpc;
 use crate::daemon::rpc::pollers::{ListPollers, ListQueueErrors};
 use crate::model::source::Trigger;
 
-/// The event sources whose queues cannot be read, with the reason, and the missing nodes.
+/// Returns the error of each event source with an unreadable queue, and the nodes that did not
+/// respond.
 pub(super) async fn errors(
     context: &ApiContext,
 ) -> (BTreeMap<SourceName, String>, BTreeSet<NodeId>) {
@@ -17,7 +18,7 @@ pub(super) async fn errors(
     (errors.into_iter().collect(), missing)
 }
 
-/// The pollers of an event source, and the missing nodes.
+/// Returns an event source's pollers, and the nodes that did not respond.
 pub(super) async fn list(
     context: &ApiContext,
     source: &SourceName,
@@ -27,7 +28,8 @@ pub(super) async fn list(
     (all, missing)
 }
 
-/// Calls the nodes that poll for one event source, or for any. Without a queue source, no node is missing.
+/// Sends `request` to the nodes that poll for `source`, or for any source if `None`. Also returns
+/// the nodes that did not respond, which is empty if no queue source matches.
 async fn gather<T, R: Rpc<Response = Vec<T>>>(
     context: &ApiContext,
     source: Option<&SourceName>,

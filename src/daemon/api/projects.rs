@@ -1,5 +1,5 @@
-//! Projects: listed, shown, released, undone and removed. A handler only begins a release; the release
-//! controller executes it, whether or not the client stays.
+//! Handlers to list, show, release, undo and remove projects. A handler only starts a release; the
+//! release controller executes it even if the client disconnects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ mod plan;
 mod spec;
 mod waiting;
 
-/// Fits a SHA-256 commit ID with a suffix.
+/// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
 const COMMIT_MAX: usize = 80;
 
 /// Lists the projects by name.
@@ -459,7 +459,7 @@ impl ApiContext {
             .component(name)
             .map(|one| Arc::clone(&one.value));
         drop(definitions);
-        // Only the instances are shown, which need no counters.
+        // Pass empty counters, because only instance counts are shown.
         let view = rollout_view::status(&self.catalog, &self.view, name, &Default::default());
         let Some((component, view)) = component.zip(view) else {
             return "removed".to_owned();

@@ -71,7 +71,7 @@ impl Queue {
         })
     }
 
-    /// Its dead-letter queue.
+    /// Returns the queue's dead-letter queue.
     pub(super) fn dead(&self) -> Result<&ResolvedQueue, ApiError> {
         match &self.dead {
             Some(dead) => dead.as_ref().map_err(sqs_api_error),
@@ -113,8 +113,8 @@ pub(super) fn queue_sources(catalog: &Catalog) -> Vec<Source> {
         .collect()
 }
 
-/// The queues of an event source. What could not be found out is said in them. Also returns the
-/// nodes whose pollers are missing.
+/// Returns views of an event source's queues, with lookup errors reported in the views. Also
+/// returns the nodes that did not report their pollers.
 pub(super) async fn queues_of(
     context: &ApiContext,
     source: &Source,

@@ -89,13 +89,14 @@ pub(super) async fn remove_volume(
         forget_volume(&context, &volume, is_last && user.is_none()).await?;
         return Ok(Json(volume));
     }
-    // Otherwise only the stale copy would remain, with nothing marking it as stale.
+    // Stale copies must be removed first, or they would remain with nothing marking them as stale.
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
         let message = format!("node {} has an old copy of volume {name}", old.node);
         let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
-    // The checks above compare old copies with the current one, so the other side must have responded.
+    // The checks above compare stale copies with the current volume, so they are valid only if the
+    // nodes holding those copies responded.
     let has_counterpart = |node: &NodeId| {
         last.as_ref().is_some_and(|last| {
             if volume.stale {
@@ -152,7 +153,7 @@ pub(super) async fn accept_volume(
     }))
 }
 
-/// The volumes of all nodes, and the missing nodes.
+/// Returns the volumes of all nodes, and the nodes that did not respond.
 async fn gather(cluster: &Cluster) -> (Vec<VolumeView>, BTreeSet<NodeId>) {
     let (mut all, missing) = cluster.gather_all(&ListVolumes).await.flatten();
     all.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
@@ -199,7 +200,7 @@ impl ApiContext {
     }
 }
 
-/// The volume that a request names, all other volumes, and the missing nodes.
+/// Returns the requested volume, all other volumes, and the nodes that did not respond.
 async fn find_volume(
     context: &ApiContext,
     name: &str,

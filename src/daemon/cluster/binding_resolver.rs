@@ -22,7 +22,7 @@ pub(crate) struct BindingResolver {
 }
 
 impl BindingResolver {
-    /// The name of a node, or its ID if that is not known.
+    /// The name of a node, or its ID if the name is unknown.
     pub(crate) fn name(&self, node: NodeId) -> String {
         let name = self.with(|places| places.name(node));
         name.unwrap_or_else(|| node.to_string())
@@ -91,7 +91,7 @@ impl BindingResolver {
     }
 }
 
-/// Why a definition cannot be bound to a node.
+/// An error from binding a component to a node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BindError {
     #[error("volumes: they must be on one node, but are on the nodes {}", .0.join(" and "))]
@@ -101,7 +101,7 @@ pub(crate) enum BindError {
 }
 
 impl BindError {
-    /// What the user can do about it.
+    /// A user-facing suggestion for fixing the error.
     pub(crate) fn hint(&self) -> String {
         match self {
             Self::VolumeNodeConflict(_) => {

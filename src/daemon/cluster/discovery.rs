@@ -36,7 +36,7 @@ const SEEDS_PER_ROUND: usize = 4;
 /// Candidate peer addresses and their retry schedules.
 #[derive(Debug)]
 pub(crate) struct Discovery {
-    /// Polled only until this node is a member of a cluster.
+    /// Identifies the seed nodes for bootstrap. Polled only until this node is a cluster member.
     pub(crate) probe: SeedProbe,
     /// Seeds from the user: if one fails, a warning is logged.
     given: Vec<(String, Seed)>,

@@ -120,7 +120,8 @@ pub(crate) fn resolve_secret(
     let stored = stored(store)?;
     let is_unused = is_unused(store, loaded)?;
     let secret = match (stored, token) {
-        // A configured token may predate the last `maelstromd join`.
+        // Prefer the stored secret, because a configured token may predate the last
+        // `maelstromd join`.
         (Some(stored), Some(token)) if token.cluster == loaded.cluster => return Ok(stored),
         (Some(_), Some(token)) if !is_unused => {
             return Err(IdentityError::OtherCluster {

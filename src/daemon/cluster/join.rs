@@ -119,7 +119,8 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         };
         let not_reloaded = DaemonError::io("reload the node");
         match rustix::process::kill_process(daemon, Signal::USR2) {
-            // A node with an expired secret exits right after startup.
+            // The daemon has already exited, as it does right after startup if its secret has
+            // expired.
             Err(Errno::SRCH) => return Ok(false),
             sent => sent.map_err(|error| not_reloaded(error.into()))?,
         }

@@ -27,7 +27,7 @@ use crate::transport::token::{Secret, Token};
 pub(crate) struct SavedState {
     pub(crate) store: Store,
     pub(crate) node: NodeId,
-    /// Increases on every start.
+    /// The node's epoch, which increases on every start.
     pub(crate) epoch: u64,
     /// Whether the first disk write succeeded.
     pub(crate) disk_works: bool,

@@ -1,6 +1,8 @@
-//! Identifies the nodes behind all seeds, which `node::bootstrap` needs to decide whether a cluster exists.
+//! Identifies the nodes behind all seeds, which `node::bootstrap` needs to decide whether a cluster
+//! exists.
 //!
-//! Discovery cannot tell that: it stops at the first address of a name, and slows down once it has a peer.
+//! Peer discovery is not sufficient: it stops at a host name's first address, and slows down once
+//! it has a peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -41,7 +43,8 @@ impl SeedProbe {
         }
     }
 
-    /// Starts a round if one is due. Returns the nodes behind the seeds if the last round reached all.
+    /// Starts a probe round if one is due. Returns the seed nodes if the last round reached every
+    /// seed.
     pub(crate) fn poll(
         &mut self,
         membership: &Membership,

@@ -43,7 +43,8 @@ pub(crate) fn leader(view: &ClusterView, now: Now) -> Option<NodeId> {
         .leader(&election_key())
 }
 
-/// All names share one leader, because concurrent first orders would each create an account.
+/// The election key shared by all certificates, because concurrent first orders would each create
+/// an ACME account.
 fn election_key() -> Key {
     Key::controller(AcmeController::NAME, "")
 }
@@ -88,7 +89,8 @@ impl Controller for AcmeController {
     fn scope(&self, _: &SingletonKey) -> Scope {
         match leader(&self.view, self.clock.now()) {
             Some(_) => Scope::Leader(election_key()),
-            // Ticket keys still need rotation. The last write wins.
+            // No node has a CA, but session ticket keys still need rotation. Every node may rotate
+            // them; the last write wins.
             None => Scope::EveryNode,
         }
     }
@@ -98,7 +100,8 @@ impl Controller for AcmeController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        // The election treats a restarted node that reaches no peer as a single node, but its rows may be stale.
+        // Wait for a current cluster view: a restarted node that reaches no peer elects itself, but
+        // its registry may be stale.
         if self.view.current_since(self.clock.now()).is_none() {
             return Ok(());
         }

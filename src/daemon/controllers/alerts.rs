@@ -37,7 +37,8 @@ pub(crate) mod receiver;
 
 use receiver::Receiver;
 
-/// Also bounds how long a delivery goes unrecorded, during which a crash causes a duplicate.
+/// Reconciliation interval. Also bounds how long a delivery goes unrecorded, during which a crash
+/// causes a duplicate notification.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The node that sends an alert.
@@ -61,7 +62,7 @@ impl AlertDefinition {
         row: &Row,
     ) -> Result<Self, BoxError> {
         let plain = catalog.cluster_key.decrypt(&AlertRows::key(name)?, row)?;
-        // The parser's error could quote the URL.
+        // Discard the parser's error, which could quote the secret URL.
         serde_json::from_slice(&plain)
             .map_err(|_| "was written by a newer version of Maelstrom".into())
     }
@@ -72,31 +73,32 @@ pub(super) struct AlertState {
     version: Version,
     notifier: Notifier,
     receiver: Arc<Receiver>,
-    /// At most one save and one send. They are tasks so that a hanging disk or receiver blocks nothing else.
-    in_flight: FuturesUnordered<AbortOnDropHandle<Completion>>,
+    /// In-flight operations: at most one save and one send. Spawned as tasks, so a hung disk or
+    /// receiver blocks nothing else.
+    in_flight: FuturesUnordered<AbortOnDropHandle<DeliveryOutcome>>,
 }
 
-enum Completion {
+enum DeliveryOutcome {
     Saved(Result<(), EditError>),
     Sent(Result<(), NotificationError>),
 }
 
 impl AlertState {
-    fn spawn(&self, work: impl Future<Output = Completion> + Send + 'static) {
+    fn spawn(&self, work: impl Future<Output = DeliveryOutcome> + Send + 'static) {
         self.in_flight
             .push(AbortOnDropHandle::new(telemetry::spawn("alert", work)));
     }
 
-    fn handle_completion(&mut self, completion: Completion, now: Now) -> Result<(), BoxError> {
+    fn handle_completion(&mut self, completion: DeliveryOutcome, now: Now) -> Result<(), BoxError> {
         match completion {
-            Completion::Saved(result) => {
+            DeliveryOutcome::Saved(result) => {
                 self.notifier.handle_saved(result.is_ok(), now.mono);
                 match result {
                     Ok(()) | Err(EditError::Conflict) => Ok(()),
                     Err(error) => Err(error.into()),
                 }
             }
-            Completion::Sent(result) => {
+            DeliveryOutcome::Sent(result) => {
                 self.notifier.handle_sent(result.clone(), now);
                 result
                     .map_err(|failed| format!("cannot deliver an alert: {}", failed.reason).into())
@@ -149,7 +151,8 @@ impl Controller for AlertController {
         name: &AlertName,
         slot: &mut Self::State,
     ) -> Result<(), BoxError> {
-        // The election treats a restarted node that reaches no peer as a single node, but its rows may be stale.
+        // Wait for a current cluster view: a restarted node that reaches no peer elects itself, but
+        // its registry may be stale.
         if self.view.current_since(self.clock.now()).is_none() {
             return Ok(());
         }
@@ -173,7 +176,8 @@ impl Controller for AlertController {
         let result = match state.in_flight.next().now_or_never().flatten() {
             Some(Ok(completion)) => state.handle_completion(completion, now),
             Some(Err(panic)) => {
-                // The notifier would wait for this result forever.
+                // Reset the alert's state, or the notifier would wait forever for the panicked
+                // task's result.
                 *slot = None;
                 return Err(panic.into());
             }
@@ -191,11 +195,11 @@ impl Controller for AlertController {
                 self.writer.clone(),
                 notification_logs::save(name.clone(), save),
             );
-            state.spawn(async move { Completion::Saved(writer.edit(edit).await.map(drop)) });
+            state.spawn(async move { DeliveryOutcome::Saved(writer.edit(edit).await.map(drop)) });
         }
         if let Some(message) = state.notifier.poll_send(now.mono) {
             let (receiver, name) = (Arc::clone(&state.receiver), name.clone());
-            state.spawn(async move { Completion::Sent(receiver.send(&name, &message).await) });
+            state.spawn(async move { DeliveryOutcome::Sent(receiver.send(&name, &message).await) });
         }
         result
     }

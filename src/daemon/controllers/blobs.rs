@@ -46,7 +46,7 @@ impl BlobController {
 
 impl Controller for BlobController {
     const NAME: &str = "blobs";
-    /// Short, because one failing artifact also delays the repair of the others.
+    /// Retry backoff. Kept short, because one failing artifact delays the repair of all others.
     const BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(10));
     type Key = SingletonKey;
     type State = ();

@@ -12,7 +12,7 @@ use url::{Host, Url};
 
 use crate::base::disk::on_disk;
 
-/// Why a client could not be built.
+/// An error from building an HTTP client.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     #[error("{0}; install the package ca-certificates")]
@@ -80,7 +80,7 @@ fn config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, Cli
     Ok(builder.with_no_client_auth())
 }
 
-/// The innermost error, which says the most.
+/// The message of the root cause, which is the most specific error in the chain.
 pub(crate) fn cause(mut error: &dyn Error) -> String {
     while let Some(source) = error.source() {
         error = source;

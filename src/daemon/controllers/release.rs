@@ -52,7 +52,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// push was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A job is killed ten seconds after SIGTERM.
+/// Timeout for terminated jobs to exit. Exceeds the ten seconds after which a job is killed.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// In-memory controller state for one release.
@@ -67,7 +67,8 @@ pub(super) struct ReleaseProgress {
     jobs: BTreeMap<ComponentName, (watch::Receiver<Health>, DropGuard)>,
 }
 
-/// An open release. A project's next release is another key, and so starts with fresh state.
+/// Identifies an open release. Each release has its own key, and so starts with fresh controller
+/// state.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReleaseKey {
     owner: Owner,
@@ -251,7 +252,8 @@ impl ReleaseProgress {
         for name in target.components.keys().chain(target.external_jobs()) {
             let (wanted, members) = (target.components.get(name), &seen.project.members);
             let differs = wanted.is_some_and(|wanted| {
-                // The release of a single component ends with its put.
+                // A single-component release ends when its definition is written, so the write is
+                // still pending while the release is open.
                 matches!(seen.name, Owner::Component(_))
                     || context.catalog.read().differs(name, wanted, members)
             });
@@ -280,7 +282,8 @@ impl ReleaseProgress {
         parts
     }
 
-    /// Returns whether the jobs have exited. Until then the lock must be held, or the next migration would overlap.
+    /// Terminates the release's jobs and returns whether they have exited. The release lock must be
+    /// held until then, or the next migration would overlap with them.
     async fn terminate_jobs(
         &mut self,
         context: &ReleaseController,
@@ -313,7 +316,7 @@ impl ReleaseProgress {
         target: &ProjectSnapshot,
         name: ComponentName,
     ) {
-        // Each node runs a global job by itself.
+        // Skip jobs that are already awaited, and global jobs, which each node starts itself.
         if self.jobs.contains_key(&name) || is_global(context, target, &name) {
             return;
         }
@@ -334,7 +337,8 @@ impl ReleaseProgress {
     }
 }
 
-/// A `before` job runs once per release even if it is global.
+/// Whether a job runs on every node. A `before` job runs once per release even if it is defined as
+/// global.
 fn is_global(context: &ReleaseController, target: &ProjectSnapshot, name: &ComponentName) -> bool {
     let definitions = context.catalog.read();
     definitions
@@ -359,10 +363,12 @@ fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, Edit
 }
 
 impl ReleaseController {
-    /// Records the lock once all nodes confirm it.
+    /// Marks the release as locked once the live nodes confirm that it holds the lock on its
+    /// components.
     async fn lock(&self, seen: &ObservedRelease, waited: Duration) -> Result<(), EditError> {
         let mut nodes = self.cluster.live_nodes();
-        // A node with a full disk can neither replicate this release nor begin another.
+        // Skip nodes with a full disk, which can neither replicate this release nor start a
+        // competing one.
         nodes.retain(|node| {
             self.view
                 .status()
@@ -374,7 +380,8 @@ impl ReleaseController {
         let holders = self.cluster.broadcast(nodes, &request).await;
         let is_confirmed = holders.values().all(|holder| match holder {
             Ok(Some(id)) => *id == seen.project.release.id,
-            // Treated like a partition in the end, so that one broken node cannot block all deploys.
+            // After the timeout, treat a node that has not confirmed as partitioned, so that it
+            // cannot block all deploys.
             Ok(None) | Err(_) => waited >= ROW_TIMEOUT,
         });
         if is_confirmed {

@@ -68,8 +68,8 @@ impl Controller for KeyringController {
         self.cluster.transport.set_trust(trust)?;
         let oldest = keyring.live()[0].secret;
         if std::mem::replace(&mut self.oldest, oldest) != oldest {
-            // Live members have the new secret. Other connections authenticated only with an
-            // expired one.
+            // Close connections to all but live members, which have the new secret. The rest were
+            // authenticated only with an expired secret.
             let members = self.cluster.members.load();
             self.cluster.transport.close_others(|node| {
                 members

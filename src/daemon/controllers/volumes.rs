@@ -86,7 +86,7 @@ impl Controller for VolumeController {
     async fn wait(&mut self) {
         tokio::time::sleep(MIN_INTERVAL).await;
         tokio::select! {
-            // The senders live as long as the catalog.
+            // `changed` cannot fail, because the watch senders live as long as the catalog.
             _ = self.changes.changed() => {}
             _ = self.node_bindings.removed.changed() => {}
             () = tokio::time::sleep(INTERVAL) => {}

@@ -192,7 +192,8 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         // `WATCHDOG_PID` refers to this process, so the successor would consider the watchdog
         // disabled.
         command.env_remove("WATCHDOG_PID");
-        // The successor gets a full timeout to start its node task.
+        // Ping the systemd watchdog now, so the successor has the full watchdog timeout to start
+        // its node task.
         notify_systemd(NotifyState::Watchdog);
     }
     let child = command
@@ -247,7 +248,7 @@ fn program() -> PathBuf {
         .map_or_else(|| PathBuf::from("maelstromd"), PathBuf::from)
 }
 
-/// Why the new binary cannot take over.
+/// An error from the preflight check of the new binary.
 #[derive(Debug, thiserror::Error)]
 enum SuccessorError {
     #[error(transparent)]

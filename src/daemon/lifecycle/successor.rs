@@ -51,7 +51,8 @@ impl Daemon {
     /// become idle, releases event sources and stops the admin API. Usually takes a second; each
     /// step is bounded by the drain timeout. A normal stop remains possible.
     pub async fn prepare_handover(&mut self) {
-        // The client of a deploy waits for its response on a connection to this process. The job has a time limit.
+        // Wait for deploys that are running a job, because their clients are connected to this
+        // process. The job's timeout bounds the wait.
         let deploys = Arc::clone(&self.node.services.deploys);
         if deploys.try_write().is_err() {
             tracing::info!("the upgrade waits for a deploy whose job is running");
@@ -94,7 +95,7 @@ impl Daemon {
             let _ = tokio::time::timeout(limit, ended).await;
         }
         self.wait_for_queued_requests(limit).await;
-        // Last, because admin clients block until the successor is up.
+        // Stop the admin API last, because its clients then block until the successor is up.
         self.end_api().await;
     }
 

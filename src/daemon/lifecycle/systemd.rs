@@ -28,7 +28,8 @@ pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
     });
 }
 
-/// Does nothing if systemd did not start this process, or does not listen.
+/// Sends a state notification to systemd. A no-op if systemd did not start this process or is not
+/// listening.
 pub(super) fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "cannot report the state of this daemon to systemd");

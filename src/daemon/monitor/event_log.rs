@@ -63,8 +63,9 @@ pub(crate) enum PublishMode {
 }
 
 impl PublishMode {
-    /// For a membership event about `subject`. Every node records it, and if all published it, each
-    /// flap of an overloaded node would cost N² messages. So only elected nodes do.
+    /// The publish mode for a membership event about `subject`. Every node records the event, but
+    /// only elected nodes publish it immediately; otherwise each flap of an overloaded node would
+    /// cost N² messages.
     pub(crate) fn membership(
         me: NodeId,
         subject: NodeId,
@@ -148,12 +149,11 @@ impl EventLog {
             format: FORMAT,
             bytes: block.encode().into(),
         };
-        // There may be no receiver. Sent under the lock, so that a new follower gets each entry
-        // exactly once.
+        // Broadcast under the lock, so that a new follower gets each entry exactly once.
         for record in timeline.take(self.me, block.clone()) {
             self.announce(record);
         }
-        // A number is a valid key.
+        // Cannot fail, because a decimal number is always a valid key name.
         if let Ok(key) = Key::new(Kind::EVENTS, &place.to_string()) {
             contents.deferred.insert(key, row);
         }
@@ -244,7 +244,7 @@ impl EventLog {
         (contents.timeline.read(filter), self.new_records.subscribe())
     }
 
-    /// The answer to [`GetPastEvents`].
+    /// Builds the response to [`GetPastEvents`].
     pub(crate) fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
         let blocks = self.contents.lock().timeline.past(asker);
         let mut bytes = 0;

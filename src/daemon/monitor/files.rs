@@ -57,7 +57,7 @@ impl MetricsStore {
         Self { dir, open_hour }
     }
 
-    /// `hour` is in hours since the Unix epoch.
+    /// The path of a metrics file. `hour` is in hours since the Unix epoch.
     fn path(&self, hour: u64, kind: Resolution) -> PathBuf {
         self.dir.join(format!("{hour}{}", kind.ending()))
     }

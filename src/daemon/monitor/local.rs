@@ -42,7 +42,7 @@ const CLOCK_TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct LocalProblems {
-    /// Keyed by source name and queue name.
+    /// Monitoring state per queue, keyed by source name and queue name.
     queues: BTreeMap<(String, String), QueueWatch>,
     /// Median clock offset from peers, if it exceeds the tolerance. Positive if ahead.
     clock_ms: Option<i64>,
@@ -52,7 +52,8 @@ pub(super) struct LocalProblems {
 
 #[derive(Debug, Default)]
 struct QueueWatch {
-    /// Baseline time and size below which the backlog has not fallen.
+    /// A baseline time and backlog size. The backlog has not fallen below that size since that
+    /// time.
     backlog: Option<(Mono, u64)>,
     is_filling: bool,
     dead: u64,

@@ -185,7 +185,7 @@ impl Monitor {
         problems.collect()
     }
 
-    /// Reports nodes that are down. With `has_synced`, includes known nodes not seen since
+    /// Reports nodes that are down. With `is_informed`, includes known nodes not seen since
     /// startup.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
         let members = self.cluster.members.load();

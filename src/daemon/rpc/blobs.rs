@@ -10,13 +10,13 @@ use super::{Rpc, RpcResult};
 use crate::daemon::agent::blobs::ClusterBlobs;
 use crate::model::blob::Digest;
 
-/// Returns those of these blobs that the node stores.
+/// Returns the subset of the given blobs that the node stores.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FindBlobs(pub(crate) Vec<Digest>);
 
 impl Rpc for FindBlobs {
     const METHOD: &'static str = "find_blobs";
-    /// Includes disk access.
+    /// Longer than the default timeout, because the handler accesses the disk.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = BTreeSet<Digest>;
     type State = ClusterBlobs;

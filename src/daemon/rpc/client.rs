@@ -61,8 +61,8 @@ impl Cluster {
         join_all(calls).await.into_iter().collect()
     }
 
-    /// A broadcast for listings. Nodes that are down count as missing even if they are not among `nodes`,
-    /// because nothing says what they hold.
+    /// Calls `nodes` concurrently and collects the successful responses. Nodes that are down count
+    /// as missing even if they are not among `nodes`, because they may hold relevant data.
     pub(crate) async fn gather<R: Rpc>(
         &self,
         nodes: BTreeSet<NodeId>,

@@ -12,7 +12,8 @@ use super::{Rpc, RpcError};
 use crate::base::wire;
 use crate::node;
 
-/// Fits a status delta with the overhead of its rows, or votes for ten thousand components.
+/// Maximum message size in bytes. Fits a status delta including row overhead, or lease votes for
+/// ten thousand components.
 pub(super) const MESSAGE_MAX: usize = 2 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ pub(crate) struct GetRuns(pub(crate) SourceName);
 
 impl Rpc for GetRuns {
     const METHOD: &'static str = "get_runs";
-    /// Many round trips.
+    /// The timeout allows for many network round trips.
     const TIMEOUT: Duration = Duration::from_secs(1);
     type Response = Option<RunHistory>;
     type State = Catalog;
@@ -34,7 +34,7 @@ pub(crate) struct GrantRun(pub(crate) RunClaim);
 
 impl Rpc for GrantRun {
     const METHOD: &'static str = "grant_run";
-    /// A disk write and many round trips.
+    /// The timeout allows for a disk write and many network round trips.
     const TIMEOUT: Duration = Duration::from_secs(1);
     type Response = bool;
     type State = CronStore;

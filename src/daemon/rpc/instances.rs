@@ -12,7 +12,7 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::millis;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::deliveries::{JobLocation, JobSearch};
-use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::node::ClusterView;
 use crate::node::status::Counters;
 use crate::proxy::AssetCache;
@@ -28,7 +28,7 @@ impl Rpc for ListInstances {
     type State = Services;
 
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let statuses = Status::query(&services.messages, self.0).await;
+        let statuses = ComponentStatus::query(&services.messages, self.0).await;
         let statuses = statuses.ok_or(RpcError::Stopping)?;
         let now = services.clock.mono();
         let node = services.view.status().node_name(services.me.node);
@@ -75,7 +75,7 @@ impl Rpc for StopInstance {
 /// Finds the job that handles an event, and signals it if `end` is set.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FindJob {
-    /// `None` searches all jobs.
+    /// The job component to search; `None` searches all jobs.
     pub(crate) component: Option<ComponentName>,
     /// The delivery ID of the event.
     pub(crate) id: String,
@@ -84,7 +84,7 @@ pub(crate) struct FindJob {
 
 impl Rpc for FindJob {
     const METHOD: &'static str = "find_job";
-    /// The node queries each of its jobs.
+    /// The timeout allows the node to query each of its jobs.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = Option<JobLocation>;
     type State = JobSearch;

@@ -59,8 +59,8 @@ const TAIL_MIN: usize = 1 << 20;
 /// Write buffer size in bytes.
 const CHUNK: usize = 16 * 1024;
 
-/// The maximum length of a line in a stream in bytes: 16 KiB of text, which JSON makes six times
-/// longer if it escapes all of it, and the other fields.
+/// Maximum encoded line length in bytes. Fits 16 KiB of text, expanded up to sixfold by JSON
+/// escaping, plus metadata.
 const LINE_MAX: usize = 128 * 1024;
 
 /// Selects log lines of a node.
@@ -255,7 +255,7 @@ pub(crate) async fn serve(
     tokio::select! {
         () = abandoned => {}
         written = write(&logs, &node, &request, send) => {
-            // The other node has closed the stream.
+            // A write error means that the peer closed the stream.
             let _ = written.inspect_err(|error| tracing::debug!(
                 %error,
                 "cannot send log lines to another node"
@@ -306,7 +306,7 @@ fn encoded(line: &LogLine) -> Vec<u8> {
     bytes
 }
 
-/// Why a peer's log could not be read.
+/// An error reading a peer's log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TailError {
     #[error("it did not answer in time")]
@@ -366,7 +366,7 @@ impl PeerLogStream {
                 continue;
             }
             bytes += line.len() as u64;
-            // Twice the limit, for the other fields and for the characters that JSON escapes.
+            // Allow twice the byte limit, to cover metadata and JSON escaping.
             let limit = request.selection.bytes.unwrap_or(TAILS_MAX as u64);
             if bytes > limit.saturating_mul(2).max(LINE_MAX as u64 * 2) {
                 return Err(TailError::TooLarge);

@@ -35,7 +35,7 @@ pub(crate) struct GetHistory(pub(crate) MetricsRange);
 
 impl Rpc for GetHistory {
     const METHOD: &'static str = "get_history";
-    /// Includes disk access.
+    /// Longer than the default timeout, because the handler accesses the disk.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = Vec<(Wall, StepMetrics)>;
     type State = Monitor;
@@ -59,14 +59,14 @@ impl Rpc for GetTime {
     }
 }
 
-/// Returns the events that their origin no longer publishes: those of departed nodes, of earlier
-/// incarnations, and of the given node, which is the caller.
+/// Returns event log entries that their origin no longer publishes: entries of departed nodes, of
+/// earlier incarnations, and of the calling node, whose ID is the argument.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetPastEvents(pub(crate) NodeId);
 
 impl Rpc for GetPastEvents {
     const METHOD: &'static str = "get_past_events";
-    /// Many round trips for some hundred kilobytes.
+    /// The timeout allows for the many round trips needed to transfer a few hundred kilobytes.
     const TIMEOUT: Duration = Duration::from_secs(2);
     type Response = Vec<(NodeId, Block)>;
     type State = EventLog;

@@ -11,7 +11,7 @@ use crate::admin::api::{NodeState, NodeView};
 use crate::base::clock::Clock;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::memory::memory;
-use crate::daemon::agent::task::{Message, Status};
+use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::daemon::config::Config;
 use crate::daemon::monitor::{Monitor, load};
 use crate::model::node_mode::NodeMode;
@@ -113,7 +113,7 @@ async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcErro
         return Ok(Default::default());
     }
     // The node task has already replanned for the new mode when it responds.
-    let statuses = Status::query(&services.messages, None).await;
+    let statuses = ComponentStatus::query(&services.messages, None).await;
     let statuses = statuses.ok_or(RpcError::Stopping)?;
     let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| status.is_kept);
     let leaving: usize = others.iter().map(|status| status.instances.len()).sum();

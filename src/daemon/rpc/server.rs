@@ -12,7 +12,8 @@ use super::{Rpc, RpcError};
 use crate::base::telemetry;
 use crate::transport::Reply;
 
-/// Requests wait only until their task is spawned, which takes microseconds.
+/// Capacity of the RPC queue. Requests wait only until their task is spawned, which takes
+/// microseconds.
 const QUEUE_CAPACITY: usize = 256;
 
 #[derive(Debug)]

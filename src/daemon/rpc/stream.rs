@@ -1,7 +1,7 @@
-//! Streams to other nodes that carry no event: what they can ask for, and how they are opened. Unlike an
-//! [`Rpc`](super::Rpc), such a stream may be of any length.
+//! Request types and connection setup for streaming RPCs between nodes. Unlike an
+//! [`Rpc`](super::Rpc), a stream may be of any length.
 //!
-//! Knows nothing of what follows the request. `daemon/agent/streams.rs` serves them.
+//! This module covers only the initial request. `daemon/agent/streams.rs` serves the streams.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +41,7 @@ pub(crate) enum StreamRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     pub(crate) component: ComponentName,
-    /// If `None`, the node starts an instance as it would for an event.
+    /// The target instance. If `None`, the node starts an instance as it would for an event.
     pub(crate) instance: Option<InstanceId>,
     pub(crate) exec: Exec,
 }

@@ -26,7 +26,7 @@ pub(crate) struct StartMove {
 
 impl Rpc for StartMove {
     const METHOD: &'static str = "start_move";
-    /// The node waits for a lock and for its disk.
+    /// The timeout allows the handler to wait for a lock and for disk I/O.
     const TIMEOUT: Duration = Duration::from_secs(8);
     type Response = Result<MoveView, ApiError>;
     type State = Services;
@@ -134,7 +134,8 @@ fn view_of(
     }
 }
 
-/// What moves with a volume, and the node that has it.
+/// Returns the group of volumes and components that must move with volume `name`, and their current
+/// node.
 pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, NodeId), ApiError> {
     let group = services.catalog.read().group([name.to_owned()]);
     let nodes = Vec::from_iter(group.nodes());

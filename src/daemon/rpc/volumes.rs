@@ -16,13 +16,15 @@ use crate::model::volume_move::VolumeAccess;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::node_bindings;
 
-/// Lists the node's volumes that belong to components. Others are not ours to show or to remove.
+/// Lists the node's volumes that belong to components. Unmanaged volumes must not be listed or
+/// removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ListVolumes;
 
 impl Rpc for ListVolumes {
     const METHOD: &'static str = "list_volumes";
-    /// A container engine that was busy with a hundred starts needed 2 s.
+    /// The timeout allows for a busy container engine, measured at 2 s during a hundred container
+    /// starts.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = Vec<VolumeView>;
     type State = Services;
@@ -78,7 +80,8 @@ pub(crate) struct FindConflict {
 
 impl Rpc for FindConflict {
     const METHOD: &'static str = "find_conflict";
-    /// A container engine that was busy with a hundred starts needed 2 s.
+    /// The timeout allows for a busy container engine, measured at 2 s during a hundred container
+    /// starts.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = Option<String>;
     type State = VolumeGuard;
@@ -98,7 +101,7 @@ pub(crate) struct RemoveVolume(pub(crate) String);
 
 impl Rpc for RemoveVolume {
     const METHOD: &'static str = "remove_volume";
-    /// The node waits up to a minute for its container engine.
+    /// The timeout exceeds the minute that the handler may wait for the container engine.
     const TIMEOUT: Duration = Duration::from_secs(65);
     type Response = ();
     type State = Services;

@@ -74,7 +74,7 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            // The sender lives as long as the catalog.
+            // `changed` cannot fail: the watch sender lives as long as the catalog.
             _ = changes.changed() => {}
             () = tokio::time::sleep(RETRY), if has_problems => {}
         }

@@ -207,8 +207,8 @@ impl Component {
         format!("{:016x}", hash64(&bytes))
     }
 
-    /// Whether this is another version of the workload than `old`. Labels do not count, because a restart
-    /// changes one.
+    /// Whether the fingerprint or setting references differ from those of `old`. Labels are
+    /// ignored, because a restart changes a label.
     pub fn is_new_version_of(&self, old: &Self) -> bool {
         let mut relabelled = self.clone();
         relabelled.labels.clone_from(&old.labels);
@@ -249,7 +249,7 @@ impl Component {
         let flat = |component: &Self| {
             let mut all = BTreeMap::new();
             flatten(String::new(), &component.to_doc(), &mut all);
-            // Derived from the image.
+            // Ignore the pinned digest, which is derived from the image reference.
             all.remove("pinned");
             all
         };

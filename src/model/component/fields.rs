@@ -193,7 +193,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
         => freeze_after.map_or_else(|| "never".into(), |time| time.written()),
     /// Stop an instance that is idle for this long
     #[flag(Lifecycle, 1, "DURATION", long = "idle")]
-    // The earlier Maelstrom's default. Cloud Run keeps idle instances up to 15 minutes.
+    // The default matches the original Maelstrom. Cloud Run keeps idle instances for up to 15
+    // minutes.
     idle_timeout: live "idle.stop" duration(IDLE)
         = if kind == Kind::Job { JOB_IDLE } else { Duration::from_secs(300) },
     /// Longest time from the start of an instance until it is ready
@@ -219,9 +220,9 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     queue_limit: live "queue" whole(0..=1_000_000) = 4_096,
     /// Largest request body, such as 64MiB, or `unlimited`
     #[flag(Scaling, 14, "SIZE")]
-    // This protects the instance; the node has bounds of its own. It is twice Cloud Run's
-    // 32 MiB, which covers forms and photographs; for uploads there is `unlimited`. A function holds
-    // a whole event in memory and never got more than 6 MiB on AWS.
+    // The body limit protects the instance; the node has separate limits. The default is twice
+    // Cloud Run's 32 MiB and covers forms and photos; large uploads can use `unlimited`. Functions
+    // hold the whole event in memory, and AWS limits it to 6 MiB.
     max_body: live "max_body" unless("unlimited", |field, e| field.bytes(e, 0..=u64::MAX >> 1))
         = Some(if kind == Kind::Function { 6 << 20 } else { 64 << 20 })
         => max_body.map_or_else(|| "unlimited".into(), |most| most.written()),

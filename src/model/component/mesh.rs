@@ -23,7 +23,7 @@ const EXPOSE_MAX: usize = 32;
 /// A service mesh dependency on another component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceDependency {
-    /// The host name that the caller uses for it.
+    /// The host name by which the caller reaches the dependency.
     pub name: String,
     pub component: ComponentName,
     /// Ports that the caller connects to, such as those in its configuration files.

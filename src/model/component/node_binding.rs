@@ -55,7 +55,7 @@ impl Component {
         volumes.filter(|volume| volume.kind == VolumeKind::Volume)
     }
 
-    /// The names of the volumes that it mounts read-write.
+    /// Returns the names of the volumes that the component mounts read-write.
     pub fn writable_volumes(&self) -> Vec<String> {
         let writable = self.named_volumes().filter(|volume| !volume.read_only);
         writable.map(|volume| volume.source.clone()).collect()
@@ -82,7 +82,8 @@ impl Component {
         written.map(|volume| volume.source.as_str()).collect()
     }
 
-    /// Whether it may have converted its volumes to a format that the image of `old` cannot read.
+    /// Whether this definition's image may have migrated volume data to a format that the image of
+    /// `old` cannot read.
     pub fn may_have_upgraded_data(&self, old: &Self) -> bool {
         let (Workload::Image(new), Workload::Image(old)) = (&self.workload, &old.workload) else {
             return false;
@@ -115,7 +116,7 @@ impl Component {
         shared.any(|volume| home.volumes.contains(&volume.source))
     }
 
-    /// Whether a node may mount its volumes.
+    /// Returns whether `node` may mount this component's volumes.
     pub fn access(&self, node: NodeId) -> VolumeAccess {
         let all = self.moves.iter().map(|last| last.access(node));
         all.max().unwrap_or_default()

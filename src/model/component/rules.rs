@@ -76,7 +76,7 @@ impl Component {
         }
     }
 
-    /// Refuses a `PORT` on which no server can listen.
+    /// Rejects a `PORT` variable that is not a valid listen port.
     pub(super) fn check_port_variable(&self, e: &mut Errors) {
         let value = self.env.get(PORT_VARIABLE);
         let is_wrong = |value: &String| value.parse::<NonZeroU16>().is_err();

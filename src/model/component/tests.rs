@@ -207,7 +207,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
     assert_eq!(component.named_port().map(NonZeroU16::get), Some(3000));
     assert_eq!(component.max_per_node.get(), 1);
     assert_eq!(component.restart_order, RestartOrder::StopFirst);
-    // A server behind a proxy in the same container.
+    // `port` and `PORT` may differ, as for a server behind a proxy in the same container.
     let both = good(json!({"image": "shop", "port": 80, "env": {"PORT": 3000}}));
     assert_eq!(both.named_port().map(NonZeroU16::get), Some(80));
     for wrong in ["0", "65536", "tcp://10.0.0.1:80", ""] {

@@ -136,7 +136,7 @@ struct Field {
     name: &'static str,
     min: usize,
     max: usize,
-    /// The names of the values from `min` on.
+    /// Symbolic names of the field's values, starting at `min`.
     names: &'static [&'static str],
     /// Whether a range may wrap around, as in `fri-mon`.
     wraps: bool,

@@ -49,7 +49,7 @@ fields! { Request {
     path: "path" parsed(address::target) = "/".to_owned(),
     headers: "headers" pairs(header_name, header_value) = BTreeMap::new(),
     body: "body" secret_text(),
-    // Many servers drop the body of a `GET`.
+    // The default method depends on the body, because many servers drop the body of a `GET`.
     method: "method" parsed(parse_method)
         = (if body.is_some() { "POST" } else { "GET" }).to_owned(),
     timeout: "timeout" duration(REQUEST_TIMEOUTS),

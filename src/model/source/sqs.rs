@@ -25,7 +25,7 @@ pub struct Sqs {
     pub path: String,
     /// The cluster-wide limit on messages processed concurrently.
     pub concurrency: NonZeroU32,
-    /// Messages per request, 1 to 10. More than one are sent as JSON.
+    /// Messages per request, 1 to 10. Multi-message batches are sent as JSON.
     pub batch: u8,
     /// Batching window: the maximum time a partial batch waits for more messages.
     pub window: Duration,
@@ -68,8 +68,8 @@ fields! { Sqs {
         = String::new(),
     // Defaults to `/`: jobs ignore the path, and many handlers serve only one.
     path: "path" parsed(address::target) = "/".to_owned(),
-    // One receive call returns at most 10, so this keeps one poller busy. SQS allows 120,000
-    // messages of a queue in flight.
+    // One receive call returns at most 10 messages, so the default keeps one poller busy. SQS
+    // allows 120,000 in-flight messages per queue.
     concurrency: "concurrency" whole(1..=120_000) = NonZeroU32::MIN.saturating_add(9),
     // Defaults to 1, so that the response status applies to a single message.
     batch: "batch" whole(1..=10) = 1,

@@ -21,7 +21,7 @@ pub struct EventRecord {
     pub name: String,
     /// The incarnation of the node when it wrote the entry.
     pub incarnation: u64,
-    /// Sequence number within that incarnation.
+    /// Sequence number within the writing node's incarnation.
     pub number: u64,
     pub entry: Entry,
 }

@@ -30,7 +30,7 @@ const SET_BACK_MAX: Duration = Duration::from_secs(60);
 /// Consecutive entries of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
-    /// The incarnation of the node that wrote them.
+    /// Incarnation of the node that wrote the entries.
     pub incarnation: u64,
     pub name: String,
     /// The sequence number of the first entry, counted since node startup.
@@ -75,7 +75,7 @@ pub struct EventRing {
     /// The number of blocks so far.
     block_count: u64,
     blocks: VecDeque<Block>,
-    /// The size of the newest block.
+    /// Size of the newest block in bytes.
     bytes: usize,
 }
 

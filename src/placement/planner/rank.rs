@@ -45,7 +45,8 @@ impl NodeRanking {
         let mut entries = Vec::from_iter(all.by_ref().take(keep.unwrap_or(usize::MAX)));
         entries.sort_unstable();
         let mut complete = true;
-        // Few of the remaining nodes cost less than the last retained one.
+        // Insertion is cheap overall, because few of the remaining nodes rank high enough to be
+        // kept.
         for new in all {
             complete = false;
             if entries.pop_if(|last| new < *last).is_some() {

@@ -129,7 +129,7 @@ impl Planner {
                 NextEdge::Edge(at, host) => return Some((at, host)),
                 NextEdge::End => self.entries[entry as usize].level_after(level)?,
                 NextEdge::Full => {
-                    // All nodes reject, although they were not checked individually.
+                    // The cluster is full, so record a rejection without checking each node.
                     self.spilled.insert(entry);
                     if level >= HARD {
                         return None;
@@ -388,7 +388,8 @@ impl Entry {
                     .any(|placement| placement.at.level == level);
             return Some(if some { round } else { HARD });
         }
-        // A node has at most as many instances as the component.
+        // No node can have more instances than the component's total, so higher levels have no
+        // edges.
         (again && round as usize <= self.placements.len()).then_some(HARD | round)
     }
 

@@ -217,7 +217,7 @@ fn steady_load_rarely_changes_the_count() {
             );
             changes += changed;
         }
-        // Total over 20 minutes.
+        // `changes` is the total over 20 simulated minutes.
         assert!(changes <= 4, "target {target}, {rate}/s: {changes} changes");
     }
 }

@@ -43,13 +43,14 @@ pub(super) struct HttpSender<'a> {
     pub(super) is_grpc: bool,
     /// Whether the client requests a protocol upgrade.
     pub(super) is_upgrade: bool,
-    /// Browsers open event streams with GET, and reopen them when they end.
+    /// Whether the method is GET, which browsers use for event streams that they reopen
+    /// automatically.
     is_get: bool,
     pub(super) progress: Option<Arc<UploadProgress>>,
     pub(super) retries: RetryBudget,
     /// Stream to the forwarding peer, until the body has been requested from it.
     pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
-    /// As in [`Timing`].
+    /// Connect time of the last attempt; see [`Timing`].
     pub(super) connect: Duration,
     pub(super) first_byte: Duration,
 }
@@ -67,7 +68,7 @@ impl Forwarder {
         let kind = live.0.kind;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         delivery.held = REQUEST_MEMORY + request.body().held();
-        // Clients cannot send this header.
+        // The event header identifies internal events, because it is stripped from client requests.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
         delivery.client = dispatch.instance().map(|_| {
             let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());

@@ -85,7 +85,7 @@ impl Forwarder {
         let (mut body_reader, payload) = BodyReader::new(frames, &head);
         let switched = tokio::select! {
             biased;
-            // Boxed, or a WebSocket would hold its memory for as long as it is open.
+            // Box the future, or its memory would stay allocated for the lifetime of a WebSocket.
             switched = Box::pin(self.serve_one(live, head, payload, &mut send)) => switched,
             () = body_reader.run() => None,
             () = abandoned => None,

@@ -62,7 +62,7 @@ pub(crate) struct HopRequest<'a> {
     pub(crate) component: &'a ComponentName,
     /// The sticky instance. If it is gone, the peer sends the request back.
     pub(crate) instance: Option<InstanceId>,
-    /// As in [`RequestHead`].
+    /// The instance port; `None` for the main port.
     pub(crate) port: Option<u16>,
     pub(crate) is_tcp: bool,
     pub(crate) remaining: Duration,
@@ -99,7 +99,7 @@ impl HopRequest<'_> {
             .exact()
             .filter(|length| *length > 0 && !self.is_grpc)
         {
-            // The peer receives the body as frames and cannot infer its length.
+            // Pass the body length in a header, because the peer cannot infer it from the frames.
             parts
                 .headers
                 .entry(http::header::CONTENT_LENGTH)

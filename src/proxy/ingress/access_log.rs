@@ -48,7 +48,7 @@ pub(super) struct AccessLogEntry {
 }
 
 impl AccessLogEntry {
-    /// `None` if the listener has no access log.
+    /// Starts a log entry for a request. Returns `None` if the listener has no access log.
     #[cold]
     pub(super) fn begin(
         options: &Options,

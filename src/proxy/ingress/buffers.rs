@@ -65,7 +65,7 @@ struct InFlightResponse {
     client: ClientKey,
     /// Whether the response is blocked on the instance rather than the client.
     waits_for_instance: bool,
-    /// Consecutive polls at which it was blocked on the client.
+    /// Number of consecutive polls at which the response was blocked on the client.
     lags: u8,
 }
 

@@ -27,12 +27,12 @@ use crate::proxy::{Body, ConnectionInfo, Origin};
 /// Number of checks per `head_timeout`. The timeout fires at most one check interval late.
 const CHECKS: u32 = 4;
 
-/// The shortest time between two checks, so that no setting makes the timer spin.
+/// Minimum interval between timeout checks, which prevents a busy loop with very short timeouts.
 const CHECK_MIN: Duration = Duration::from_millis(10);
 
-/// HTTP/2 flow control windows: what a client may send ahead on one stream, and on the whole
-/// connection. They open again as a buffer or an instance takes the bytes. The latter is larger, so that a
-/// stream that waits for its instance does not stall the others.
+/// HTTP/2 flow control windows in bytes: per stream and per connection. They are replenished as a
+/// buffer or an instance consumes data. The connection window is larger, so that one blocked stream
+/// does not stall the others.
 const WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 
 /// Per-connection state shared by its requests.
@@ -45,7 +45,7 @@ pub(super) struct Connection {
     pub(super) is_trusted: bool,
     /// Whether hosts with a certificate are redirected to https.
     pub(super) redirects: bool,
-    /// `None` for HTTP/2.
+    /// Stream state that records raw HTTP/1 request heads; `None` for HTTP/2.
     pub(super) head: Option<Arc<ClientStreamState>>,
 }
 
@@ -83,7 +83,8 @@ pub(super) async fn serve<S: Stream>(
             }
         };
         if read.is_empty() && port == Port::Https {
-            // Browser preconnects include the TLS handshake.
+            // Wait for the first request bytes, since a browser that preconnects may go idle after
+            // the TLS handshake.
             first_read(server, &mut stream, &mut read)
                 .await
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -197,7 +198,7 @@ async fn serve_http2(
         .serve_connection(io, service);
     let mut connection = pin!(connection);
     let end = async {
-        // A connection accepted after `closing` has not sent its first request yet.
+        // Give a connection accepted during shutdown time to send its first request.
         if server.connections.closing().is_cancelled() {
             server.connections.lingered().await;
         }
@@ -221,8 +222,8 @@ async fn serve_http1(
 ) -> hyper::Result<()> {
     let options = &server.options;
     let connection = http1::Builder::new()
-        // hyper's own timer also runs between requests and is created again for each one;
-        // `wait_for_shutdown_or_timeout` covers both.
+        // Disable hyper's header timer, which also runs between requests and is recreated for each
+        // request. `wait_for_shutdown_or_timeout` enforces the header and idle timeouts instead.
         .header_read_timeout(None)
         .max_header_size(options.head_max)
         // Large enough for the biggest request head plus any bytes read along with it.

@@ -53,7 +53,7 @@ pub(super) struct Spool {
 #[derive(Debug)]
 struct SpillFile {
     file: Arc<File>,
-    /// Positions in the file. `read` is below `written`.
+    /// Read offset in the spill file; always below `written`.
     read: u64,
     written: u64,
     room: QuotaPermit,
@@ -183,8 +183,8 @@ impl Spool {
     {
         let (mut is_broken, mut has_sent) = (false, false);
         while rest.is_some() || !self.is_empty() {
-            // Skip spilling while the reader keeps up. Free channel capacity only indicates that
-            // after the first send.
+            // Skip spilling while the reader keeps up. The channel starts empty, so its free
+            // capacity is meaningful only after the first send.
             let is_taken_now =
                 has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
             let has_room = !is_taken_now && self.spill_if_needed().await;

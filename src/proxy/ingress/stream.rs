@@ -114,7 +114,7 @@ fn proxy_header_addresses(header: &HeaderResult<'_>) -> io::Result<(usize, Optio
             let ends = match (&header.command, &header.addresses) {
                 (v2::Command::Proxy, v2::Addresses::IPv4(ip)) => v4(ip),
                 (v2::Command::Proxy, v2::Addresses::IPv6(ip)) => v6(ip),
-                // A health check of the proxy, or a Unix socket.
+                // No client address: the header describes a proxy health check or a Unix socket.
                 _ => None,
             };
             Ok((header.len(), ends))
@@ -223,7 +223,7 @@ impl ClientStreamState {
         seen
     }
 
-    /// Sends `103 Early EarlyHints` to the client, unless the final response has begun.
+    /// Sends `103 Early Hints` to the client, unless the final response has begun.
     pub(super) fn hint(&self, headers: &HeaderMap) {
         let mut bytes = self.hints.bytes.lock();
         if bytes.len() > self.head_max {

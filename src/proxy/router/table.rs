@@ -17,7 +17,7 @@ use crate::proxy::router::pattern::{self, HOST_MAX};
 pub struct Target {
     /// The matching source; `None` for service mesh calls.
     pub source: Option<SourceName>,
-    /// The component that the source names.
+    /// The source's target component.
     pub component: ComponentName,
     /// The component and its live instances; `None` if the component does not exist.
     pub live: Option<(Arc<Component>, Arc<EndpointSet>)>,
@@ -57,7 +57,7 @@ pub struct Table {
     guarded_paths: BTreeSet<(String, String)>,
 }
 
-/// The key of a host while the table is built. The order matters: kind, then text.
+/// Host key used while building the table. Must sort by variant first, then by hostname.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum HostKey {
     Any,
@@ -65,19 +65,21 @@ enum HostKey {
     Wild(Vec<u8>),
 }
 
-/// Fits in one cache line, so a lookup touches only one index slot and this entry.
+/// A host's routing entry. Fits in one cache line, so a lookup touches only one index slot and this
+/// entry.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Host {
     key: Key,
     /// The route of the empty prefix.
     root: Option<Arc<Target>>,
-    /// Bytes and segments of the longest prefix: the rest of a path needs no lookup.
+    /// Length in bytes of the host's longest path prefix; `depth` is the maximum segment count.
+    /// Lookups ignore the path beyond these bounds.
     longest: u32,
     depth: u32,
 }
 
-/// One cache line, like [`Host`].
+/// A path prefix and its target. Fits in one cache line, like [`Host`].
 #[derive(Debug)]
 #[repr(align(64))]
 struct Route {
@@ -259,7 +261,8 @@ impl Table {
         let own = self.lookup(host, path);
         let targets = alike.filter_map(|(prefix, _)| self.lookup(host, prefix));
         let is_other = |target: &&Arc<Target>| own.is_none_or(|own| !Arc::ptr_eq(own, target));
-        // This host's root route is unrelated to another host's protected prefix.
+        // Exclude the root route: a protected prefix that belongs to another host falls through to
+        // it.
         let is_root = |target: &Arc<Target>| {
             self.lookup(host, "/")
                 .is_some_and(|root| Arc::ptr_eq(root, target))
@@ -286,7 +289,7 @@ impl Table {
         self.hosts.is_empty()
     }
 
-    /// Tries the longest domain first.
+    /// Looks up the target among wildcard hosts, longest domain first.
     fn by_wildcard(&self, host: &[u8], path: &str) -> Option<&Arc<Target>> {
         let mut left = labels(host);
         for (dot, _) in host
@@ -390,8 +393,8 @@ fn labels(host: &[u8]) -> usize {
     1 + host.iter().filter(|&&byte| byte == b'.').count()
 }
 
-/// Positions have 32 bits to halve the size of the index; more than four billion routes do not fit
-/// in memory.
+/// Narrows a position to 32 bits, which halves the index size. More than four billion routes would
+/// not fit in memory.
 fn index(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }
@@ -468,7 +471,7 @@ impl Index {
     }
 }
 
-/// The tag and the first cell of a hash.
+/// Splits a hash into its tag and the first cell to probe.
 fn parts(sum: u64, mask: usize) -> (u32, usize) {
     ((sum >> 32) as u32, sum as usize & mask)
 }

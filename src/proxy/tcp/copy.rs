@@ -112,7 +112,7 @@ impl Direction {
                 note();
                 self.wrote(&written);
             } else if self.has_read_all {
-                // The other side may be gone already.
+                // Ignore shutdown errors: the destination may already have disconnected.
                 let _ = ready!(Pin::new(&mut *to).poll_shutdown(cx));
                 self.is_done = true;
             } else {

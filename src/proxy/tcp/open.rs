@@ -92,7 +92,7 @@ impl TcpConnections {
         let (traffic, mut stage) = (Traffic::default(), self.stage.subscribe());
         let asking = (*stage.borrow() == ShutdownStage::Serving).then(|| self.asking.token());
         let closed = async {
-            // The sender lives as long as `self`.
+            // Cannot fail: the watch sender lives as long as `self`.
             _ = stage
                 .wait_for(|stage| *stage >= ShutdownStage::Announced)
                 .await;

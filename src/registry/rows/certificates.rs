@@ -31,7 +31,7 @@ impl Rows for CertificateRows {
 }
 
 impl Definitions {
-    /// The hosts whose certificates the cluster orders.
+    /// Returns the hosts that need an ACME certificate.
     pub(crate) fn wanted_certificates(&self) -> BTreeSet<String> {
         certificates::wanted(self.sources.enabled_hosts(), &self.certificates.0)
     }

@@ -85,8 +85,8 @@ pub(crate) struct LazyComponent {
     entry: OnceLock<Option<Arc<Entry<Component>>>>,
 }
 
-/// The part of the canonical document that the node needs before the first event. The rest of the
-/// row is only checked to be JSON. What is missing has its default.
+/// The subset of a component's definition that the node needs before the first event. Missing
+/// fields take their defaults; the rest of the row is only validated as JSON.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct ComponentSummary {
@@ -110,7 +110,7 @@ struct SettingSummary {
 }
 
 impl LazyComponent {
-    /// `None` if the row is deleted or cannot be read.
+    /// Parses a component row's summary. `None` if the row is deleted or unreadable.
     fn new(register: &Register, name: &ComponentName) -> Option<Self> {
         let row = register.winner()?;
         let summary = serde_json::from_slice::<ComponentSummary>(&row.bytes);
@@ -156,7 +156,7 @@ impl LazyComponent {
 }
 
 impl Definitions {
-    /// `None` if there is no definition that this version can read.
+    /// Returns a component's definition. `None` if it is missing or unreadable by this version.
     pub(crate) fn component(&self, name: &ComponentName) -> Option<&Arc<Entry<Component>>> {
         self.components.0.get(name)?.entry(name, self)
     }

@@ -87,7 +87,7 @@ pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
     })
 }
 
-/// The volume with this name on this path.
+/// Builds a volume mount from its container path and volume name.
 fn volume((target, source): (String, String)) -> Volume {
     Volume {
         kind: VolumeKind::Volume,
@@ -98,7 +98,7 @@ fn volume((target, source): (String, String)) -> Volume {
     }
 }
 
-/// Deletes the row if no volume is left.
+/// Builds the write for a component's declared volumes. Deletes the row if there are none.
 fn write<'a>(
     name: &ComponentName,
     volumes: impl Iterator<Item = &'a Volume>,

@@ -1,7 +1,7 @@
 //! Registry rows for node bindings. Stored separately from definitions because, like volumes, they
 //! outlive their component.
 //!
-//! `node::home` selects the node.
+//! `node::binding` selects the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -132,7 +132,7 @@ impl NodeBindingRows {
                 ..before.clone()
             };
             let hash = hash64(&json_row(&former).bytes) as u32;
-            // A name has 60 bytes at most.
+            // Truncate the component name to keep the row name within 60 bytes.
             if let Ok(row) = format!("{:.44}{FORMER}{hash:08x}", name.as_str()).parse() {
                 writes.push(write(&row, Some(&former))?);
             }

@@ -137,7 +137,7 @@ fn removed_row(now: Wall) -> Row {
     })
 }
 
-/// `None` for the default, which is not stored.
+/// Encodes a node's mode as a row. `None` for the default mode, which is not stored.
 fn mode_row(mode: NodeMode, keeps_bound: bool) -> Option<Row> {
     (mode != NodeMode::Active).then(|| {
         json_row(&NodeRow {

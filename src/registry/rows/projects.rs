@@ -1,4 +1,4 @@
-//! Registry rows for projects, and the edits that advance a release. `rollout::release` defines how
+//! Registry rows for projects, and the edits that advance a release. `deploy::release` defines how
 //! siblings merge.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
 use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 
-/// What a release belongs to.
+/// The owner of a release: a project or a single component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
     Project(ProjectName),
@@ -277,7 +277,8 @@ impl ObservedRelease {
             let mut edited = edited.transpose()?.unwrap_or_default();
             change(definitions, &mut project);
             if matches!(name, Owner::Component(_)) && !project.release.is_open() {
-                // Only the outcome is still needed: a component's history is in its revisions.
+                // A finished single-component release keeps only its outcome; the component's
+                // revisions hold the history.
                 project.members = ProjectResources::default();
                 edited.writes.extend(remove_contents(definitions, &name)?);
             }
@@ -388,7 +389,7 @@ pub(super) fn roll_back(
         component: Some(component.clone()),
         text: problem.to_owned(),
     });
-    // What the release has pruned becomes a member again.
+    // Restore the project membership of resources that the release pruned.
     if let Some(before) = definitions
         .releases
         .get(name, project.release.id, SnapshotKind::Before)

@@ -54,9 +54,10 @@ pub(crate) struct ProjectSnapshot {
     /// Whether to remove project components absent from this snapshot.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,
-    /// Only in the release of a single component: the ID by which its client can interrupt the job.
+    /// Call ID with which the client can interrupt the `before` job. Single-component releases
+    /// only.
     pub(crate) call: Option<CallId>,
-    /// Only there too: whether the running instances are terminated.
+    /// Whether to terminate the running instances. Single-component releases only.
     pub(crate) ends_instances: bool,
 }
 
@@ -105,7 +106,8 @@ impl ProjectSnapshot {
         }
     }
 
-    /// The complete state after a release of this target, including what it did not prune.
+    /// Returns the project state after applying this snapshot to `before`, including resources that
+    /// are not pruned.
     pub(crate) fn applied_to(self, mut before: Self) -> Self {
         before
             .components
@@ -120,7 +122,7 @@ impl ProjectSnapshot {
         before
     }
 
-    /// The jobs that run for this state without being part of it.
+    /// Iterates over the jobs that this snapshot runs but does not define.
     pub(crate) fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
         self.jobs
             .iter()
@@ -159,7 +161,7 @@ impl ReleaseRows {
         self.0.get(&side.row_name(owner, id))
     }
 
-    /// The names of the rows of a project.
+    /// Iterates over the names of `owner`'s snapshot rows.
     pub(super) fn of(&self, owner: &impl Display) -> impl Iterator<Item = &String> {
         let start = format!("{owner}/");
         self.0.keys().filter(move |name| name.starts_with(&start))

@@ -1,5 +1,5 @@
 //! Registry rows for revision history. A revision is written atomically with the definition that
-//! replaces it. `rollout::revisions` defines retention.
+//! replaces it. `deploy::revisions` defines retention.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +54,8 @@ impl Definitions {
     }
 }
 
-/// The revisions with the document of the current one. Stored without it, a revision would lose its
-/// definition when a changed setting supersedes it.
+/// Returns the revision history with the current revision's document filled in. Without the
+/// document, that revision would lose its definition when a setting change supersedes it.
 fn complete(definitions: &Definitions, name: &ComponentName) -> Option<Revisions> {
     let current = &definitions.component(name)?.value;
     let mut revisions = definitions.revisions(name)?;

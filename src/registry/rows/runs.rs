@@ -1,5 +1,5 @@
 //! Persists run history as registry rows, and this node's grants for at-most-once runs as store
-//! metadata. See `schedule` for the semantics.
+//! metadata. See `source::cron` for the semantics.
 
 use std::collections::BTreeMap;
 

@@ -76,7 +76,7 @@ pub(crate) struct ResolvedSetting<'a> {
 
 impl Rows for SettingRows {
     const KIND: Kind = Kind::CONFIG;
-    /// [`CfgKey::row_name`].
+    /// The row name, as produced by [`CfgKey::row_name`].
     type Name = String;
     type Value = Setting;
 

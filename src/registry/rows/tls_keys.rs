@@ -62,7 +62,7 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
 /// Key identifying the cluster's ACME account.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AccountKey {
-    /// PKCS #8.
+    /// The private key in PKCS #8 format.
     pub(crate) key: Vec<u8>,
     pub(crate) thumbprint: String,
 }

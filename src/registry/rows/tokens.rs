@@ -29,7 +29,7 @@ pub(crate) struct TokenGrant {
     pub(crate) expires: Wall,
     /// The token's creator.
     pub(crate) by: String,
-    /// The name of the token with which it was created.
+    /// Name of the token that was used to create this token.
     pub(crate) parent: Option<String>,
 }
 

@@ -75,7 +75,8 @@ impl ClaimRows {
         claims.map(|claim| claim.volume.clone()).collect()
     }
 
-    /// The writes that transfer the claims of these volumes to a node, unless it has its own.
+    /// Builds the writes that transfer the claims on `volumes` from node `from` to node `to`. Skips
+    /// volumes that `to` has already claimed.
     pub(crate) fn transfer<'a>(
         &self,
         volumes: impl IntoIterator<Item = &'a String>,
@@ -193,7 +194,8 @@ pub(super) fn write(node: NodeId, volume: &str, expected: VolumeState) -> Result
     claim.write()
 }
 
-/// Hashed, because a volume name alone can fill a key.
+/// Returns a claim's row name. Uses a hash, because a volume name alone can reach the key length
+/// limit.
 fn row_name(node: NodeId, volume: &str) -> String {
     format!("{node}/{:016x}", hash64(volume.as_bytes()))
 }

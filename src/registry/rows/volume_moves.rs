@@ -58,7 +58,8 @@ impl MoveRows {
         moves.cloned().collect()
     }
 
-    /// Whether `check` holds for all volumes of a move. It also gets the number that the row should have.
+    /// Whether `check` holds for every volume in `numbers`. `check` receives the volume's latest
+    /// move and its expected sequence number.
     pub(crate) fn all(
         &self,
         numbers: &MoveSequenceNumbers,
@@ -76,7 +77,7 @@ impl MoveRows {
     }
 }
 
-/// Begins to move these volumes from this node, `from`.
+/// Starts moving `volumes` from the local node `from` to node `to`.
 pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let writes = volumes.iter().map(|volume| {

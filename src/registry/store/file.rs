@@ -20,10 +20,10 @@ type Bytes = &'static [u8];
 
 /// Checksummed metadata: format, IDs, epoch, clock, and other modules' keys under `note/<name>`.
 const META: TableDefinition<'_, &'static str, Bytes> = TableDefinition::new("meta");
-/// The hash of a key and the key itself, mapped to the encoded row with a checksum. Peers send rows
-/// in the order of their hashes, so a node that joins only appends.
+/// Table of checksummed rows, keyed by key hash followed by key. Peers send rows in hash order, so
+/// a joining node only appends.
 const ROWS: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("placed");
-/// Rows that could not be read, unchanged.
+/// Table that preserves unreadable rows verbatim.
 const QUARANTINE: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("quarantine");
 
 /// The size of redb's cache in bytes. All rows are in memory anyway, so only the inner pages that a
@@ -72,8 +72,8 @@ impl Failure {
 
 fn builder() -> Builder {
     let mut builder = Builder::new();
-    // Without this check redb trusts a file that was closed cleanly, and may later panic on it or
-    // return wrong rows.
+    // Without the integrity check, redb trusts a cleanly closed file even if it is corrupt, and may
+    // later panic or return wrong rows.
     builder
         .set_cache_size(CACHE)
         .set_check_integrity_on_open(true);
@@ -293,7 +293,7 @@ pub(super) fn commit(
             rows.remove(&table_key_of(&key.to_bytes())[..])?;
         }
         let mut meta = transaction.open_table(META)?;
-        // Callers batch several writes, which may arrive out of order; the mark must never
+        // Batched writes may arrive out of order, but the clock's high-water mark must never
         // decrease.
         let mark = number(&meta, "hlc")?.max(hlc.0);
         set_number(&mut meta, "hlc", mark)?;

@@ -157,7 +157,8 @@ async fn take_over(
     Some(is_frozen)
 }
 
-/// Docker only knows about its own pause, so the cgroup is checked as well.
+/// Detects whether a container is frozen. Also checks the cgroup, since Docker reports only its own
+/// pauses.
 async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paused: bool) -> bool {
     let mut frozen = instance.frozen.lock().await;
     if paused {

@@ -143,7 +143,7 @@ impl Client {
 
     /// Resolves once the connection to Docker is lost, with the error that all calls then return.
     pub(super) async fn lost(&self) -> CallError {
-        // The sender lives as long as `self`.
+        // Cannot fail: the watch sender lives as long as `self`.
         _ = self.is_lost.subscribe().wait_for(|is_lost| *is_lost).await;
         self.lost_error()
     }

@@ -183,7 +183,8 @@ impl VolumeCopier {
         for label in [EXPORT, IMPORT] {
             let filter = vec![format!("{label}={}", self.0.owner.node)];
             for helper in events::list_labelled(&self.0, filter).await? {
-                // This fails if `keep` won the race.
+                // If a concurrent `keep` already removed the helper, this call fails and the
+                // committed volumes are preserved.
                 self.remove_helper(&helper.id.unwrap_or_default()).await?;
                 let mounts = helper.mounts.into_iter().flatten();
                 let names = mounts.filter_map(|mount| mount.name);
@@ -271,7 +272,8 @@ fn walk(root: PathBuf) -> Result<(), CopyError> {
 async fn flush(folders: Vec<String>) -> Result<(), CopyError> {
     let flush = |folder: &String| match File::open(folder) {
         Ok(folder) => rustix::fs::syncfs(folder).map_err(io::Error::from),
-        // Opening requires root. Fall back to a global `sync`, which reports no errors.
+        // Opening the directory requires root. Fall back to a global `sync`, which reports no
+        // errors.
         Err(_) => {
             rustix::fs::sync();
             Ok(())

@@ -125,7 +125,8 @@ pub(super) fn body(
     let limit = component.memory_limit.map(signed);
     let mut host_config = HostConfig {
         memory: limit,
-        // Without this, Docker allows as much again in swap, and the limit would have no effect.
+        // Disable swap. By default Docker allows swap equal to the memory limit, which would defeat
+        // the limit.
         memory_swap: limit,
         memory_reservation: Some(component.memory_reserve)
             .filter(|reserve| *reserve >= SMALLEST_RESERVATION)
@@ -135,12 +136,13 @@ pub(super) fn body(
             .map(|milli| i64::from(milli.get()) * 1_000_000),
         network_mode: component.network.clone(),
         log_config: log_config(component, default_driver),
-        // The activation owns restarts; one by Docker would create an unmanaged instance.
+        // Disable Docker's restart policy, which would create unmanaged instances. The activation
+        // handles restarts.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
             maximum_retry_count: None,
         }),
-        // `None` leaves it to the settings of the engine, which adds no init process by default.
+        // `None` uses the engine's configuration, which adds no init process by default.
         init: image.init.then_some(true),
         ..options(&image.container)
     };
@@ -274,8 +276,8 @@ pub(super) fn add_supervisor(
     calls: Option<Value>,
 ) {
     let component = &*spec.component;
-    // As in Docker, another entrypoint also replaces the command of the image. AWS's images take the
-    // handler as their command.
+    // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
+    // take the handler as their command.
     let handler = component.handler.iter().cloned().collect::<Vec<_>>();
     let own_command = body
         .cmd
@@ -311,7 +313,7 @@ pub(super) fn add_supervisor(
         .get_or_insert_default()
         .push(format!("{}={config}", supervisor::VARIABLE));
     if component.kind == Kind::Function {
-        // Extensions listen for telemetry under these names.
+        // Lambda extensions bind their telemetry listeners to these hostnames.
         let names = ["sandbox", "sandbox.localdomain"].map(|name| format!("{name}:127.0.0.1"));
         host_config
             .extra_hosts
@@ -333,8 +335,7 @@ pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, program: &Path) {
     }
 }
 
-/// Mounts the files with the settings of an instance: each one that has a path at that path, the
-/// others in one directory.
+/// Mounts an instance's settings files. Files without an explicit path share one directory.
 pub(super) fn add_settings(body: &mut ContainerCreateBody, placed: &SettingsFiles) {
     let files = placed.files.iter();
     let files = files.map(|(file, path)| read_only(file, path));

@@ -18,7 +18,7 @@ use crate::runtime::{ImageDigest, RuntimeError};
 /// on it even when offline.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The digest, or the reason why it is unknown.
+/// Resolves an image's digest. The error explains why resolution failed.
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
     let reference = Reference::of(name);

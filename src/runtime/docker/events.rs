@@ -29,7 +29,7 @@ const FIRST_RECONCILE: Duration = Duration::from_millis(100);
 /// Reconnect backoff. Docker takes 1-10 s to restart.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
-/// Runs until the daemon stops.
+/// Watches Docker events until the daemon stops.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut lost = false;
     let mut retry = RetryBackoff::new(RETRY);
@@ -57,8 +57,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 /// Reports that Docker is unreachable. Returns false on daemon shutdown.
 async fn report_lost(shared: &Shared, reason: &str, error: CallError) -> bool {
     tracing::warn!(reason, "lost the connection to Docker");
-    // When Docker starts, it kills the containers it finds (unless it is set to live-restore), and
-    // would wait for frozen ones. A container that survives runs until it is frozen again.
+    // Thaw all containers: on startup Docker kills them (unless live-restore is enabled) and would
+    // hang on frozen ones. Survivors keep running until they are frozen again.
     for instance in shared.table.running() {
         thaw_to_end(instance).await;
     }
@@ -114,7 +114,8 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
                 let (shared, done) = (Arc::clone(shared), done.clone());
                 crate::base::telemetry::spawn_supervised("docker-reconcile", async move {
                     let result = reconcile(&shared).await;
-                    // Fails if the stream has ended in the meantime; then nobody needs the result.
+                    // Sending fails only if the event stream has ended, in which case the result is
+                    // not needed.
                     drop(done.send(result).await);
                 });
                 // The timer is re-armed when the result arrives.
@@ -299,8 +300,8 @@ pub(super) fn remove_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
     let (Some(id), Some(container)) = (instance_of(stray), stray.id.clone()) else {
         return;
     };
-    // The table is checked after the list was made: an entry is added before its container is
-    // created and removed after it.
+    // Checking the table after listing is race-free: an entry is added before its container is
+    // created, and removed only after the container is gone.
     if shared.table.contains(&id) || matches!(stray.state, Some(State::REMOVING)) {
         return;
     }

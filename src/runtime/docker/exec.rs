@@ -1,8 +1,8 @@
-//! Starts the supervisor of a session in a container. It is copied there first, so that this works in
-//! every container. A read-only container takes no copy,
-//! and has the supervisor mounted.
+//! Starts an exec session's supervisor in a container. The binary is copied in first, so any image
+//! works; read-only containers have it mounted instead.
 //!
-//! Docker's own terminals are not used: Docker lets a process run on when its client is gone.
+//! Docker's own TTYs are not used, because Docker leaves the process running after its client
+//! disconnects.
 
 use std::io;
 
@@ -40,7 +40,7 @@ pub(super) async fn start(
         cmd: Some(arguments(copied.await?, exec)),
         attach_stdin: Some(true),
         attach_stdout: Some(true),
-        // Carries only startup errors from Docker or the loader.
+        // stderr carries only startup errors from Docker or the loader.
         attach_stderr: Some(true),
         ..ExecConfig::default()
     };

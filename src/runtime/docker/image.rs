@@ -47,7 +47,7 @@ impl ImageMetadata {
 pub(super) struct ImageCache(Mutex<BTreeMap<String, ImageMetadata>>);
 
 impl ImageCache {
-    /// Inspects an image. If Docker does not have it, its error is returned as well.
+    /// Returns an image's metadata. Fails with Docker's error if the image is not present locally.
     pub(super) async fn metadata(
         &self,
         client: &Client,

@@ -66,7 +66,8 @@ pub(super) async fn load(
     Err(error.at(Phase::Pull))
 }
 
-/// A tar archive of these files and `manifest.json`, which is read from the disk while it is sent.
+/// Streams a tar archive of the given files and `manifest.json`, reading the files from disk on
+/// demand.
 fn archive(
     files: Vec<(String, PathBuf)>,
     index: Bytes,

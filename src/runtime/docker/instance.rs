@@ -185,7 +185,7 @@ impl ContainerTable {
             .into_iter()
             .any(|other| other.host_port.get() == Some(&port));
         if is_free {
-            // Set once, by the task that starts or finds the instance.
+            // The port is set only once, by the task that starts or adopts the instance.
             _ = instance.host_port.set(port);
         }
         is_free

@@ -26,7 +26,8 @@ const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bounds the threads that a hung credential helper can hold: the library cannot cancel a lookup.
 const LOOKUPS_MAX: usize = 32;
 
-/// Per registry, so that one hung helper does not block the logins of other registries.
+/// Concurrency limits for credential lookups. Kept per registry, so that one hung helper does not
+/// block other registries.
 static LOOKUPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::new());
 
 /// Registry credentials and their origin.
@@ -77,7 +78,7 @@ fn config_dir() -> Option<PathBuf> {
 
 async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     let file = dir.join("config.json");
-    // Most nodes have no such file.
+    // Most nodes have no Docker `config.json`.
     let text = on_disk(move || std::fs::read(file).ok()).await??;
     let permits = Arc::clone(
         LOOKUPS
@@ -88,7 +89,8 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     let lookup = async {
         let permit = permits.acquire_owned().await.ok()?;
         let (registry, (reply, response)) = (registry.to_owned(), oneshot::channel());
-        // Not on the blocking pool, where a hung helper would delay shutdown.
+        // Use a dedicated thread: on the blocking pool, a hung credential helper would delay
+        // shutdown.
         let thread = std::thread::Builder::new().spawn(move || {
             let _permit = permit;
             _ = reply.send(stored(&text, &registry));
@@ -119,13 +121,14 @@ fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
         Err(CredentialRetrievalError::ConfigReadError) => {
             tracing::warn!("cannot read config.json of Docker")
         }
-        // The error may contain the helper's output, and with it a secret.
+        // Do not log the error: it may contain a secret from the helper's output.
         Err(_) => tracing::debug!(server, "no stored login"),
     }
     None
 }
 
-/// Unlike the library, Docker ignores empty fields, and all inline logins if there is a `credsStore`.
+/// Normalizes `config.json` so that the credential library matches Docker, which ignores empty
+/// fields, and all inline logins if `credsStore` is set.
 fn normalize(config: &[u8]) -> Option<Vec<u8>> {
     let mut config: Value = serde_json::from_slice(config).ok()?;
     let has_store = config["credsStore"]

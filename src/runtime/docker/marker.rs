@@ -21,8 +21,8 @@ use crate::runtime::VolumeState;
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";
 
-/// Mount options that label the volume if the mount creates it. Readers must not use them: they never
-/// create the volume that holds the data.
+/// Mount options that label the volume if the mount creates it. Not for read-only mounts, which
+/// never create the volume that holds the data.
 pub(super) fn label() -> MountVolumeOptions {
     MountVolumeOptions {
         labels: Some([(MARKER.to_owned(), "true".to_owned())].into()),
@@ -69,14 +69,16 @@ async fn inspect(
     })
 }
 
-/// `None` unless the volume has the layout of the `local` driver.
+/// Returns the path of a volume's marker file. `None` unless the volume has the `local` driver's
+/// layout.
 fn file_path(volume: &Volume) -> Option<PathBuf> {
     let data = Path::new(&volume.mountpoint);
     (volume.driver == "local" && data.ends_with(Path::new(&volume.name).join("_data")))
         .then(|| data.with_file_name(MARKER))
 }
 
-/// Synced before the claim is written, or a power failure would look like a replaced volume.
+/// Creates and fsyncs the marker file. It must be durable before the claim is written, or the
+/// volume would appear replaced after a power failure.
 fn create(path: &Path) -> io::Result<()> {
     File::create_new(path)?.sync_all()?;
     File::open(path.with_file_name("."))?.sync_all()

@@ -64,7 +64,7 @@ impl ImagePuller {
             }
             progress(Progress::Pulling(now.done, now.total));
             if state.changed().await.is_err() {
-                // The task was stopped with the daemon.
+                // The pull task was cancelled by daemon shutdown.
                 let reason = format!("the pull of image {} was cancelled", image.reference);
                 return Err(RuntimeError::new(Phase::Pull, reason));
             }
@@ -105,7 +105,8 @@ impl ImagePuller {
                 (PullPolicy::Cluster, Err(error)) => Err(error),
                 _ => fetch(&client, &image, &sender).await,
             };
-            // Removed first, so that a caller that comes after the result starts a new pull.
+            // Remove the entry before publishing the result, so that later callers start a new
+            // pull.
             all.lock().remove(&key);
             sender.send_modify(|state| state.result = Some(result));
         });

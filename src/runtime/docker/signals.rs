@@ -59,7 +59,7 @@ fn find_listeners(first: i64, signal: &str) -> SignalTargets {
     for _ in 0..PROCESSES_MAX {
         let Some(pid) = next.pop() else { break };
         match Process::read(pid, signal) {
-            // This process is responsible for stopping its children.
+            // A process that handles the signal is responsible for stopping its own children.
             Some(process) if process.notices => found.push(pid),
             Some(_) => next.extend(tree::children(pid)),
             None => {}

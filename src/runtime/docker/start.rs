@@ -83,7 +83,8 @@ pub(super) async fn start(
     shared.table.remove(&instance);
 }
 
-/// Writes the files of an instance that listens on these ports.
+/// Writes an instance's settings and service mesh files. `ports` are the ports that the instance
+/// listens on.
 fn place(
     shared: &Shared,
     spec: &InstanceSpec,
@@ -151,8 +152,8 @@ async fn fetch(
     }
 }
 
-/// Gets an image that Docker does not know by its digest: from this machine, if it was built or loaded
-/// here, else from its registry.
+/// Obtains an image that Docker cannot find by digest. Uses a locally built or loaded image if
+/// there is one, and otherwise pulls it.
 async fn find_or_fetch(
     shared: &Arc<Shared>,
     spec: &InstanceSpec,
@@ -252,7 +253,8 @@ async fn run(
         });
     }
     let is_supervised = supervisor::is_needed(&spec.component) && !spec.is_temporary();
-    // The image's port may be privileged, and its user unable to bind it.
+    // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
+    // the image's user.
     let usual = if is_supervised {
         // Port 8080 may be in use for a service mesh callee.
         (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)

@@ -38,7 +38,8 @@ pub struct Retention {
 }
 
 impl Default for Retention {
-    /// An ordinary application writes 55 MB a day, so a compressed week takes some 60 MB.
+    /// Defaults to 7 days and 64 MiB. A typical application logs 55 MB a day, or about 60 MB a week
+    /// after compression.
     fn default() -> Self {
         Self {
             age: Duration::from_secs(7 * 24 * 3600),
@@ -73,7 +74,7 @@ impl DiskSpace {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PruneSummary {
     pub bytes: u64,
-    /// From this time on all logs are complete.
+    /// Time after which no log lost lines to pruning.
     pub complete_since: Wall,
 }
 

@@ -19,7 +19,7 @@ use crate::base::time::Wall;
 /// terminal over ssh prints about 10,000 lines a second, so 1024 lines cover a stall of 100 ms.
 pub(super) const FOLLOW_LAG: usize = 1024;
 
-/// Per-line overhead in bytes.
+/// Bytes added to each line's text length when enforcing the result size limit.
 const OVERHEAD: u64 = 200;
 
 /// Selects lines. All conditions that are set must be met.
@@ -33,7 +33,8 @@ pub struct LogFilter {
     /// Start of the time range. Both bounds are inclusive.
     pub since: Option<Wall>,
     pub until: Option<Wall>,
-    /// A regular expression. It selects a stack trace as a whole.
+    /// Regular expression that lines must match. A match within a stack trace selects the whole
+    /// trace.
     pub grep: Option<String>,
     /// If non-empty, lines must fall within one of these spans.
     pub spans: Vec<LogTimeRange>,
@@ -64,16 +65,16 @@ pub struct Search {
 /// The result of a search.
 #[derive(Debug, Default)]
 pub struct SearchResult {
-    /// Oldest first.
+    /// The matching lines, oldest first.
     pub lines: Vec<Line>,
-    /// If retention truncated the requested range: the earliest available time and the log. With
-    /// several, the one that starts latest.
+    /// The earliest available time and the log's name, if retention truncated the requested range.
+    /// If several logs were truncated, refers to the one that starts latest.
     pub begins: Option<(Wall, ComponentName)>,
     /// Whether older lines were omitted to stay within the `bytes` limit.
     pub is_too_large: bool,
     /// Whether the search was cancelled early.
     pub is_stopped: bool,
-    /// A file that cannot be read.
+    /// Path and error of an unreadable segment, if any.
     pub damaged: Option<String>,
     /// For each log, the number of the last write that the search has seen.
     seen: BTreeMap<ComponentName, u64>,
@@ -144,7 +145,7 @@ impl LogFilter {
         log.kind == self.kind && (self.names.is_empty() || self.names.contains(&log.name))
     }
 
-    /// Whether a line between these times can be selected.
+    /// Whether the time range from `first` to `last` may contain matching lines.
     fn overlaps(&self, (first, last): (Wall, Wall)) -> bool {
         let overlaps = |span: &LogTimeRange| span.since <= last && first <= span.until;
         self.since.is_none_or(|since| since <= last)
@@ -218,7 +219,8 @@ impl Search {
         }
     }
 
-    /// Adds the selected lines of a file from `floor` on to `into`, the newest first, up to `tail` in all.
+    /// Appends a segment's matching lines at or after `floor` to `into`, newest first, until it
+    /// holds `tail` lines.
     fn scan(&self, text: &[u8], floor: Wall, into: &mut Vec<Line>) {
         if (self.needle.as_ref()).is_some_and(|needle| needle.find(text).is_none()) {
             return;
@@ -319,7 +321,7 @@ impl LogStore {
             }
             match file.read() {
                 Ok(text) => search.scan(&text, floor, &mut lines),
-                // Deleted concurrently by retention.
+                // Retention deleted the segment during the search.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => found.damaged = Some(format!("{}: {error}", file.path.display())),
             }

@@ -20,10 +20,10 @@ pub(super) const SEGMENT_MAX: u64 = 1 << 20;
 /// zstd compression level. On logs, level 3 is slower and no smaller.
 const LEVEL: i32 = 1;
 
-/// A sealed file that claims more bytes than this is damaged.
+/// Maximum decompressed segment size in bytes. A segment that declares more is corrupt.
 const UNPACKED_MAX: usize = 64 << 20;
 
-/// The files of a log. The current one is opened by the first write.
+/// A log's segment files. The active segment is opened on the first write.
 #[derive(Debug)]
 pub(super) struct Segments {
     current: PathBuf,
@@ -45,7 +45,7 @@ pub(super) struct SealedSegment {
     pub(super) bytes: u64,
 }
 
-/// A line in the text of a file.
+/// A log line borrowed from a segment's text.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RawLine<'a> {
     pub(super) at: Wall,
@@ -225,7 +225,7 @@ impl SealedSegment {
         })
     }
 
-    /// The text of the file.
+    /// Reads and decompresses the segment.
     pub(super) fn read(&self) -> io::Result<Vec<u8>> {
         let packed = fs::read(&self.path)?;
         let size = zstd::zstd_safe::get_frame_content_size(&packed)

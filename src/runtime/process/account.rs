@@ -56,7 +56,7 @@ pub(super) enum AccountError {
     Create(io::Error),
 }
 
-/// Selects the user to run as; `None` means the daemon's. `has_users` comes from `Confinement`.
+/// Selects the user to run as; `None` means the daemon's. `has_users` comes from `IsolationConfig`.
 /// Without `may_create`, a missing dynamic user gets a placeholder UID.
 ///
 /// # Errors

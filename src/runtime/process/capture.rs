@@ -26,8 +26,8 @@ const DRAIN_MAX: usize = 16 * CHUNK;
 /// capacity, so only lines that would soon be evicted anyway are lost.
 const BACKLOG_MAX: u64 = 8 * 1024 * 1024;
 
-/// How many of the newest bytes of such a backlog are kept. Short lines take six times their length
-/// in the log, and the line that reports the gap must not be dropped at once.
+/// Newest bytes kept when the backlog exceeds `BACKLOG_MAX`. Small enough that the gap notice is
+/// not evicted immediately, even though short lines grow sixfold in the log.
 const BACKLOG_KEPT: u64 = 512 * 1024;
 
 /// Space is returned to the file system in steps of this many bytes. Punching a hole takes some 10
@@ -47,7 +47,7 @@ struct Output {
     freed: u64,
 }
 
-/// Both streams of one instance.
+/// Captures the stdout and stderr of one instance.
 #[derive(Debug)]
 pub(super) struct Capture {
     component: ComponentName,
@@ -71,7 +71,7 @@ pub(super) fn create(home: &InstanceDir) -> io::Result<(File, File)> {
 }
 
 impl Capture {
-    /// Continues where the last reader of this instance stopped.
+    /// Opens an instance's output files, resuming at the stored read positions.
     pub(super) fn open(
         home: &InstanceDir,
         instance: &InstanceId,
@@ -172,7 +172,7 @@ impl Output {
         last: bool,
         sink: &mut impl FnMut(Stream, Vec<String>),
     ) -> io::Result<bool> {
-        // Do this first: if the backlog has filled the disk, nothing can be written.
+        // Skip the backlog first: if it has filled the disk, no log lines can be written.
         self.skip_backlog(sink)?;
         let mut chunk = vec![0; CHUNK];
         let mut total = 0;

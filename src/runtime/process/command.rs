@@ -171,7 +171,8 @@ pub(super) fn build(
     // Use a per-instance PID file; Rails and others refuse to start if they share one.
     command.env("PIDFILE", home.pid_file());
     command.envs(spec.variables());
-    // Set these after the component's variables, because they identify our processes.
+    // Set Maelstrom's variables after the component's so that they cannot be overridden: they
+    // identify our processes.
     if is_supervised {
         let place = supervisor::LaunchOptions {
             listen: address,
@@ -360,7 +361,8 @@ fn program(
     let mut files =
         Vec::from_iter(std::env::split_paths(path).map(|directory| directory.join(name)));
     if let Some(user) = user {
-        // Root's `PATH` may start with directories under `/root`.
+        // Prefer files that the user can access, since root's `PATH` may start with directories
+        // under `/root`.
         files.sort_by_cached_key(|file| {
             !file.is_file() || inaccessible_ancestor(user, file).is_some()
         });

@@ -32,7 +32,7 @@ pub(super) struct ProcessRecord {
     pub(super) pid: i32,
     /// Clock ticks from boot to the start of the process.
     pub(super) start: u64,
-    /// The kernel's id of that boot.
+    /// The kernel's boot ID when the process started.
     pub(super) boot: String,
 }
 

@@ -152,7 +152,7 @@ impl Schedule {
         let source = Arc::clone(&partition.source.borrow());
         let rng = Rng::from_seed(schedules.event_sender.random());
         Self {
-            // The monotonic clock starts at process startup.
+            // `Mono(0)` is the process start time.
             worker: Worker::new(schedules.me, Mono(0), rng),
             event_sender: schedules.event_sender.clone(),
             records: Arc::clone(&schedules.records),
@@ -218,7 +218,7 @@ impl Schedule {
             Some(done) = self.tasks.join_next() => match done {
                 Ok(input) => input,
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                // The request belonged to a run that was replaced.
+                // The request task was cancelled because its run was replaced.
                 Err(_) => Input::Tick,
             },
             Ok(()) = self.record_changes.changed() => Input::Tick,
@@ -279,7 +279,8 @@ impl Schedule {
                 Ok(answer) => outcome(answer),
                 Err(failure) => unanswered(failure),
             };
-            // A failure during shutdown may be caused by it; the run is retried on another node.
+            // Do not dead-letter a failure that this node's shutdown may have caused; the run is
+            // retried on another node.
             let facts = records.worker_context(&source);
             let is_given_up = (is_last || outcome.is_stopped)
                 && outcome.status == Status::Failed
@@ -351,7 +352,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
     let identity = identity(source, run);
     let mut event_headers = HeaderMap::new();
     let mut add = |name: HeaderName, value: String| {
-        // Names, numbers and times are visible ASCII.
+        // The conversion cannot fail: names, numbers and timestamps are valid header values.
         event_headers.extend(
             HeaderValue::from_str(&value)
                 .ok()

@@ -111,7 +111,8 @@ pub struct Run {
     /// Executing node and start time; `None` while pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<(NodeIncarnation, Wall)>,
-    /// Whether another node sent its request, and this one only waits for the result.
+    /// Whether the run was adopted: another node sent the request, and the current holder only
+    /// awaits the result.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_taken_over: bool,
 }
@@ -350,7 +351,7 @@ impl RunHistory {
     }
 
     /// Discards state written by a fast clock: runs and decisions beyond `horizon`, and retry
-    /// delays beyond `latest`. If `is_replayable`, the watermark rewinds to the last known run so that
+    /// delays beyond `latest`. If `may_repeat`, the watermark rewinds to the last known run so that
     /// missed runs are caught up. Otherwise it covers everything a correct clock may have fired.
     pub(super) fn forget_beyond(
         &mut self,
@@ -427,10 +428,10 @@ impl RunHistory {
             .any(|ended| ended.id() == id && ended.is_ok())
     }
 
-    /// Whether this attempt is obsolete: another attempt or another run has replaced it, or an
-    /// attempt has succeeded. That the attempt was recorded as lost is not enough: its node may
-    /// have been cut off for a moment, and will record the real result. Nor is it enough that another
-    /// node waits for the same result.
+    /// Whether this attempt is obsolete because another attempt or run replaced it, or an attempt
+    /// succeeded. An attempt marked as lost is not obsolete: its node may have been briefly
+    /// partitioned and will record the real result. Neither is an attempt whose result another node
+    /// also awaits.
     pub fn is_superseded(&self, run: &Run) -> bool {
         let replaced = |ended: &FinishedAttempt| {
             (ended.id(), ended.attempt, ended.outcome.status)
@@ -497,7 +498,8 @@ impl RunHistory {
             }
         }
         let ended: Vec<FinishedAttempt> = self.ended.into_iter().chain(other.ended).collect();
-        // Collect these before pruning, because the oldest results also close runs.
+        // Collect the finished attempts before pruning, because even the oldest results close open
+        // runs.
         let closed: BTreeSet<RunKey> = ended.iter().map(|one| (one.id(), one.attempt)).collect();
         let is_closed = |run: &Run| {
             let mut later = closed.range(run.key()..=(run.id(), u32::MAX));
@@ -537,7 +539,7 @@ impl RunHistory {
 
     /// Sorts the finished attempts and enforces the retention limits.
     fn prune(&mut self) {
-        // The better outcome of an attempt comes first, and is the one that is kept.
+        // Sort each attempt's highest-precedence outcome first, so that deduplication keeps it.
         self.ended.sort_by(|a, b| {
             (a.id(), a.attempt, Reverse(&a.outcome), a.at, a.held).cmp(&(
                 b.id(),
@@ -694,7 +696,8 @@ mod tests {
             RunHistory::merge([stale.clone(), RunHistory::starting_at(Wall(0))]).open(),
             stale.open()
         );
-        // Nor does one with a later watermark that would still retain the run's outcome.
+        // A replica with a later watermark does not close the run if it would still retain the
+        // run's outcome.
         let mut other = RunHistory::starting_at(Wall(0));
         ran(&mut other, 2..4, Status::Ok);
         assert_eq!(

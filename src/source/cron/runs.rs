@@ -263,8 +263,8 @@ impl SchedulePolicy {
         } else {
             self.start_deadline
         };
-        // Times past the deadline cannot be chosen. The rest is searched backwards in growing
-        // steps, since there may be many.
+        // Ignore scheduled times past the start deadline. There may be many others, so search
+        // backwards in growing windows.
         let oldest = earlier(last, late).0.saturating_sub(1).max(floor.0);
         let mut span = SEARCH_STEP;
         let chosen = loop {
@@ -328,8 +328,8 @@ impl SchedulePolicy {
 
     /// Starts eligible pending runs.
     fn start_runs(&self, ledger: &mut RunHistory, now: Wall, me: NodeIncarnation) -> Vec<Run> {
-        // Another attempt of these runs succeeded on the other side of a network partition. A node
-        // that still has an attempt gives it up without recording an end.
+        // Drop runs for which another attempt succeeded across a network partition. A node still
+        // executing such a run abandons it without recording an outcome.
         let done: Vec<RunId> = ledger
             .open()
             .iter()
@@ -360,7 +360,8 @@ impl SchedulePolicy {
                 );
                 continue;
             }
-            // The schedule was paused, or all nodes were down.
+            // Skip a retry that missed its start deadline because the schedule was paused or all
+            // nodes were down.
             if run.cause == RunTrigger::Retry && now > run.due.after(self.start_deadline) {
                 let problem = "no node retried it in time";
                 ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
@@ -458,8 +459,8 @@ impl SchedulePolicy {
     }
 }
 
-/// Rate-limits manual runs to half the history retention, so that none is pruned while it could
-/// still start twice.
+/// Whether another manual run is allowed. At most half of `HISTORY_LIMIT` are accepted per
+/// `MANUAL_WAIT`, so that no run is pruned from the history while it could still start twice.
 pub fn may_request_run(ledger: &RunHistory, now: Wall) -> bool {
     let since = earlier(now, MANUAL_WAIT);
     let open = ledger.open().iter().map(Run::id);

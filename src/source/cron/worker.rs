@@ -54,8 +54,7 @@ pub struct WorkerContext {
     pub now: Now,
     /// The recorded runs; `None` if the schedule was removed, or is not known here yet.
     pub ledger: Option<RunHistory>,
-    /// The other members, and when the process of each one started; `None` if it is down or has
-    /// left.
+    /// The process start time of each peer; `None` if the peer is down or has left.
     pub members: BTreeMap<NodeId, Option<u64>>,
     /// The nodes that belong to the cluster, whether or not they can be reached.
     pub known: BTreeSet<NodeId>,
@@ -165,7 +164,7 @@ struct PendingWrite {
     lost: Option<String>,
 }
 
-/// The state machine; see the module documentation.
+/// Sans-IO state machine that decides, records and fires the runs of one schedule.
 #[derive(Debug)]
 pub struct Worker {
     me: NodeIncarnation,
@@ -202,7 +201,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// `began`: when this process started.
+    /// Creates a worker. `began` is the process start time.
     pub fn new(me: NodeIncarnation, began: Mono, rng: Rng) -> Self {
         Self {
             me,
@@ -285,7 +284,8 @@ impl Worker {
                 self.unwritten = unrecorded.or_else(|| self.unwritten.take());
                 self.write_after = now.mono.after(RETRY_PAUSE);
                 if facts.is_stopping {
-                    // The next worker considers these runs lost.
+                    // Drop the unrecorded outcomes at shutdown; the next owner treats those runs as
+                    // lost.
                     self.forget_ended();
                 }
             }
@@ -378,8 +378,8 @@ impl Worker {
             return;
         };
         if outcome.status == Status::Failed && outcome.http.is_none() && facts.is_stopping {
-            // Its instance was stopped because this node stops. The run stays recorded as open, as
-            // after a crash: the next worker starts it again if that is allowed.
+            // This node's shutdown stopped the run's instance. Leave the run open, as after a
+            // crash, so that the next owner restarts it if the policy allows.
             self.runs.remove(&key);
             return;
         }
@@ -425,7 +425,8 @@ impl Worker {
         if facts.current_since.is_none() {
             self.check_at = Some(now.mono.after(STALE_VIEW_POLL_INTERVAL));
         }
-        // Another node may have restarted a run during a local stall.
+        // Send only with a current view and history: another node may have restarted a run during a
+        // local stall.
         let may_send =
             facts.current_since.is_some() && !self.is_fetching() && self.fetched.is_empty();
         for (run, phase) in self.runs.values_mut() {
@@ -471,7 +472,7 @@ impl Worker {
             let is_forgotten = self.unwritten.is_none() && ledger.is_forgotten(run.id());
             match phase {
                 Phase::Ended(_) => false,
-                // Keep running even if peers have marked it lost.
+                // A sent run continues even if peers have marked it lost.
                 Phase::Sent => ledger.is_superseded(run),
                 Phase::Unclaimed | Phase::Claimed(_) | Phase::Due(_) => {
                     is_forgotten || ledger.is_superseded(run) || ledger.has_ended(run)
@@ -573,7 +574,7 @@ impl Worker {
             return !self.runs.contains_key(&run.key());
         }
         match facts.members.get(&holder.node) {
-            // An earlier process of this node.
+            // The holder is an earlier incarnation of this node.
             _ if holder.node == self.me.node => true,
             Some(Some(start)) => *start > holder.incarnation,
             Some(None) => true,
@@ -581,7 +582,7 @@ impl Worker {
         }
     }
 
-    /// Claims the next run that must be claimed.
+    /// Starts the quorum claim for the next unclaimed at-most-once run.
     fn claim_next(&mut self, facts: &WorkerContext) {
         let mut runs = self.runs.values_mut();
         if let Some((run, phase @ Phase::Unclaimed)) = runs.find(|(_, phase)| phase.is_claim()) {

@@ -45,7 +45,8 @@ pub(super) async fn receive(
             Ok(messages.into_iter().filter_map(message).collect())
         }
         Err(error) => {
-            // Anything else: no response, a partial one, or one that cannot be read.
+            // Only these two errors are definite rejections. All others mean a missing, partial or
+            // unreadable response.
             let is_refused = matches!(
                 error,
                 SdkError::ServiceError(_) | SdkError::ConstructionFailure(_)
@@ -209,8 +210,8 @@ fn results(count: usize, failed: &[BatchResultErrorEntry]) -> Vec<EntryResult> {
     results
 }
 
-/// Recognizes the codes that mean that the message is no longer ours. SQS returns
-/// `InvalidParameterValue` for an expired receipt.
+/// Maps a batch entry's error code to a result, detecting invalid receipt handles. SQS returns
+/// `InvalidParameterValue` for an expired one.
 fn result_of(code: &str) -> EntryResult {
     let gone = [
         "ReceiptHandleIsInvalid",

@@ -90,15 +90,15 @@ pub enum Effect {
         max: usize,
         /// Long-poll wait time.
         wait: Duration,
-        /// Identifies the attempt: the number of an earlier call if that call's response was lost
-        /// and this one repeats it.
+        /// Attempt ID. When retrying a receive whose response was lost, this is the original call's
+        /// number.
         attempt: u64,
     },
     /// Hand these messages to the component, in this order. Report the result to
     /// [`Consumer::handle_delivery_outcome`].
     Deliver {
         delivery: u64,
-        /// One message or a batch; of a FIFO queue, all of the same group.
+        /// One message or a batch. For a FIFO queue, all belong to the same message group.
         messages: Vec<Arc<Message>>,
     },
     /// Cancel a delivery; no result is expected.
@@ -201,7 +201,7 @@ enum PendingCall {
     DeadLetter(u64),
 }
 
-/// The state machine; see the module documentation.
+/// Sans-IO state machine that receives, delivers and deletes or releases the messages of one queue.
 #[derive(Debug)]
 pub struct Consumer {
     options: Options,
@@ -227,12 +227,12 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Does nothing until [`Consumer::set_limit`].
+    /// Creates a consumer, which stays idle until [`Consumer::set_limit`] is called.
     pub fn new(options: Options, rng: Rng) -> Self {
         Self {
             lines: WaitingMessages::new(options.fifo),
-            // The next message of a FIFO group only starts when this one is deleted, so do not
-            // wait.
+            // FIFO deletes do not linger, since a group's next message cannot start until the
+            // previous one is deleted.
             deletes: Outbox::new(if options.fifo { Duration::ZERO } else { LINGER }),
             releases: Outbox::new(LINGER),
             polls: ReceiveScheduler::new(options.fifo, options.long_poll),
@@ -305,8 +305,8 @@ impl Consumer {
             return;
         };
         self.running -= keys.len();
-        // It is unknown which message of a batch was rejected: all are released, and finally
-        // delivered alone.
+        // Dead-letter only single messages. A rejected batch does not identify the poison message,
+        // so its messages are released and eventually delivered individually.
         let may_bury = self.options.dead_letter_rejected && keys.len() == 1;
         let mut stop = false;
         let mut unserved: Vec<u64> = Vec::new();
@@ -395,7 +395,8 @@ impl Consumer {
     pub fn handle_grace_over(&mut self, now: Mono) {
         let running = std::mem::take(&mut self.deliveries);
         self.running = 0;
-        // The newest first, so that the tail of a group is released before its head.
+        // Cancel the newest delivery first, so that a FIFO group's tail is released before its
+        // head.
         for (delivery, keys) in running.into_iter().rev() {
             self.effects.push_back(Effect::Cancel(delivery));
             for key in keys.into_iter().rev() {
@@ -512,8 +513,8 @@ impl Consumer {
                 held.receipt = Arc::clone(&message.receipt);
                 held.state
             });
-            // We already hold this message: its visibility timeout had expired, or the queue
-            // delivered it twice. It is ours again.
+            // A held message was received again, after its visibility timeout expired or as a
+            // duplicate. Keep it under the new receipt handle.
             match known {
                 Some(State::Expired(delivery)) => {
                     self.renew(key, now, ends, Some(State::Running(delivery)))
@@ -603,7 +604,7 @@ impl Consumer {
         {
             return None;
         }
-        // At the limit no more messages will be received.
+        // At the concurrency limit the batch cannot grow, so do not wait for the window.
         if self.running + self.lines.len() >= self.limit {
             return None;
         }
@@ -645,8 +646,8 @@ impl Consumer {
                     self.polls
                         .request_singly(now.after(delay + self.options.visibility));
                 }
-                // The messages behind it in its group would overtake it: release them too, the last
-                // one first. SQS returns none of the group until this one is visible again.
+                // Preserve FIFO order by also releasing the group's later messages, last first. SQS
+                // withholds the group until the current message is visible again.
                 for later in self.lines.take_group(group.as_ref()) {
                     self.settle(now, later, State::Releasing(Duration::ZERO));
                 }

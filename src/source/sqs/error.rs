@@ -156,7 +156,7 @@ impl SqsError {
     }
 }
 
-/// Covers the error codes of both SQS protocols, and those of the signature check in front of them.
+/// Classifies an error code from either SQS protocol or from AWS signature verification.
 fn by_code(code: &str) -> SqsErrorKind {
     let code = code.rsplit(['.', '#']).next().unwrap_or_default();
     match code {

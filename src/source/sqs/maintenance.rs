@@ -15,9 +15,8 @@ use futures_util::FutureExt as _;
 use super::error::{SqsError, SqsErrorKind};
 use super::inspect::{ResolvedQueue, attribute, receive, release};
 
-/// How long one call moves messages. The caller is told how many were moved, and calls again. It is
-/// a third of the limit for an API request, which leaves time for what comes before and for the
-/// message being moved.
+/// Time budget of one redrive request; the caller gets the count moved and repeats the request. A
+/// third of the API request timeout, leaving time for setup and the message in progress.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// The visibility timeout of received messages in seconds. Moving ten of them takes two calls each,

@@ -173,7 +173,8 @@ impl PollerTask {
         }
     }
 
-    /// If the poller cannot apply a change, it stops, and the partition is started again.
+    /// Applies a source change. If the poller cannot apply it in place, the poller stops and the
+    /// partition is restarted.
     fn apply_change(&mut self) {
         let source = Arc::clone(&self.partition.source.borrow_and_update());
         let Trigger::Sqs(new) = &source.trigger else {
@@ -472,7 +473,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
             });
         }
         self.shown = now;
-        // The age of held messages changes all the time.
+        // Keep refreshing the status while messages are in flight, since their age keeps growing.
         self.status_changed = statuses.iter().any(|status| status.in_flight > 0);
         self.status_writer.write(statuses);
     }

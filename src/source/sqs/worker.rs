@@ -25,7 +25,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
 /// long: a call and its retry.
 const RELEASE_MARGIN: Duration = Duration::from_secs(3);
 
-/// Polls queues.
+/// Source worker for SQS queues.
 #[derive(Debug)]
 pub struct SqsSource {
     pub(super) event_sender: EventSender,

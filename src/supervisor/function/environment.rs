@@ -80,7 +80,8 @@ pub(super) fn region() -> String {
         .unwrap_or_else(|| "us-east-1".to_owned())
 }
 
-/// Older Java and .NET clients send even Runtime API calls through a proxy.
+/// Extends `NO_PROXY` if a proxy is configured. Older Java and .NET clients would otherwise proxy
+/// even Runtime API calls.
 fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Vec<(OsString, OsString)> {
     let has_proxy = variable("HTTP_PROXY")
         .or_else(|| variable("http_proxy"))

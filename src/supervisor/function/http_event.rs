@@ -169,7 +169,7 @@ impl RequestInfo<'_> {
         let headers = headers(self.head).into_iter();
         headers
             .map(|(name, value)| match name.strip_prefix("x-forwarded-") {
-                // AWS sets these itself, in canonical case.
+                // AWS sets the `X-Forwarded-*` headers itself, in canonical case.
                 Some("for") => ("X-Forwarded-For".to_owned(), value),
                 Some("port") => ("X-Forwarded-Port".to_owned(), value),
                 Some("proto") => ("X-Forwarded-Proto".to_owned(), value),

@@ -349,7 +349,8 @@ impl Instance {
             if is_stuck {
                 log::note("the function is ended: it did not ask for its next event in time");
             }
-            // Spare concurrent invocations unless timed-out ones occupy every slot.
+            // Kill the runtime only if it is stuck or timed-out invocations occupy every slot,
+            // since that also aborts concurrent invocations.
             if is_stuck || state.overrun.len() >= self.settings.concurrency {
                 state.kill_runtime();
             }

@@ -19,8 +19,8 @@ use super::log_lines::ProcessLog;
 use super::state::{Failure, Runtime};
 use super::telemetry::LogSource;
 
-/// Init timeout for restarts, added to the function's timeout. The node enforces that of the first
-/// start.
+/// Init timeout for restarts, added to the function's timeout. The node enforces the init timeout
+/// of the first start.
 const RESTART_MAX: Duration = Duration::from_secs(10);
 
 /// Log prefix for init failures, followed by the error type and message.
@@ -51,7 +51,8 @@ pub(super) async fn keep_running(
             return;
         }
         if let Ok(false) = result {
-            // It exited without handling an event. Restart on demand to avoid a crash loop.
+            // The runtime process exited without handling an event. Restart it on demand to avoid a
+            // crash loop.
             instance.until(Instance::has_waiting).await;
         }
     }

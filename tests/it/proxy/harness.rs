@@ -50,7 +50,7 @@ pub(crate) struct StaticAdmission {
     pub(crate) suspects: Mutex<Vec<String>>,
     /// Number of events that waited for a permit.
     pub(crate) waits: AtomicU64,
-    /// Whether events that wait are to be forwarded.
+    /// Whether queued events are redirected to other nodes.
     pub(crate) redirects: AtomicBool,
     /// The nodes to which events may be forwarded, in order of preference.
     pub(crate) destinations: Mutex<Vec<NodeId>>,

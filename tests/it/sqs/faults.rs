@@ -23,7 +23,7 @@ struct FaultTestbed {
     log: PathBuf,
     client: Client,
     proxy: Proxy,
-    /// Dropped after the node, which needs it to finish its work.
+    /// The SQS server. Dropped after the node, which needs it to finish its work.
     _server: Server,
 }
 
@@ -246,7 +246,7 @@ async fn without_deletes(fault: Fault) {
     stage
         .until("all are handled", || stage.deliveries().len() == 10)
         .await;
-    // Longer than the visibility timeout, so it must be extended meanwhile.
+    // Wait longer than the visibility timeout, so that the source must extend it.
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert_eq!(
         queue::depth(&stage.client, &jobs).await,
@@ -345,7 +345,7 @@ async fn slow_responses_cause_no_duplicate_work() {
     let stage = FaultTestbed::new().await;
     let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
     stage.send(&jobs, &texts(30)).await;
-    // Less than the deadline of a call, and a third of the visibility timeout.
+    // The delay is below both the call deadline and a third of the visibility timeout.
     stage
         .proxy
         .set(Fault::Slow(Duration::from_secs(3)), &[], 1000);

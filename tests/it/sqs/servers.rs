@@ -40,7 +40,7 @@ async fn check(kind: Kind) {
     let clients = queue::clients(server.address).await;
     let client = &clients.calls;
 
-    // A message is kept until it is deleted, and counted.
+    // A message stays in the queue, and counts towards its depth, until it is deleted.
     let (jobs, dead) = queue::create_with_dlq(client, "jobs", 2, 30).await;
     queue::send(client, &jobs, &["one".to_owned()], |_| None).await;
     assert_eq!(queue::depth(client, &jobs).await, (1, 0));
@@ -123,7 +123,8 @@ async fn check(kind: Kind) {
     }
 }
 
-/// The receipt handle of the first message, or of a second receive.
+/// Returns the receipt handle from `first` if `receives` is "2". Otherwise receives the message
+/// again and returns the new handle.
 async fn got_handle(
     first: &[Message],
     client: &aws_sdk_sqs::Client,

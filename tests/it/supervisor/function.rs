@@ -70,7 +70,8 @@ fn no_event_is_lost_in_freeze_and_thaw_races() {
     let mut pauses = maelstrom::base::rng::Rng::from_seed(1);
     let (process, _) = state(&function);
     for number in 2..=10_000 {
-        // This range covers the latency of both the response and the freeze signal.
+        // Sleep for a random time, in a range that covers the latency of both the response and the
+        // freeze signal.
         std::thread::sleep(Duration::from_micros(pauses.below(4) * pauses.below(300)));
         assert_eq!(state(&function), (process, number));
     }
@@ -172,7 +173,7 @@ fn earlier_node_deadline_takes_precedence() {
     let function = function(json!({}));
     let head = "POST / HTTP/1.1\r\nmaelstrom-event: call\r\nmaelstrom-deadline-ms: 200";
     let reply = function.ask(head, br#"{"do": "slow"}"#);
-    // The message shows the remainder of the 200 ms at delivery.
+    // The error reports how much of the 200 ms deadline remained when the event was delivered.
     assert!(
         reply.text().contains("timed out after 0."),
         "{}",

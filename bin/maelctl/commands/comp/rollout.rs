@@ -133,7 +133,7 @@ pub(in crate::commands) async fn wait(
             context.client.start(name).await?;
         }
         was_ready |= view.ready > 0;
-        // The instance may already have been stopped as idle.
+        // An instance that was ready and has since been stopped as idle still counts as a success.
         let is_idle = was_ready && view.coming == 0 && view.problem.is_none();
         steady = if view.state == RolloutState::Done && (view.ready > 0 || is_idle) {
             steady + 1

@@ -24,7 +24,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         }
         Some(_) | None => state(node),
     };
-    // These values are unknown if the node did not respond.
+    // Leave a cell empty if its node did not respond.
     let known = |node: &NodeView, value: &dyn Display| optional(node.answered.then_some(value));
     let shared = shared_names(&list.items);
     for name in &shared {

@@ -108,7 +108,7 @@ pub(super) fn no_harness_findings(history: &History, verdict: &mut Verdict) {
     }
 }
 
-/// Describes which nodes see too few others.
+/// Describes each node that sees fewer live members than the cluster has.
 fn incomplete_views(history: &History, sample: &Sample) -> Vec<String> {
     let all = history.nodes.len();
     let few = sample

@@ -12,8 +12,8 @@ use super::{CLOCK_SKEW_MAX_MS, Verdict, is_clock_wrong, is_good, node_name, seco
 /// buffered requests on resume. One second is 100 times the write latency.
 const LATE_WRITE_MS: u64 = 1_000;
 
-/// Concurrent writes on different nodes may be reordered if closer than this. The tolerated skew
-/// between correct clocks, ten times what NTP allows.
+/// Window in which writes on different nodes may be reordered. This is the tolerated skew between
+/// correct clocks, ten times what NTP allows.
 const ORDER_MS: u64 = 500;
 
 /// At the end every node must have the last acknowledged write of each key, or one that was

@@ -114,8 +114,8 @@ pub(super) fn success_implies_handled(history: &History, verdict: &mut Verdict) 
     }
 }
 
-/// A request with an unsafe method may be retried only if no byte was sent, regardless of the
-/// client's response.
+/// A request with an unsafe method must be handled at most once, whatever response the client got:
+/// it may be retried only if no byte was sent.
 pub(super) fn unsafe_methods_are_handled_once(history: &History, verdict: &mut Verdict) {
     for request in history.requests.iter().filter(|request| !is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 1, || {

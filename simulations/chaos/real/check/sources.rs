@@ -188,7 +188,8 @@ fn handled(fires: &[&CronFiring]) -> Vec<String> {
         .collect()
 }
 
-/// Time of a scheduled run's last record. With a duplicate, the second is the violation.
+/// Time of a scheduled run's last delivery. For a duplicated run, this is when the violation
+/// occurred.
 fn at(fires: &[&CronFiring]) -> u64 {
     fires
         .iter()

@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 
 use super::super::history::History;
 
-/// Fits a laptop screen and a landscape page.
+/// Image width, chosen to fit a laptop screen and a landscape page.
 pub const WIDTH: f64 = 1400.0;
 
-/// The start of the time axis. Names are to its left.
+/// The x coordinate at which the time axis starts. Row names are drawn to its left.
 pub const LEFT: f64 = 176.0;
 
-/// The end of the time axis. Scales are to its right.
+/// The x coordinate at which the time axis ends. Value scales are drawn to its right.
 pub const RIGHT: f64 = 1330.0;
 
 /// The colour of failures, used for nothing else.

@@ -15,7 +15,7 @@ type Row = fn(&mut Canvas, &History, &Axis, f64) -> f64;
 /// All rows, ordered from user-visible symptoms to causes.
 pub const ALL: [Row; 5] = [requests, latency, members, instances, queued];
 
-/// Pale enough to show the faults behind it.
+/// Colour of successful requests, pale enough to keep the fault shading visible.
 const ANSWERED: &str = "#9cc4df";
 const INK: &str = "#333";
 const FAINT: &str = "#777";

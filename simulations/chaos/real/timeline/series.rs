@@ -5,7 +5,7 @@
 use super::super::check::is_good;
 use super::super::history::History;
 
-/// The largest number of intervals. Each is then two points wide, the least that is visible.
+/// Maximum number of time buckets, which keeps each at the minimum visible width of two points.
 const BUCKETS_MAX: u64 = 560;
 
 /// The requests that were due in one interval.
@@ -15,7 +15,7 @@ pub struct Bucket {
     pub to_ms: u64,
     pub good: usize,
     pub failed: usize,
-    /// The 99th percentile of successful requests, or `None` without any.
+    /// The p99 latency of successful requests, or `None` if there were none.
     pub p99_ms: Option<u64>,
 }
 
@@ -49,7 +49,7 @@ pub fn buckets(history: &History) -> Vec<Bucket> {
     buckets
 }
 
-/// The value below which `percent` percent of the values lie. Sorts them.
+/// Returns the given percentile. Sorts `values` in place.
 pub fn quantile(values: &mut [u64], percent: usize) -> Option<u64> {
     values.sort_unstable();
     values

@@ -17,7 +17,7 @@ pub(crate) struct StepTimeout {
     pub(super) limit: Duration,
 }
 
-/// Why a volume was not moved or filled. Nodes are given by name.
+/// An error from moving or seeding a volume. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MoveError {
     #[error("it is busy with another move; try again after that one")]
@@ -56,7 +56,7 @@ pub(crate) enum MoveError {
     FrameTooLarge(usize),
     #[error("it answered too early")]
     EarlyResponse,
-    /// The message that the target sent.
+    /// An error message from the target node.
     #[error("{0}")]
     Remote(String),
     #[error("node {0}: {1}")]

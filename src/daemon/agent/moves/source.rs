@@ -28,7 +28,7 @@ use crate::registry::rows::volume_moves::{self, MoveSequenceNumbers};
 /// Timeout for Docker to remove the containers of stopped instances.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Begins to move a group from this node. The move goes on without the caller.
+/// Starts moving a group of volumes off this node in a background task.
 ///
 /// # Errors
 /// Another move is running, or the registry rejects the edit. Nothing was started.
@@ -226,7 +226,8 @@ impl Services {
         write_frame(to, &[]).await
     }
 
-    /// Only with the turn. If the disk refuses the edit, the move controller tries again.
+    /// Aborts this node's unfinished moves. The caller must hold the move lock. If the registry
+    /// write fails, the move controller retries.
     async fn repair(&self, problem: &str) {
         let name = self.own_name();
         let edit = volume_moves::repair(&self.catalog.read(), self.me.node, &name, problem);

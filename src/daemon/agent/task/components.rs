@@ -133,7 +133,8 @@ impl NodeTask {
             stopped.extend(self.workers.remove(&id));
         }
         if !only_strict {
-            // This includes the workers of instances that are already stopping.
+            // Also wait for the remaining workers, including those of instances that are already
+            // stopping.
             self.workers.values().for_each(InstanceWorker::abandon);
             stopped.extend(std::mem::take(&mut self.workers).into_values());
         }

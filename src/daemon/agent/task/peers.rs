@@ -238,7 +238,8 @@ impl NodeTask {
                     (member.peer.node, member.peer.start, member.state)
                         == (peer.node, peer.start, State::Down)
                 };
-                // The published member list does not reflect this event yet.
+                // The published member list predates this event, so it shows whether the peer was
+                // considered down.
                 if cluster.members.load().all.iter().any(is_shown_as_down) {
                     let text = "back, after it was considered down";
                     note(EventKind::Up, peer, text);
@@ -253,8 +254,8 @@ impl NodeTask {
                 tracing::warn!(node = name(&peer), address = %peer.address, "node is down");
                 let text = "it does not answer probes";
                 note(EventKind::Down, peer, text);
-                // The broken connection is in exponential backoff; a new one recovers as soon as
-                // the network does.
+                // Close the connection, whose retransmissions are in exponential backoff. A new
+                // connection succeeds as soon as the network recovers.
                 cluster.transport.close(peer.node);
                 cluster.transport.abandon_data(peer.node);
             }
@@ -284,8 +285,8 @@ impl NodeTask {
         }
     }
 
-    /// Stops this node if it missed a rotation. After a start or a stall this waits for a current cluster view, unless
-    /// the node has never met a peer.
+    /// Stops this node if it missed a cluster secret rotation. After a start or a stall, the check
+    /// is deferred until the cluster view is current, unless the node is still joining.
     pub(super) fn stop_if_locked_out(&mut self, now: Now) {
         if !self.lockout.is_pending()
             || self.node.view().current_since(now).is_none() && !self.node.is_joining()

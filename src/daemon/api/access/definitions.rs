@@ -41,7 +41,8 @@ fn callees(component: &Component) -> impl Iterator<Item = &ComponentName> {
 }
 
 impl ApiContext {
-    /// Completes a definition that the caller has sent: a program gets its user, and a password is encrypted.
+    /// Finalizes a submitted definition: sets a command's default user and encrypts the image
+    /// registry password.
     pub(in crate::daemon::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
         let old = self.catalog.read().component(&new.name).cloned();
         let old = old.as_ref().map(|old| &*old.value);
@@ -195,7 +196,8 @@ impl ApiContext {
             None if method != Method::GET => {
                 users.iter().try_for_each(|user| self.may_use(caller, user))
             }
-            // Deleting it would make the component fall back to the shared setting of that name.
+            // Deleting a component-scoped setting would give the component the shared setting of
+            // that name.
             Some(owner)
                 if method == Method::DELETE && !caller.has_all() && users.contains(owner) =>
             {
@@ -224,14 +226,15 @@ impl ApiContext {
         }
         self.may_use(caller, &new.name)?;
         self.check_privileges(caller, new)?;
-        // The definition may name a pre-deploy job.
+        // The caller must also be authorized for the pre-deploy job, if any.
         new.before
             .iter()
             .try_for_each(|job| self.may_use(caller, job))?;
         let definitions = self.catalog.read();
         let old = definitions.component(&new.name).map(|entry| &*entry.value);
         if let Some(program) = program(new).filter(|new| new.user != Some(User::Own)) {
-            // With `auto`, the working directory determines the user.
+            // With the user `auto`, the working directory determines the effective user, so it must
+            // be unchanged too.
             let is_kept = |old: &Command| {
                 old.user == program.user && (old.user != Some(User::Auto) || old.cwd == program.cwd)
             };

@@ -85,7 +85,8 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
 ("GET", "projects/{name}/spec", View, Project),
     ("POST", "projects/{name}/undo", Deploy, Project),
     ("GET", "queues", View, Cluster),
-    // These use the node's credentials.
+    // Peek, purge and redrive require `admin`, because they use the node's queue service
+    // credentials.
     ("POST", "queues/{name}/peek", Admin, Cluster),
     ("POST", "queues/{name}/purge", Admin, Cluster),
     ("POST", "queues/{name}/redrive", Admin, Cluster),

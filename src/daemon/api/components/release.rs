@@ -104,7 +104,7 @@ pub(super) async fn run(
         .hint(format!("`maelctl logs {job}` shows its output")))
 }
 
-/// Waits for the end of a release, and returns its problem if it failed.
+/// Waits for a release to finish, and returns the failure reason, if any.
 async fn outcome(
     context: &ApiContext,
     name: &ComponentName,

@@ -12,7 +12,8 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::releases::SnapshotKind;
 use crate::registry::rows::revisions;
 
-/// One line per component. Includes unchanged ones: a migration hangs if its database has no node.
+/// Returns one wait reason per component. Includes unchanged components, because a migration hangs
+/// if no node can run its database.
 pub(super) fn reasons(
     catalog: &Catalog,
     view: &ClusterView,

@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 50;
 const MAX_RESPONSE_SIZE: usize = 16 << 10;
 
-/// Why a certificate authority could not validate a name.
+/// The reason a certificate authority would fail to validate a host name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PrecheckError {
     #[error("DNS has no address for {0}; point it at the nodes")]
@@ -32,7 +32,7 @@ pub(crate) enum PrecheckError {
     Client(#[from] ClientError),
 }
 
-/// The addresses of a name.
+/// Resolves a host name to its socket addresses.
 pub(crate) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, PrecheckError> {
     match timeout(TIMEOUT, lookup_host((name, port))).await {
         Ok(Ok(addresses)) => Ok(addresses.take(ADDRESSES_MAX).collect()),

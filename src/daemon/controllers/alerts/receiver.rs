@@ -26,7 +26,7 @@ const STDERR_MAX: u64 = 200;
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
 
-/// Why a mail was not handed to `sendmail`.
+/// An error from submitting a mail to `sendmail`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MailError {
     #[error(
@@ -39,10 +39,10 @@ pub(crate) enum MailError {
     Failed { status: ExitStatus, stderr: String },
 }
 
-/// Where the messages of an alert go. It has no `Debug`.
+/// The destination of an alert's notifications. Does not implement `Debug`, as the URL is secret.
 pub(crate) struct Receiver {
     format: AlertFormat,
-    /// reqwest sends its user and password as basic authentication.
+    /// The receiver URL. reqwest sends any embedded user and password as basic authentication.
     url: Url,
     /// The ntfy topic or the email recipients.
     to: String,

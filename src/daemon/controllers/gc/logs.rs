@@ -19,7 +19,8 @@ use crate::registry::catalog::Catalog;
 use crate::runtime::ballast::BallastFile;
 use crate::runtime::logs::{LogStore, PruneSummary};
 
-/// Poll interval for free disk space. Only a flood could fill the last gigabyte faster.
+/// Poll interval for free disk space. Only a log flood could fill the last gigabyte between two
+/// polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sweep interval without disk pressure. A sweep visits every file: 400,000 for a thousand full

@@ -62,7 +62,8 @@ impl Controller for BindingController {
     fn keys(&mut self) -> BTreeSet<ComponentName> {
         let mut names = BTreeSet::from_iter(self.node_bindings.view.status().loads.keys().cloned());
         {
-            // A component may have no instances precisely because it is not bound.
+            // Also include unbound components, which may report no load because they cannot start
+            // without a node binding.
             let (definitions, removed) = (self.catalog.read(), self.node_bindings.removed.borrow());
             names.extend(
                 definitions

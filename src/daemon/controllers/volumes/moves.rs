@@ -12,7 +12,8 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::volume_moves;
 use crate::registry::writer::RegistryWriter;
 
-/// A component stays stopped until its interrupted move is aborted, and a pass only reads memory.
+/// Reconciliation interval. Short, because a component stays stopped until its interrupted move is
+/// aborted, and a pass only reads in-memory state.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct MoveController {
@@ -45,7 +46,7 @@ impl Controller for MoveController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        // A running move holds this lock.
+        // Wait for any running move to finish, so that it is not aborted.
         let _lock = self.moves.move_lock.lock().await;
         let me = self.node_bindings.view.me();
         let (name, problem) = (
@@ -57,7 +58,8 @@ impl Controller for MoveController {
             Some(edit) => self.registry.edit(edit).await.map(drop),
             None => Ok(()),
         };
-        // Even if the edit failed, because a partial copy may be what fills the disk.
+        // Clean up even if the registry edit failed, because a partial volume copy may have filled
+        // the disk.
         if !self.is_cleaned_up
             && let Some(copier) = &self.moves.copier
         {

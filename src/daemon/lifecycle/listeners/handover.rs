@@ -19,7 +19,8 @@ const SOCKETS_MAX: usize = 253;
 const LIST_MAX: usize = 32 * 1024;
 
 impl Sockets {
-    /// The standard input for a process that is to have copies of all sockets.
+    /// Returns a descriptor that passes duplicates of all sockets to a child process when used as
+    /// its stdin.
     pub(crate) fn share(&self) -> io::Result<OwnedFd> {
         let (other_end, input) = net::socketpair(
             AddressFamily::UNIX,
@@ -47,7 +48,7 @@ impl Sockets {
 pub(super) fn take_inherited() -> io::Result<Vec<BoundSocket>> {
     let input = io::stdin();
     let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
-        // From systemd (`StandardInput=socket`).
+        // Stdin is a listening socket passed by systemd (`StandardInput=socket`).
         let listener = std::net::TcpListener::from(input.as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
         vec![BoundSocket {

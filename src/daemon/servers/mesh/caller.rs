@@ -109,13 +109,14 @@ impl Caller {
                     if let Some(stream) = stream? {
                         self.attach_holder(SocketHolderClient(stream)).await?;
                     } else {
-                        // Usually the whole instance is exiting.
+                        // The socket holder usually disconnects because its instance is exiting, so
+                        // wait before logging an error.
                         self.until_gone(HOLDER_EXIT_GRACE).await;
                         self.log_once(HOLDER_KILLED_MESSAGE.to_owned());
                     }
                     continue;
                 }
-                // The senders live as long as the daemon.
+                // `changed` cannot fail: the watch senders live as long as the daemon.
                 _ = changes.changed(), if !self.is_redirected => {}
                 _ = yielded.changed(), if self.names.is_on_host => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => if !self.is_incomplete {
@@ -233,7 +234,7 @@ impl Caller {
                 };
                 ports.extend(exposed.await.unwrap_or_default());
                 if ports.len() == 1 && !self.names.is_on_host {
-                    // This node may get the image later.
+                    // Retry later, when the image may be present on this node.
                     self.is_incomplete = true;
                     ports.insert(PORT);
                 }

@@ -222,7 +222,8 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     })
 }
 
-/// Builds the writes that roll back to an earlier revision. `why` receives its number.
+/// Builds the writes that roll back to an earlier revision. `why` builds the change reason from
+/// that revision's number.
 fn roll_back(
     definitions: &Definitions,
     name: &ComponentName,
@@ -243,7 +244,8 @@ fn roll_back(
     )
 }
 
-/// The writes for a new definition, with the revision that it replaces.
+/// Builds the writes that store a new definition and record the replaced one in the revision
+/// history.
 fn put(
     definitions: &Definitions,
     component: &Component,

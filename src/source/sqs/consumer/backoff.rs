@@ -15,7 +15,7 @@ const CALL: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_se
 
 /// Returns the redelivery delay: exponential from `first` with ±25% jitter, capped at 15 minutes.
 pub fn backoff(first: Duration, receives: u32, rng: &mut Rng) -> Duration {
-    // 2^16 seconds are far above the maximum.
+    // Cap the exponent: 2^16 seconds already far exceeds `MESSAGE_MAX`.
     let doubled = first.saturating_mul(1 << receives.saturating_sub(1).min(16));
     (doubled.min(MESSAGE_MAX) * 3 / 4 + jitter(doubled.min(MESSAGE_MAX) / 2, rng)).min(MESSAGE_MAX)
 }

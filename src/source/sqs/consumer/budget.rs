@@ -15,15 +15,16 @@ pub(super) struct QueueUsage {
     pub(super) is_busy: bool,
     /// Whether receiving is suspended, so no further quota is needed.
     pub(super) is_closed: bool,
-    /// When its last receive began.
+    /// Start time of the queue's last receive.
     pub(super) last: Mono,
 }
 
-/// Returns the limit of each queue; `queues` is in order of priority. The first busy queue gets all
-/// that is free, and the queues behind it get nothing more. The idle queues before it first share
-/// what is free, up to one full receive each; if there is too little for all, the one that was
-/// polled longest ago comes first. Together the limits never exceed `total`, unless more is already
-/// in use.
+/// Divides `total` concurrency among `queues`, given in priority order, and returns each queue's
+/// limit.
+///
+/// Idle queues ahead of the first busy queue get up to one full receive each, least recently polled
+/// first. The busy queue gets the remaining capacity, and lower-priority queues get no additional
+/// capacity. The sum never exceeds `total`, unless more is already in use.
 pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
     let used: usize = queues.iter().map(|queue| queue.held + queue.asked).sum();
     let mut free = total.saturating_sub(used);

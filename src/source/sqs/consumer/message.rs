@@ -17,7 +17,7 @@ pub struct Message {
     /// The message's receive count, including this receive.
     pub receives: u32,
     pub group: Option<Arc<str>>,
-    /// When it was sent, by the queue's clock.
+    /// Time the message was sent, by the queue's clock.
     pub sent: Option<Wall>,
     pub body: Bytes,
     /// The MD5 of the body, as reported by the queue.
@@ -32,7 +32,7 @@ pub struct Message {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attribute {
-    /// `String`, `Number` or `Binary`, with an optional suffix of the sender.
+    /// The attribute's data type: `String`, `Number` or `Binary`, with an optional custom suffix.
     pub kind: String,
     /// The value of a `String` or `Number`.
     pub text: Option<String>,

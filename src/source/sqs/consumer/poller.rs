@@ -98,11 +98,11 @@ impl Queue {
     }
 }
 
-/// The state machine; see the module documentation.
+/// Sans-IO state machine that polls all queues of a source for one partition.
 #[derive(Debug)]
 pub struct Poller {
     settings: Sqs,
-    /// The partition of this poller, and how many the source has.
+    /// This poller's partition index.
     index: u32,
     partitions: u32,
     /// The partition count last requested by this poller, and when.
@@ -145,8 +145,9 @@ impl Poller {
     pub fn handle_listed(&mut self, now: Mono, mut listing: QueueListing) -> bool {
         self.find_failures = None;
         let prefix = self.settings.prefix;
-        // A consumer started now would miss the stop signal. Also, a queue with unknown attributes
-        // may use one of the others as its dead-letter queue.
+        // Discard the listing when stopping, since new consumers would miss the stop signal. Also
+        // discard an incomplete one: a queue with unknown attributes may use another listed queue
+        // as its dead-letter queue.
         if self.is_stopping || prefix && listing.is_incomplete {
             self.list_at = Some(now.after(FIND.most));
             return false;
@@ -199,7 +200,8 @@ impl Poller {
         result: Result<Vec<Message>, ReceiveError>,
     ) {
         if let Some(queue) = self.queues.get_mut(queue) {
-            // An empty queue would poll again immediately and starve the waiting one.
+            // Revoke an empty queue's quota, or it would poll again immediately and starve queues
+            // waiting for concurrency.
             let is_empty = result.as_ref().is_ok_and(Vec::is_empty) && queue.used().held == 0;
             if is_empty && self.is_short {
                 queue.consumer.set_limit(now, 0);
@@ -244,8 +246,8 @@ impl Poller {
             .set_max(share(&self.settings, self.index, partitions));
     }
 
-    /// Applies a change of the concurrency, path or timeout. Returns false if a new poller must take the
-    /// place of this one: after any other change, or if this one has failed to find its queues.
+    /// Applies a change of concurrency, path or timeout. Returns false if the poller must be
+    /// restarted, because another setting changed or queue discovery has failed.
     pub fn handle_settings(&mut self, new: &Sqs) -> bool {
         let kept = Sqs {
             concurrency: self.settings.concurrency,

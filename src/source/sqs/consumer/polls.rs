@@ -16,8 +16,8 @@ use crate::base::time::{Backoff, Mono};
 /// more than one node can deliver.
 const CONCURRENT_RECEIVES_MAX: usize = 8;
 
-/// How long a receive waits until it can request ten messages, while the queue is known to have
-/// more; the same as for deletes.
+/// Maximum wait for enough capacity to receive a full batch of ten from a backlogged queue. Equals
+/// the linger time for deletes.
 const LINGER: Duration = super::LINGER;
 
 /// Wait time of additional concurrent receives: long enough for SQS to query all its servers, and
@@ -155,8 +155,8 @@ impl ReceiveScheduler {
         })
     }
 
-    /// Starts the receive as this call. Returns the number of messages to request, the wait and the
-    /// attempt id.
+    /// Records `poll` as in flight under the ID `call`. Returns the number of messages to request,
+    /// the wait time and the attempt ID.
     pub(super) fn begin(&mut self, now: Mono, call: u64, poll: Poll) -> (usize, Duration, u64) {
         self.last = now;
         let attempt = poll.again.map_or(call, |(attempt, _)| attempt);
@@ -170,7 +170,8 @@ impl ReceiveScheduler {
         (poll.max, poll.wait, attempt)
     }
 
-    /// `free` is how many more messages could have been received when this one returned.
+    /// Records a receive that returned `count` messages. `free` is the remaining capacity in
+    /// messages.
     pub(super) fn handle_response(
         &mut self,
         now: Mono,

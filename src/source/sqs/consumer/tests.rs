@@ -415,7 +415,7 @@ fn unserved_message_is_held_without_another_receive() {
         consumer.handle_delivery_outcome(at(round), deliveries(&effects)[0].0, &Outcome::Unserved);
         consumer.handle_tick(at(round + 1));
     }
-    // Longer than the visibility timeout.
+    // Pause for longer than the visibility timeout.
     let effects = drain(&mut consumer);
     consumer.set_pause(at(4), Some(at(90_000)));
     consumer.handle_delivery_outcome(at(4), deliveries(&effects)[0].0, &Outcome::Unserved);
@@ -1005,8 +1005,8 @@ fn world(seed: u64, fifo: bool) {
                 };
                 assert!(!world.stored.iter().any(is_held));
                 if world.faults == 0 {
-                    // No message waits for its visibility timeout: each invisible one waits for its
-                    // own backoff.
+                    // Without faults, the consumer must end with no held messages and no expired
+                    // visibility timeouts.
                     assert_eq!(
                         (consumer.in_flight(), consumer.counters().lease_lost),
                         (0, 0)
@@ -1052,8 +1052,7 @@ fn world(seed: u64, fifo: bool) {
 }
 
 fn worlds(fifo: bool) {
-    // 300 seeds of each kind take a minute and a half, and have all passed once; these take a
-    // quarter of that.
+    // Use 75 seeds per queue type for speed. A one-off run with 300 passed, but took 90 s.
     for seed in 0..75 {
         if let Err(panic) = std::panic::catch_unwind(|| world(seed, fifo)) {
             eprintln!("seed {seed}, fifo {fifo}");

@@ -24,7 +24,7 @@ const SCALE: u64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct Throttle {
     max: u32,
-    /// In units of 1 / [`SCALE`].
+    /// Current concurrency limit, in units of 1 / [`SCALE`] messages.
     allowed: u64,
     /// Whether in slow start, doubling each round until the first overload.
     in_slow_start: bool,

@@ -18,7 +18,7 @@ const EXTEND_AT: u32 = 40;
 /// Window for batching upcoming extensions, as a percentage of the timeout.
 const BATCH_WITHIN: u32 = 10;
 
-/// A shorter extension is not worth a call.
+/// Minimum visibility timeout extension that is worth an API call.
 const EXTENSION_MIN: Duration = Duration::from_secs(1);
 
 impl Consumer {
@@ -46,9 +46,9 @@ impl Consumer {
         }
     }
 
-    /// Gives up a message that is no longer ours. If the component is handling it, the response
-    /// will be ignored. The messages behind it in its group are released, because the queue may
-    /// deliver this one again first.
+    /// Abandons a message whose receipt is no longer valid, ignoring any pending response. Later
+    /// messages of its FIFO group are released, because the queue may redeliver the abandoned
+    /// message first.
     pub(super) fn give_up(&mut self, now: Mono, key: u64) {
         let Some(held) = self.held.get_mut(&key) else {
             return;
@@ -58,7 +58,7 @@ impl Consumer {
             self.extensions.remove(&(due, key));
         }
         let (state, message) = (held.state, Arc::clone(&held.message));
-        // A message that is being released was given up anyway.
+        // A message that is already expired or being released does not count as newly lost.
         let is_loss = !matches!(state, State::Releasing(_) | State::Expired(_));
         if let State::Running(delivery) = state {
             held.state = State::Expired(delivery);

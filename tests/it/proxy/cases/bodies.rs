@@ -46,7 +46,7 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
     const SIZE: usize = 50_000_000;
     let (instance, _) = well_behaved().await;
     let mut patient = component();
-    // This tests correctness, not speed, and the machine may be slow.
+    // Use a generous timeout: this tests correctness, and the machine may be slow.
     patient.request_timeout = Duration::from_secs(300);
     let rig = ProxyHarness::with(TOPOLOGY, patient, Options::default(), &[instance]).await;
     let mut sender = rig.http2::<Full<Bytes>>().await;
@@ -81,7 +81,7 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
 
 #[tokio::test]
 async fn unbuffered_bodies_apply_backpressure() {
-    // More than all socket buffers on the path can hold together.
+    // The body size exceeds the combined capacity of all socket buffers on the path.
     const SIZE: u64 = 200_000_000;
     const HELD: u64 = 60_000_000;
     let (instance, seen) = well_behaved().await;
@@ -295,7 +295,7 @@ async fn a_client_that_sends_all_of_a_body_that_is_too_long_before_it_reads_stil
     let mut limited = component();
     limited.max_body = Some(1000);
     let rig = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
-    // More than all socket buffers on the path can hold together.
+    // The body exceeds the combined capacity of all socket buffers on the path.
     let body = vec![b'y'; 50_000_000];
     let mut client = rig.connect().await;
     client

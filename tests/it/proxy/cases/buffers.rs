@@ -55,7 +55,7 @@ async fn stalled_body_is_408() {
 
 #[tokio::test]
 async fn a_client_that_reads_nothing_leaves_the_instance_free_and_later_gets_every_byte() {
-    // More than the socket buffers on the path hold.
+    // The body exceeds the combined capacity of all socket buffers on the path.
     let body = Arc::new(pattern(24_000_000));
     let sent = Arc::clone(&body);
     let instance = scripted(move |_, mut client: Client| {

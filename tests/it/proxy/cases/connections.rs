@@ -154,7 +154,8 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
             tokio::time::sleep(Duration::from_millis(60)).await;
         }
     };
-    // The whole head would take 30 s.
+    // The proxy must close the connection early: sending the whole head at this rate would take 30
+    // s.
     tokio::time::timeout(STEP_TIMEOUT, drip)
         .await
         .expect("it is cut off");
@@ -165,7 +166,7 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
     assert_eq!(second.rest().await, "");
     let mut silent = rig.connect().await;
     assert_eq!(silent.rest().await, "");
-    // Neither timeout applies to a request that takes longer than both.
+    // A request in progress is subject to neither the header timeout nor the idle timeout.
     let mut busy = rig.connect().await;
     busy.send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
         .await;

@@ -6,7 +6,8 @@ use super::*;
 async fn a_request_reaches_the_instance_with_our_headers_and_its_host() {
     let (instance, _) = well_behaved().await;
     let mut patient = component();
-    // Some seconds may pass before the instance gets the request.
+    // Use a timeout so long that a few seconds' delay before the instance gets the request is
+    // negligible.
     patient.request_timeout = Duration::from_secs(20_000);
     let rig = ProxyHarness::with(TOPOLOGY, patient, Options::default(), &[instance]).await;
     let answer = rig
@@ -94,7 +95,7 @@ async fn the_proxy_protocol_names_the_client_and_is_optional_and_only_for_truste
     let rig = ProxyHarness::with(TOPOLOGY, component(), options.clone(), &[instance]).await;
     let mut second = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c".to_vec();
     second.extend([198, 51, 100, 7, 192, 0, 2, 1, 0x10, 0, 0, 80]);
-    // The health check of the proxy itself.
+    // A PROXY v2 `LOCAL` header, which a load balancer sends for its own health checks.
     let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0".to_vec();
     for (header, client) in [
         (

@@ -146,7 +146,7 @@ async fn a_shutdown_lets_requests_finish_and_closes_idle_connections() {
 async fn a_request_that_is_in_transit_when_the_node_stops_is_answered_as_the_last_of_its_connection()
  {
     let (instance, _) = well_behaved().await;
-    // The drain must not wait for the rest of this time.
+    // Set a long linger period, which the drain must not wait out.
     let options = Options {
         linger: STEP_TIMEOUT,
         ..Options::default()
@@ -186,7 +186,8 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
     let mut rig = ProxyHarness::with(TOPOLOGY, component(), options, &[]).await;
     let mut silent = [rig.connect().await, rig.connect().await];
     let mut source = rig.source.take().expect("a listener");
-    // Connections are accepted in order, so the silent ones are open once this one is answered.
+    // Connections are accepted in order, so a response to this health check proves that the idle
+    // connections were accepted.
     let health = format!(
         "GET {} HTTP/1.1\r\nHost: a\r\n\r\n",
         maelstrom::proxy::ingress::HEALTH
