@@ -42,6 +42,12 @@ fn releases_are_atomic_and_blobs_survive_node_loss() {
     );
 }
 
+/// A stale driver writes a component for the second time while another node rolls back.
+#[test]
+fn a_repeated_release_step_conflicts_with_a_concurrent_rollback() {
+    assert_eq!(projects::simulate(227), Ok(Some(false)));
+}
+
 #[test]
 fn alerts_report_every_problem_and_duplicate_only_after_faults() {
     let play = |seed| {

@@ -335,6 +335,7 @@ impl Simulation {
                     release.stage = Stage::Failed(problem);
                 }
             }
+            release.generation += u64::from(!written.is_empty());
             writes.push((project.clone(), written));
         }
         for (project, written) in writes {

@@ -82,6 +82,9 @@ pub struct Release {
     /// Whether all nodes have confirmed the release's lock. Only releases with jobs request
     /// confirmation.
     pub is_locked: bool,
+    /// Incremented whenever the release writes another row. The registry drops a write of an
+    /// unchanged value, which would hide a repeated step from [`Project::merge`].
+    pub generation: u64,
     /// Components changed so far.
     pub put: BTreeSet<ComponentName>,
     /// Jobs that completed successfully for this release.
@@ -185,6 +188,7 @@ impl Release {
             author: None,
             commit: None,
             is_locked: false,
+            generation: 0,
             stage: Stage::Rolling,
             put: BTreeSet::new(),
             ran: BTreeSet::new(),

@@ -276,6 +276,7 @@ impl ObservedRelease {
             let edited = edit.map(|edit| edit.check(definitions, now));
             let mut edited = edited.transpose()?.unwrap_or_default();
             change(definitions, &mut project);
+            project.release.generation += u64::from(!edited.writes.is_empty());
             if matches!(name, Owner::Component(_)) && !project.release.is_open() {
                 // A finished single-component release keeps only its outcome; the component's
                 // revisions hold the history.
