@@ -43,7 +43,9 @@ use crate::base::time::{Mono, Now};
 use bake::BakeState;
 use instance::{Instance, State};
 use memory::MemoryAccounting;
-pub use messages::{ActivationInput, Effect, Headroom, InstanceView, StartFailureDetails};
+pub use messages::{
+    ActivationInput, Effect, EffectError, Headroom, InstanceView, StartFailureDetails,
+};
 pub use queue::WaiterId;
 use queue::{Queue, Waiter};
 use scale_up::EVICTION_COOLDOWN;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
-use super::{Activation, Effect, StartFailureDetails};
+use super::{Activation, Effect, EffectError, StartFailureDetails};
 use crate::activation::endpoints::Endpoint;
 use crate::base::id::InstanceId;
 use crate::base::mutants::{self, Mutant};
@@ -271,7 +271,7 @@ impl Activation {
     pub(super) fn frozen(
         &mut self,
         id: &InstanceId,
-        result: Result<(), String>,
+        result: Result<(), EffectError>,
         out: &mut Vec<Effect>,
     ) {
         let Some(instance) = self.instances.get_mut(id) else {
@@ -311,7 +311,7 @@ impl Activation {
     pub(super) fn thawed(
         &mut self,
         id: &InstanceId,
-        result: Result<(), String>,
+        result: Result<(), EffectError>,
         now: Now,
         out: &mut Vec<Effect>,
     ) {
@@ -338,7 +338,7 @@ impl Activation {
                     None,
                     format!("could not be thawed and will be replaced: {reason}"),
                 ));
-                instance.stop_reason = Some(StopReason::ThawFailed(reason));
+                instance.stop_reason = Some(StopReason::ThawFailed(reason.0));
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             }
         }
@@ -390,7 +390,7 @@ impl Activation {
     pub(super) fn checked(
         &mut self,
         id: InstanceId,
-        result: Result<(), String>,
+        result: Result<(), EffectError>,
         now: Now,
         out: &mut Vec<Effect>,
     ) {

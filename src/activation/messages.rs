@@ -76,13 +76,13 @@ pub enum ActivationInput {
         log: Vec<String>,
     },
     /// The result of freezing the instance.
-    Frozen(InstanceId, Result<(), String>),
+    Frozen(InstanceId, Result<(), EffectError>),
     /// The result of thawing the instance.
-    Thawed(InstanceId, Result<(), String>),
+    Thawed(InstanceId, Result<(), EffectError>),
     /// The result of stopping the instance.
-    Stopped(InstanceId, Result<(), String>),
+    Stopped(InstanceId, Result<(), EffectError>),
     /// The result of a health check.
-    Checked(InstanceId, Result<(), String>),
+    Checked(InstanceId, Result<(), EffectError>),
     /// A resource usage sample, taken with each health check.
     UsageSampled(InstanceId, ResourceUsage),
     /// The data plane could not reach the instance.
@@ -214,3 +214,9 @@ impl StartFailureDetails {
         format!("{}{}", self.reason, last_output(&self.log))
     }
 }
+
+/// Failure to execute an [`Effect`] on an instance. The state machine only logs the message, so it
+/// does not depend on the error types of the runtimes.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct EffectError(pub String);

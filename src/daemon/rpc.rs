@@ -70,7 +70,7 @@ pub(crate) enum RpcError {
 }
 
 impl RpcError {
-    fn remote(error: impl ToString) -> Self {
+    pub(crate) fn remote(error: impl ToString) -> Self {
         Self::Remote(error.to_string())
     }
 

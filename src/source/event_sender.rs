@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::BodyExt as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::id::{ComponentName, SourceName};
+use crate::base::id::{ComponentName, NameError, SourceName};
 use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
@@ -30,6 +30,20 @@ use crate::source::delivery::{self, DeliveryLookup};
 /// Timeout for a component definition to replicate to this node, which usually takes milliseconds.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFINITION_CHECK: Duration = Duration::from_millis(20);
+
+/// Failure of [`EventSender::run_job`].
+#[derive(Debug, thiserror::Error)]
+pub enum JobError {
+    /// The job's name is not a valid event source name.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// The event could not be delivered, or its response was lost.
+    #[error(transparent)]
+    Delivery(#[from] Failure),
+    /// The job ran and failed, for example with a non-zero exit code.
+    #[error("{0}")]
+    Failed(String),
+}
 
 /// An event that this node creates.
 #[derive(Debug, Clone)]
@@ -277,16 +291,16 @@ impl EventSender {
     /// with the same `delivery`.
     ///
     /// # Errors
-    /// A message explaining why the job failed or did not run.
+    /// The job failed or did not run.
     pub async fn run_job(
         &self,
         job: &ComponentName,
         delivery: String,
         may_have_begun: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), JobError> {
         let event_headers = [(EVENT, HeaderValue::from_static("call")), AT_MOST_ONCE];
         let event = Event {
-            source: job.as_str().parse().map_err(|error| format!("{error}"))?,
+            source: job.as_str().parse()?,
             component: job.clone(),
             method: Method::POST,
             path: "/".to_owned(),
@@ -301,8 +315,7 @@ impl EventSender {
         } else {
             self.send(event, 0).await
         };
-        let answer = answer.map_err(|failure| failure.to_string())?;
-        answer.problem().map_or(Ok(()), Err)
+        answer?.problem().map(JobError::Failed).map_or(Ok(()), Err)
     }
 
     /// Redelivers an event, or awaits the result if a job is already handling it.

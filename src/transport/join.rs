@@ -109,7 +109,7 @@ fn key(secret: &Secret) -> Result<hmac::Key, TrustError> {
 }
 
 /// Failure to redeem a join token.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum JoinError {
     /// The token was rejected; other nodes would reject it too.
     #[error("{0}; print a new one with `maelstromd token` on a node of the cluster")]
@@ -169,12 +169,12 @@ impl JoinToken {
             let answer = read(&mut receive, RESPONSE_MAX).await;
             connection.close(CloseCode::Unused.number(), b"");
             let answer = answer.map_err(|error| failed(&error))?;
-            wire::decode::<Result<[u8; 32], String>, RESPONSE_MAX>(&answer)
+            wire::decode::<Result<[u8; 32], JoinError>, RESPONSE_MAX>(&answer)
                 .map_err(|error| failed(&error))
         };
         let answer = tokio::time::timeout(RESPONSE_TIMEOUT, ask).await;
         let answer = answer.map_err(|_| failed(&DialError::TimedOut))??;
-        answer.map(Secret::from_bytes).map_err(JoinError::Rejected)
+        answer.map(Secret::from_bytes)
     }
 }
 
@@ -226,7 +226,7 @@ pub struct JoinRequest {
     pub ticket: JoinTicket,
     pub from: SocketAddr,
     /// Reply channel for the secret or a rejection reason. If dropped, the client retries.
-    pub reply: oneshot::Sender<Result<Secret, String>>,
+    pub reply: oneshot::Sender<Result<Secret, JoinError>>,
 }
 
 /// Forwards a join request to the daemon and sends its response. The caller enforces a timeout.

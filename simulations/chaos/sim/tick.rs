@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use maelstrom::activation::{ActivationInput, Effect};
+use maelstrom::activation::{ActivationInput, Effect, EffectError};
 use maelstrom::base::id::ComponentName;
 use maelstrom::base::time::{Mono, Now};
 use maelstrom::gossip::Event;
@@ -320,7 +320,7 @@ impl Simulation {
                 let answer = if is_there {
                     Ok(())
                 } else {
-                    Err("it answers nobody".to_owned())
+                    Err(EffectError("connection refused".to_owned()))
                 };
                 self.later(
                     host,

@@ -220,7 +220,7 @@ fn exclusive_instance_never_starts_while_another_is_stopping() {
     for _ in 0..3 {
         world.handle_input(ActivationInput::Checked(
             old.clone(),
-            Err("no answer".into()),
+            Err(EffectError("no answer".into())),
         ));
     }
     assert_eq!(

@@ -210,7 +210,7 @@ fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
     for _ in 0..3 {
         world.handle_input(ActivationInput::Checked(
             unhealthy.clone(),
-            Err("GET / answered 500".into()),
+            Err(EffectError("GET / answered 500".into())),
         ));
     }
     let new = world.starts().pop().expect("a replacement");
@@ -258,7 +258,7 @@ fn stuck_instance_does_not_block_its_replacement() {
         for _ in 0..3 {
             world.handle_input(ActivationInput::Checked(
                 stuck.clone(),
-                Err("no answer".into()),
+                Err(EffectError("no answer".into())),
             ));
         }
         assert!(endpoint.is_given_up() && endpoint.is_closed());
@@ -280,7 +280,7 @@ fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
         for _ in 0..3 {
             world.handle_input(ActivationInput::Checked(
                 id.clone(),
-                Err("no answer".into()),
+                Err(EffectError("no answer".into())),
             ));
         }
     };

@@ -1,6 +1,6 @@
 //! Gives cron workers access to the run history in the registry, cluster membership and peer votes.
 //!
-//! The scheduling logic is in `schedule`.
+//! The scheduling logic is in `source::cron`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,11 +80,11 @@ impl CronStore {
         &self,
         component: &ComponentName,
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), RpcError> {
         match self.event_sender.destination(component) {
             Destination::Local => {
                 let ready = self.event_sender.warm(component, limit).await;
-                ready.map_err(|failure| failure.to_string())
+                ready.map_err(RpcError::remote)
             }
             Destination::Node(node) | Destination::First(node) => {
                 let request = WarmUp(component.clone());
@@ -97,8 +97,7 @@ impl CronStore {
                     }
                 };
                 let result = tokio::time::timeout(limit, call).await;
-                let result = result.unwrap_or(Err(RpcError::Timeout));
-                result.map_err(|error| error.to_string())
+                result.unwrap_or(Err(RpcError::Timeout))
             }
         }
     }

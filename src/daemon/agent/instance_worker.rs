@@ -18,7 +18,7 @@ use super::host_ports::{self, HostPorts};
 use super::moves::VolumeMover;
 use super::task::Message;
 use super::volume_guard::VolumeGuard;
-use crate::activation::ActivationInput;
+use crate::activation::{ActivationInput, EffectError};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, InstanceId};
@@ -179,7 +179,7 @@ impl WorkerContext {
                 }
                 worker_context.run_check(&id, &component, &subject).await
             };
-            let result = result.await.map_err(|error| error.to_string());
+            let result = result.await.map_err(|error| EffectError(error.to_string()));
             worker_context
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
@@ -411,7 +411,7 @@ impl InstanceTask {
                         .runtime
                         .freeze(&self.id)
                         .await
-                        .map_err(|error| error.reason);
+                        .map_err(|error| EffectError(error.reason));
                     self.report(ActivationInput::Frozen(self.id.clone(), result))
                         .await;
                 }
@@ -421,7 +421,7 @@ impl InstanceTask {
                         .runtime
                         .thaw(&self.id)
                         .await
-                        .map_err(|error| error.reason);
+                        .map_err(|error| EffectError(error.reason));
                     self.report(ActivationInput::Thawed(self.id.clone(), result))
                         .await;
                 }
@@ -869,7 +869,7 @@ impl InstanceTask {
     async fn stop_until_gone(&self, signal: &str, grace: Duration, is_worker: bool) {
         for failures in 1.. {
             let result = self.stop(signal, grace, is_worker).await;
-            let result = result.map_err(|error| error.reason);
+            let result = result.map_err(|error| EffectError(error.reason));
             let is_gone = result.is_ok();
             let pause = STOP_RETRY.pause(failures, fastrand::u64(..));
             self.report(ActivationInput::Stopped(self.id.clone(), result))

@@ -331,7 +331,10 @@ impl ReleaseProgress {
         telemetry::spawn("job of a release", async move {
             let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
             if let Some(ran) = ran.await {
-                result.send_replace(ran.map_or_else(Health::Failed, |()| Health::Ready));
+                result.send_replace(match ran {
+                    Ok(()) => Health::Ready,
+                    Err(error) => Health::Failed(error.to_string()),
+                });
             }
         });
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcResult};
 use crate::admin::api::{ApiError, ErrorCode, MoveState, MoveView};
-use crate::base::id::NodeId;
+use crate::base::id::{ComponentName, NodeId};
 use crate::daemon::agent::Services;
 use crate::daemon::agent::moves::source;
 use crate::daemon::rpc::volumes::volume_users;
@@ -81,7 +81,8 @@ async fn begin_move(
             let peer = services.cluster.live_peer(to);
             let peer = peer.ok_or_else(|| refused(format!("node {target} is not alive")))?;
             for component in group.components.values() {
-                check_fit(services, component, to, &target).map_err(refused)?;
+                check_fit(services, component, to, &target)
+                    .map_err(|error| refused(error.to_string()))?;
             }
             let begun = source::begin(services, group, peer).await;
             begun.map_err(|error| refused(error.to_string()))?;
@@ -162,16 +163,28 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
     Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
 }
 
+/// The reason why a component cannot follow its volumes to another node.
+#[derive(Debug, thiserror::Error)]
+enum FitError {
+    #[error("{0} also keeps data in a folder of its node")]
+    BindMount(ComponentName),
+    #[error("{component} cannot run there: node {node} {reason}")]
+    Ineligible {
+        component: ComponentName,
+        node: String,
+        reason: String,
+    },
+}
+
 /// Checks that a component could run on `node` if it were bound there.
 fn check_fit(
     services: &Services,
     component: &Component,
     node: NodeId,
     name: &str,
-) -> Result<(), String> {
+) -> Result<(), FitError> {
     if component.named_node().is_some() && component.writes_to_host() {
-        let name = &component.name;
-        return Err(format!("{name} also keeps data in a folder of its node"));
+        return Err(FitError::BindMount(component.name.clone()));
     }
     let mut moved = component.clone();
     moved.home = Some(Arc::new(NodeBinding {
@@ -185,9 +198,10 @@ fn check_fit(
         .placement()
         .ineligibility_reason(node, &scheduler::needs(&moved));
     why.map_or(Ok(()), |why| {
-        Err(format!(
-            "{} cannot run there: node {name} {why}",
-            component.name
-        ))
+        Err(FitError::Ineligible {
+            component: component.name.clone(),
+            node: name.to_owned(),
+            reason: why,
+        })
     })
 }

@@ -12,7 +12,7 @@ use crate::observe::events::Subject;
 use crate::registry::edit::EditError;
 use crate::registry::rows::used_tickets;
 use crate::transport::Transport;
-use crate::transport::join::{JoinRequest, OUTDATED};
+use crate::transport::join::{JoinError, JoinRequest, OUTDATED};
 use crate::transport::token::Secret;
 
 pub(crate) fn start(config: &Config, services: &Services, stop: CancellationToken) {
@@ -52,7 +52,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
                 );
                 Ok(secret)
             }
-            Err(EditError::Rejected(why)) => Err(why),
+            Err(EditError::Rejected(why)) => Err(JoinError::Rejected(why)),
             // The joining node retries, possibly with another peer.
             Err(_) => continue,
         };
