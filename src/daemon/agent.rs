@@ -5,7 +5,6 @@ pub(crate) mod blobs;
 pub(crate) mod cron_store;
 pub(crate) mod deliveries;
 pub mod fencing;
-pub(crate) mod global_jobs;
 pub(crate) mod host_ports;
 pub(crate) mod instance_worker;
 pub(crate) mod memory;

@@ -28,6 +28,7 @@ pub(crate) mod acme;
 pub(crate) mod alerts;
 mod blobs;
 mod gc;
+mod global_jobs;
 mod http_client;
 mod labels;
 mod release;
@@ -49,6 +50,7 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
     runner.spawn(alerts::AlertController::new(services, monitor.problems()));
     runner.spawn(rotation::KeyringController::new(services, config));
     runner.spawn(rotation::RotationController::new(services));
+    runner.spawn(global_jobs::GlobalJobController::new(services, config));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));
     runner.spawn(volumes::moves::MoveController::new(services));

@@ -18,6 +18,7 @@ use super::deliveries::JobSearch;
 use super::fencing::{FencingWatchdogs, WatchdogConfig};
 use super::host_ports::HostPorts;
 use super::instance_worker::WorkerContext;
+use super::memory;
 use super::moves::VolumeMover;
 use super::runtime_events::{self, OpenRuntime};
 use super::sessions::Sessions;
@@ -26,7 +27,6 @@ use super::source_workers::{SourceDrainHandle, SourceWorkers};
 use super::streams::{self, PeerConnector};
 use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryWatch};
 use super::volume_guard::VolumeGuard;
-use super::{global_jobs, memory};
 use crate::admin::api::ControllerErrorView;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, SourceName};
@@ -329,23 +329,14 @@ impl Services {
         });
         let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
         telemetry::spawn_critical("peer requests", serve);
-        let running = AgentHandle {
+        AgentHandle {
             services: Arc::new(self),
             task,
             is_planned,
             fatal,
             peer_requests,
             source_workers: leaving,
-        };
-        let (services, file) = (
-            Arc::clone(&running.services),
-            config.data_dir.join("global-jobs"),
-        );
-        telemetry::spawn_critical(
-            "global jobs",
-            global_jobs::run(services, file, shutdown.sources.clone()),
-        );
-        running
+        }
     }
 
     /// Creates the source workers. Every partitioned kind of event source is registered here.
