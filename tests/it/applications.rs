@@ -1,5 +1,5 @@
-//! Runs the commands in `docs/applications.md` verbatim against Debian's packages. A root node runs
-//! each under a separate user.
+//! Runs the commands in `docs/guides/applications.md` verbatim against Debian's packages. A root
+//! node runs each under a separate user.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,7 +12,7 @@ const GREETING: &str = "Hello from ";
 
 /// Returns the documented examples that print a greeting, with their application names.
 fn examples() -> Vec<(&'static str, &'static str)> {
-    let page = include_str!("../../docs/applications.md");
+    let page = include_str!("../../docs/guides/applications.md");
     let blocks = page
         .split("```sh\n")
         .skip(1)
