@@ -1,12 +1,12 @@
 name: Bug report
-description: Maelstrom does not do what it should
+description: Report incorrect or unexpected behavior
 labels: [bug]
 body:
   - type: markdown
     attributes:
       value: |
-        Report a vulnerability in private, as SECURITY.md describes.
-        Remove join tokens, passwords and other secrets from everything that you paste here.
+        Report vulnerabilities privately, as described in SECURITY.md.
+        Remove tokens, passwords and other credentials from everything that you paste here.
   - type: textarea
     id: problem
     attributes:
@@ -17,7 +17,7 @@ body:
     id: steps
     attributes:
       label: Steps to reproduce
-      description: The commands, and the definitions of the component and its event source (`maelctl comp show NAME`).
+      description: Include the commands that you ran, and the definitions of the component and its event source (`maelctl comp show NAME`).
       render: shell
     validations:
       required: true
@@ -25,14 +25,14 @@ body:
     id: version
     attributes:
       label: Version
-      description: The output of `maelstromd version`.
+      description: Paste the output of `maelstromd version`.
     validations:
       required: true
   - type: input
     id: system
     attributes:
-      label: System
-      description: The operating system, the number of nodes, and whether they run containers or programs.
+      label: Environment
+      description: List the operating system, the number of nodes, and whether they run containers or host processes.
       placeholder: Debian 13, 3 nodes, Docker 28
     validations:
       required: true
@@ -40,5 +40,5 @@ body:
     id: output
     attributes:
       label: Events and logs
-      description: What `maelctl events --since 10m`, `maelctl logs NAME` and `journalctl -u maelstrom` say about it.
+      description: Paste the relevant output of `maelctl events --since 10m`, `maelctl logs NAME` and `journalctl -u maelstrom`.
       render: text

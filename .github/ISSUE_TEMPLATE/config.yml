@@ -1,2 +1,2 @@
-# GitHub adds the link for security reports by itself, from SECURITY.md.
+# GitHub adds the link for security reports automatically, based on SECURITY.md.
 blank_issues_enabled: false

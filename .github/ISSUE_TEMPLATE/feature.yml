@@ -1,5 +1,5 @@
 name: Feature request
-description: Maelstrom should do something new, or do it differently
+description: Suggest a new feature or an improvement
 labels: [enhancement]
 body:
   - type: textarea
@@ -13,8 +13,8 @@ body:
     id: proposal
     attributes:
       label: What should Maelstrom do?
-      description: An example of the command or the definition helps.
+      description: Include an example command or definition if you can.
   - type: textarea
     id: alternatives
     attributes:
-      label: How do you solve it today?
+      label: What workaround do you use today?
