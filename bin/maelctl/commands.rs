@@ -43,10 +43,13 @@ mod volume;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a project from its compose file: show the plan, and carry it out
-    #[command(alias = "up")]
+    #[command(aliases = ["up", "deploy"])]
     Apply(apply::Apply),
     /// Show what `apply` would change
     Diff(apply::Diff),
+    /// Roll back a project to an earlier release
+    #[command(before_help = "Examples:\n  maelctl rollback shop\n  maelctl rollback shop --to 3\n")]
+    Rollback(project::RollbackArgs),
     /// Remove the project of a compose file
     #[command(alias = "down")]
     Delete(apply::Delete),
@@ -66,8 +69,11 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Cron(cron::Cron),
     /// Settings and secrets for components
-    #[command(subcommand, alias = "config")]
+    #[command(subcommand, aliases = ["config", "setting", "settings"])]
     Cfg(cfg::SettingCommand),
+    /// Manage secrets (encrypted settings)
+    #[command(subcommand, alias = "secrets")]
+    Secret(cfg::SecretCommand),
     /// Queues: see how full they are, and move or delete their messages
     #[command(subcommand, alias = "queues")]
     Queue(queue::Queue),
@@ -151,6 +157,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
     match command {
         Command::Apply(args) => apply::apply(args, context).await,
         Command::Diff(args) => apply::diff(args, context).await,
+        Command::Rollback(args) => project::run(project::Project::Undo(args), context).await,
         Command::Delete(args) => apply::delete(args, context).await,
         Command::Project(command) => project::run(command, context).await,
         Command::Export(which) => project::export(&which, context).await,
@@ -160,6 +167,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Es(command) => es::run(command, context).await,
         Command::Cron(command) => cron::run(command, context).await,
         Command::Cfg(command) => cfg::run(command, context).await,
+        Command::Secret(command) => cfg::run_secret(command, context).await,
         Command::Queue(command) => queue::run(command, context).await,
         Command::Node(command) => node::run(command, context).await,
         Command::Volume(command) => volume::run(command, context).await,

@@ -11,7 +11,7 @@ use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, try_exchange};
 use crate::support::image::TestImage;
-use crate::support::maelctl::maelctl_with_input as maelctl;
+use crate::support::maelctl::{expect, maelctl_with_input as maelctl};
 use crate::support::sample::testapp;
 
 /// The secrets that the tests write in turn. Each is unique enough to be found in any file.
@@ -494,4 +494,18 @@ fn after_a_crash_instances_are_adopted_and_secrets_can_be_decrypted() {
     node.until("the new one is in use", || {
         variable(&node, "TOKEN") == SECRETS[1]
     });
+}
+
+#[test]
+fn secret_command_always_encrypts_and_lists_only_secrets() {
+    let node = Daemon::start("process");
+    expect(0, &node, "cfg put LEVEL=debug");
+    expect(0, &node, "cfg put REPLACED=plain");
+    for name in ["NEW", "REPLACED"] {
+        expect(0, &node, &format!("secret put {name}={}", SECRETS[0]));
+        let setting = node.get_json(&format!("/v1/cfg/{name}"));
+        assert_eq!(setting["secret"], true, "{setting}");
+        assert_eq!(setting["value"], Value::Null);
+    }
+    assert_eq!(expect(0, &node, "secret ls -o name"), "NEW\nREPLACED\n");
 }

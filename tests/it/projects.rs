@@ -95,7 +95,7 @@ fn release_is_planned_applied_once_and_undone_with_its_secrets() {
     node.until("its check gets the secret", || {
         std::fs::read_to_string(&arguments).is_ok_and(has_argument)
     });
-    output += &laptop.expect(0, node, "project undo shop");
+    output += &laptop.expect(0, node, "rollback shop");
     assert_eq!((token(), runs(&laptop)), ("first-secret\n".to_owned(), 2));
     assert_eq!(
         [version(node, "shop-api"), version(node, "shop-web")],

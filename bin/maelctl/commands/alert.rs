@@ -49,7 +49,7 @@ pub(crate) enum Alert {
     Ls,
     /// Remove alerts
     #[command(
-        alias = "delete",
+        aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl alert rm slack\n"
     )]
     Rm(AlertNames),

@@ -37,7 +37,7 @@ pub(crate) enum Cert {
     Ls,
     /// Remove certificates; for the host of an event source a new one is ordered at once
     #[command(
-        alias = "delete",
+        aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl cert rm shop.example.com\n"
     )]
     Rm(CertNames),

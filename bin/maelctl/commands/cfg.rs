@@ -26,15 +26,16 @@ const AFTER: &str = "\
 )]
 pub(crate) enum SettingCommand {
     /// Create or replace a setting
+    #[command(alias = "set")]
     Put(put::Args),
     /// List settings
     #[command(alias = "list")]
     Ls(ls::Args),
     /// Show a setting; the value of a secret stays hidden
-    #[command(alias = "get")]
+    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove settings
-    #[command(alias = "delete")]
+    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
 }
 
@@ -44,6 +45,47 @@ pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<()
         SettingCommand::Ls(args) => ls::run(&args, context).await,
         SettingCommand::Show(args) => show::run(args, context).await,
         SettingCommand::Rm(args) => rm::run(&args, context).await,
+    }
+}
+
+#[derive(Debug, Subcommand)]
+#[command(
+    before_help = "Examples:\n  maelctl secret put API_KEY --file api.key --component api\n  maelctl secret ls\n",
+    after_help = "A secret is a setting that is stored encrypted. Secrets and plain-text settings share one \
+                  namespace, and components receive both in the same way (see `maelctl cfg --help`).",
+    disable_help_subcommand = true
+)]
+pub(crate) enum SecretCommand {
+    /// Create or replace a secret
+    #[command(
+        alias = "set",
+        mut_arg("secret", |arg| arg.hide(true)),
+        before_help = "Examples:\n  maelctl secret put API_KEY --file api.key\n  maelctl secret put --env-file .env --component api\n"
+    )]
+    Put(put::Args),
+    /// List secrets without their values
+    #[command(alias = "list", before_help = "Examples:\n  maelctl secret ls\n")]
+    Ls(ls::Args),
+    /// Show the metadata of a secret (same as `maelctl cfg show`)
+    #[command(aliases = ["get", "inspect", "describe"], before_help = "Examples:\n  maelctl secret show API_KEY\n")]
+    Show(show::Args),
+    /// Remove secrets (same as `maelctl cfg rm`)
+    #[command(aliases = ["delete", "remove"], before_help = "Examples:\n  maelctl secret rm API_KEY\n")]
+    Rm(rm::Args),
+}
+
+pub(crate) async fn run_secret(command: SecretCommand, context: &Context) -> Result<(), Failure> {
+    match command {
+        SecretCommand::Put(mut args) => {
+            args.secret = true;
+            put::run(args, context).await
+        }
+        SecretCommand::Ls(mut args) => {
+            args.secrets_only = true;
+            ls::run(&args, context).await
+        }
+        SecretCommand::Show(args) => show::run(args, context).await,
+        SecretCommand::Rm(args) => rm::run(&args, context).await,
     }
 }
 

@@ -33,10 +33,10 @@ pub(crate) enum ComponentCommand {
     )]
     Ls,
     /// Show a component in full
-    #[command(alias = "get")]
+    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove components and their event sources
-    #[command(alias = "delete")]
+    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
     /// Follow a deploy, list earlier revisions, roll back
     #[command(subcommand)]

@@ -44,7 +44,7 @@ pub(crate) enum Command {
     Ls,
     /// Forget a context; its cluster is not changed
     #[command(
-        alias = "delete",
+        aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl context rm staging\n"
     )]
     Rm {

@@ -26,10 +26,10 @@ pub(crate) enum EventSourceCommand {
     )]
     Ls,
     /// Show an event source in full
-    #[command(alias = "get")]
+    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove event sources
-    #[command(alias = "delete")]
+    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
     /// Enable event sources
     #[command(before_help = "Examples:\n  maelctl es enable nightly\n")]

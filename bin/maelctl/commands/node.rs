@@ -25,14 +25,14 @@ pub(crate) enum Node {
     )]
     Ls,
     /// Show a node in full
-    #[command(alias = "get")]
+    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Set or remove labels of a node
     Label(label::Label),
     /// Give a node another name
     Rename(label::Rename),
     /// Remove nodes that will not come back
-    #[command(alias = "delete")]
+    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
     /// Move all instances away from nodes, and start none there
     Drain(mode::Drain),

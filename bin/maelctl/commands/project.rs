@@ -37,7 +37,7 @@ pub(crate) enum Project {
     Ls,
     /// Show a project with its latest release
     #[command(
-        alias = "get",
+        aliases = ["get", "inspect", "describe"],
         before_help = "Examples:\n  maelctl project show shop\n  maelctl project show shop --wait\n"
     )]
     Show {
@@ -54,24 +54,13 @@ pub(crate) enum Project {
     History(ProjectNameArg),
     /// Take back the last release, or end the one that is under way
     #[command(
-        before_help = "Examples:\n  maelctl project undo shop\n  maelctl project undo shop --to 3\n",
-        after_help = "Definitions, files, secrets and routes go back. The data of volumes do not, and no job runs. A \
-                      second undo goes further back."
+        visible_alias = "rollback",
+        before_help = "Examples:\n  maelctl project undo shop\n  maelctl project undo shop --to 3\n"
     )]
-    Undo {
-        #[command(flatten)]
-        which: ProjectNameArg,
-        /// The release to restore, as listed by `project history`
-        #[arg(long, value_name = "RELEASE")]
-        to: Option<u32>,
-        #[command(flatten)]
-        confirm: ConfirmArgs,
-        #[command(flatten)]
-        time: WaitOptions,
-    },
+    Undo(RollbackArgs),
     /// Remove a project with all that it has put; its volumes stay
     #[command(
-        alias = "delete",
+        aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl project rm shop\n"
     )]
     Rm {
@@ -80,6 +69,24 @@ pub(crate) enum Project {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "A rollback restores the project's definitions, files, secrets and routes. It does not restore \
+                  volume data or run jobs. Each additional rollback goes back one more release. To roll back a \
+                  standalone component, use `maelctl comp rollout undo`."
+)]
+pub(crate) struct RollbackArgs {
+    #[command(flatten)]
+    which: ProjectNameArg,
+    /// Release to restore, as listed by `maelctl project history`
+    #[arg(long, value_name = "RELEASE")]
+    to: Option<u32>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    time: WaitOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -173,12 +180,12 @@ pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failu
             }
         }
         Project::History(which) => history(&which.name, context).await,
-        Project::Undo {
+        Project::Undo(RollbackArgs {
             which,
             to,
             confirm,
             time,
-        } => undo(&which.name, to, confirm, time, context).await,
+        }) => undo(&which.name, to, confirm, time, context).await,
         Project::Rm { which, confirm } => remove(&which.name, confirm, context).await,
     }
 }

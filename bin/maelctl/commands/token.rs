@@ -50,7 +50,7 @@ pub(crate) enum Token {
     #[command(alias = "list", before_help = "Examples:\n  maelctl token ls\n")]
     Ls,
     /// End tokens, those that were created with them, and their open connections
-    #[command(alias = "rm", before_help = "Examples:\n  maelctl token revoke ann\n")]
+    #[command(aliases = ["rm", "delete", "remove"], before_help = "Examples:\n  maelctl token revoke ann\n")]
     Revoke {
         /// Names of the tokens
         #[arg(required = true, value_name = "NAME", value_parser = cli::name)]

@@ -31,7 +31,7 @@ pub(crate) enum Volume {
     Accept(VolumeSelector),
     /// Remove volumes with their data
     #[command(
-        alias = "delete",
+        aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
         after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
                       that a move has left is. Removing a missing volume accepts its loss."

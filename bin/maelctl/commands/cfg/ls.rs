@@ -15,6 +15,8 @@ const VALUE_WIDTH: usize = 40;
 pub(crate) struct Args {
     #[command(flatten)]
     scope: ScopeArgs,
+    #[arg(skip)]
+    pub(super) secrets_only: bool,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -23,6 +25,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         list.items
             .retain(|setting| setting.component.as_deref() == Some(component.as_str()));
     }
+    let empty = if args.secrets_only {
+        list.items.retain(|setting| setting.secret);
+        "no secrets; `maelctl secret put NAME --file PATH` creates one"
+    } else {
+        "no settings; `maelctl cfg put NAME=VALUE` creates one"
+    };
     let state = |setting: &CfgView| match setting.conflict {
         Some(_) => "conflict",
         None => "ok",
@@ -36,7 +44,6 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .column("STATE", state)
         .wide("VERSION", |setting| &setting.version)
         .column("AGE", |setting| context.ago(&setting.updated_at));
-    let empty = "no settings; `maelctl cfg put NAME=VALUE` creates one";
     context.list(&list, &table, empty)
 }
 

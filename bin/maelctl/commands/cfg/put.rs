@@ -41,7 +41,7 @@ pub(crate) struct Args {
     file: Option<String>,
     /// Store it encrypted and never show it again
     #[arg(long)]
-    secret: bool,
+    pub(super) secret: bool,
     #[command(flatten)]
     scope: ScopeArgs,
     #[command(flatten)]

@@ -24,6 +24,7 @@ pub(crate) enum Rollout {
     /// Show the progress of the current rollout (exit code 1 if it failed)
     Status(Status),
     /// Roll back to the last revision that did not fail, or to one you name
+    #[command(visible_alias = "rollback")]
     Undo(Undo),
     /// List the revisions of a component
     History(History),
