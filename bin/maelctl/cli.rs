@@ -13,6 +13,8 @@ use crate::commands::Command;
 use crate::contexts::ClientConfig;
 use crate::exit::Failure;
 
+pub(crate) mod layout;
+
 const EXAMPLES: &str = "\
 Examples:
   maelctl apply -f compose.yaml
@@ -236,7 +238,7 @@ mod tests {
         maelstrom::base::man::generate(Cli::command(), dir.path()).expect("man pages");
         let page = std::fs::read_to_string(dir.path().join("maelctl-comp-put.1")).expect("a page");
         for part in [
-            "RESOURCES AND SCALING",
+            "RESOURCE LIMITS",
             "CPU limit in cores",
             ".SH EXAMPLES\n.nf\n",
             "maelctl comp put hello",

@@ -6,7 +6,7 @@
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::{CommandFactory as _, FromArgMatches as _};
 use maelstrom::base::man;
 
 mod cli;
@@ -42,7 +42,10 @@ fn main() -> ExitCode {
         written.unwrap_or_else(|error| clap::Error::from(error).exit());
         return ExitCode::SUCCESS;
     }
-    let cli = Cli::try_parse().unwrap_or_else(|error| cli::without_global_options(error).exit());
+    let cli = cli::layout::command()
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .unwrap_or_else(|error| cli::without_global_options(error).exit());
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -61,17 +61,39 @@ pub struct Flag {
 }
 
 /// The sections of `--help`, in order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Heading {
     #[default]
-    #[strum(to_string = "Image or program")]
-    Workload,
-    #[strum(to_string = "Resources and scaling")]
+    Common,
     Scaling,
-    #[strum(to_string = "Timeouts, health checks and rollouts")]
-    Lifecycle,
-    #[strum(to_string = "Containers and placement")]
-    Containers,
+    Resources,
+    Health,
+    Rollouts,
+    Requests,
+    Networking,
+    Functions,
+    Runtime,
+    Logging,
+    Security,
+}
+
+impl Heading {
+    /// The section title. Common flags have none, because they lead the default section.
+    pub fn title(self) -> Option<&'static str> {
+        match self {
+            Self::Common => None,
+            Self::Scaling => Some("Scaling and placement"),
+            Self::Resources => Some("Resource limits"),
+            Self::Health => Some("Health checks"),
+            Self::Rollouts => Some("Rollouts and shutdown"),
+            Self::Requests => Some("Request handling"),
+            Self::Networking => Some("Networking"),
+            Self::Functions => Some("Lambda functions"),
+            Self::Runtime => Some("Image and runtime"),
+            Self::Logging => Some("Logging"),
+            Self::Security => Some("Security"),
+        }
+    }
 }
 
 impl FieldSpec {

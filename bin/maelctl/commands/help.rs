@@ -1,8 +1,6 @@
 //! `maelctl help`: prints the help of a command, or the exit codes.
 
-use clap::Parser as _;
-
-use crate::cli::Cli;
+use crate::cli::layout;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
@@ -24,6 +22,6 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     }
     // Prints the help, or an error, and exits.
     let topic = args.topic.iter().map(String::as_str);
-    Cli::parse_from(["maelctl"].into_iter().chain(topic).chain(["--help"]));
+    layout::command().get_matches_from(["maelctl"].into_iter().chain(topic).chain(["--help"]));
     Ok(())
 }

@@ -64,52 +64,52 @@ impl ContainerOptions {
 fields! { ContainerOptions {
     /// Its user, by name or number. For a program also `own`, a user for it alone [default: that of the image; for
     /// a program the owner of --cwd, or else `own`]
-    #[flag(Containers, 6, "USER[:GROUP]")]
+    #[flag(Security, 1, "USER[:GROUP]")]
     user: "user" parsed(|text| values::key(text, "USER or USER:GROUP")),
     /// Working directory
-    #[flag(Workload, 7, "DIR", aliases = ["workdir", "working-dir"])]
+    #[flag(Runtime, 4, "DIR", aliases = ["workdir", "working-dir"])]
     cwd: "cwd" parsed(volumes::absolute_path),
     /// Host name of the container
-    #[flag(Containers, 7, "NAME")]
+    #[flag(Networking, 5, "NAME")]
     hostname: "hostname" parsed(hostname),
     /// Do not let it change the files of its image
-    #[flag(Containers, 8, "BOOL", implicit_value = "true")]
+    #[flag(Security, 2, "BOOL", implicit_value = "true")]
     read_only: "read_only" flag() = false,
     /// Give it all capabilities and all devices of its node
-    #[flag(Containers, 9, "BOOL", implicit_value = "true")]
+    #[flag(Security, 8, "BOOL", implicit_value = "true")]
     privileged: "privileged" flag() = false,
     /// Let it mount Docker's socket or the data directory of its node, and so control the whole cluster
-    #[flag(Containers, 10, "BOOL", implicit_value = "true")]
+    #[flag(Security, 9, "BOOL", implicit_value = "true")]
     host_access: live "host_access" flag() = false,
     /// Linux capability that it gets, such as NET_ADMIN
-    #[flag(Containers, 11, "NAME")]
+    #[flag(Security, 3, "NAME")]
     cap_add: "cap_add" with(|field, e| list(field, e, capability)) = Vec::new(),
     /// Linux capability that it loses, or ALL
-    #[flag(Containers, 12, "NAME")]
+    #[flag(Security, 4, "NAME")]
     cap_drop: "cap_drop" with(|field, e| list(field, e, capability)) = Vec::new(),
     /// Security option of Docker, such as no-new-privileges
-    #[flag(Containers, 13, "OPTION")]
+    #[flag(Security, 5, "OPTION")]
     security_opt: "security_opt" with(|field, e| list(field, e, |text| Ok(text.to_owned())))
         = Vec::new(),
     /// Limit of a resource, such as nofile=4096:8192
-    #[flag(Containers, 14, "NAME=SOFT[:HARD]", long = "ulimit")]
+    #[flag(Resources, 6, "NAME=SOFT[:HARD]", long = "ulimit")]
     ulimits: "ulimits" pairs(resource, |text| ulimit(text).map(drop)) = BTreeMap::new(),
     /// Kernel parameter of the container
-    #[flag(Containers, 15, "NAME=VALUE", long = "sysctl")]
+    #[flag(Security, 6, "NAME=VALUE", long = "sysctl")]
     sysctls: "sysctls" pairs(|key| values::key(key, "a name"), |_| Ok(())) = BTreeMap::new(),
     /// Size of /dev/shm, such as 256MiB
-    #[flag(Containers, 16, "SIZE")]
+    #[flag(Resources, 5, "SIZE")]
     // At least one page; a smaller value suggests a missing unit.
     shm_size: "shm_size" bytes(4096..=1 << 40),
     /// Maximum number of processes and threads
-    #[flag(Containers, 17, "N")]
+    #[flag(Resources, 4, "N")]
     // Linux's maximum PID.
     pids_limit: "pids_limit" whole(1..=4_194_304),
     /// Line for its hosts file
-    #[flag(Containers, 18, "NAME:ADDRESS", long = "add-host")]
+    #[flag(Networking, 6, "NAME:ADDRESS", long = "add-host")]
     extra_hosts: "extra_hosts" with(|field, e| list(field, e, host_line)) = Vec::new(),
     /// Device of the node that it gets
-    #[flag(Containers, 19, "PATH[:PATH][:rwm]", long = "device")]
+    #[flag(Security, 7, "PATH[:PATH][:rwm]", long = "device")]
     devices: "devices" with(|field, e| list(field, e, device)) = Vec::new(),
 }}
 

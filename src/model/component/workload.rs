@@ -100,8 +100,8 @@ impl Credentials {
         let username = FieldSpec {
             help: "User name for the registry",
             flag: Some(Flag {
-                heading: Heading::Containers,
-                position: 4,
+                heading: Heading::Runtime,
+                position: 1,
                 value_name: "USER",
                 long: Some("username"),
                 ..Flag::default()

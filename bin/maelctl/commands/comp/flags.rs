@@ -24,14 +24,15 @@ impl clap::Args for FieldFlags {
         let mut flags = Vec::from_iter(flags());
         flags.sort_by_key(|(flag, _)| (flag.heading, flag.position));
         flags.into_iter().fold(command, |command, (flag, field)| {
-            let command = command.next_help_heading(flag.heading.to_string());
-            let arg = arg(flag, &field);
+            let heading = flag.heading.title();
+            let arg = arg(flag, &field).help_heading(heading);
             match field.path {
                 "uses" => command.arg(arg.add(names::components())),
                 "credentials.username" => command.arg(arg.requires(PASSWORD_STDIN)).arg(
                     Arg::new(PASSWORD_STDIN)
                         .long(PASSWORD_STDIN)
                         .action(ArgAction::SetTrue)
+                        .help_heading(heading)
                         .help("Read the password for the registry from stdin"),
                 ),
                 _ => command.arg(arg),

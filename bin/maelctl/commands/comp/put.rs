@@ -50,6 +50,8 @@ pub(crate) struct Args {
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
     #[command(flatten)]
+    fields: FieldFlags,
+    #[command(flatten)]
     put: PutFlags,
     /// Wait until the rollout is done or has failed (then exit code 1)
     #[arg(long, conflicts_with = "dry_run")]
@@ -59,8 +61,6 @@ pub(crate) struct Args {
     /// Forget the files of earlier versions, which pages that are still open may ask for
     #[arg(long, conflicts_with = "dry_run")]
     forget_files: bool,
-    #[command(flatten)]
-    fields: FieldFlags,
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {

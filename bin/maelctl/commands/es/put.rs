@@ -56,7 +56,7 @@ pub(crate) struct Args {
 // Each flag serializes to its field name in the corresponding document section.
 
 #[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "HTTP routes")]
+#[command(next_help_heading = "HTTP routes (ingress)")]
 struct Http {
     /// Host, such as api.example.com or '*.example.com' [default: any]
     #[arg(long, value_name = "HOST")]
@@ -98,7 +98,7 @@ struct Tcp {
 }
 
 #[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "Schedules")]
+#[command(next_help_heading = "Cron schedules")]
 struct Cron {
     /// Schedule, such as '*/5 * * * *', @daily, or AWS's 'rate(5 minutes)' and 'cron(0 8 ? * 2-6 *)'
     #[arg(long = "cron", value_name = "EXPR")]
@@ -146,7 +146,7 @@ struct Cron {
 }
 
 #[derive(Debug, clap::Args, Serialize)]
-#[command(next_help_heading = "Queues")]
+#[command(next_help_heading = "SQS queues")]
 struct Sqs {
     /// Name, URL or ARN of an SQS queue
     #[arg(long = "sqs", value_name = "QUEUE")]
@@ -187,7 +187,7 @@ struct Sqs {
 
 /// The flags for schedules and queues, which send requests.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Schedules and queues")]
+#[command(next_help_heading = "Requests sent by schedules and queues")]
 struct Request {
     /// Request path, such as /tasks/clean
     #[arg(long)]
