@@ -1,7 +1,7 @@
 #!/bin/sh
-# Installs Maelstrom from the folder in which this script is, where there is no package for the system:
-#   sudo ./install.sh               below /usr/local, or below PREFIX; over an older version it upgrades
-#   sudo ./install.sh --uninstall   stops the node; data (/var/lib/maelstrom) and settings (/etc/maelstrom) stay
+# Installs Maelstrom from this directory, on systems that cannot use the Debian package:
+#   sudo ./install.sh               install or upgrade under PREFIX (default: /usr/local)
+#   sudo ./install.sh --uninstall   stop and uninstall the node, but keep /var/lib/maelstrom and /etc/maelstrom
 set -eu
 cd "$(dirname "$0")"
 
@@ -22,7 +22,7 @@ fi
 
 if [ "${1:-}" = --uninstall ]; then
     if has_systemd; then
-        # Started once more with another setting, the node stops also what it would leave running.
+        # Restart with on_shutdown overridden, so that stopping the node also stops its instances.
         if grep -qs '^on_shutdown *= *"leave"' "$config"; then
             systemctl set-environment MAEL_ON_SHUTDOWN=stop
             systemctl restart maelstrom.service || true
@@ -40,13 +40,13 @@ sha256sum --check --quiet SHA256SUMS
 getent group maelstrom >/dev/null || groupadd --system maelstrom
 mkdir -p "$prefix" /etc/maelstrom
 [ -e "$config" ] || cp etc/maelstrom.toml "$config"
-# A running program cannot be written over, but removed.
+# A running binary cannot be overwritten, so unlink it first.
 cp -R --remove-destination prefix/. "$prefix"
 sed -i "s|/usr/bin/maelstromd|$prefix/bin/maelstromd|" "$unit"
 
 if has_systemd; then
     systemctl daemon-reload
-    # A node that runs hands over to the new version.
+    # Reloading upgrades a running node without downtime.
     ! systemctl --quiet is-active maelstrom.service || systemctl reload maelstrom.service
     systemctl enable --now "$unit"
     echo "the node runs; see: $prefix/bin/maelctl ps"

@@ -1,5 +1,5 @@
-# Alert rules for a Prometheus that scrapes `maelstromd serve --metrics` of every node: add this file to `rule_files`.
-# Each expression is one line and ends with its comparison, because a test runs the part before that.
+# Prometheus alerting rules. Add this file to `rule_files`, and scrape the metrics endpoint of every node.
+# Keep each expression on one line with the comparison last, because a test evaluates the left-hand side.
 groups:
   - name: maelstrom
     rules:
