@@ -24,9 +24,10 @@ Examples:
   maelctl logs -f hello
 ";
 
-const AFTER: &str = "`maelctl help exit-codes` lists the exit codes.";
+const AFTER: &str = "\
+    Run `maelctl COMMAND --help` for details, or `maelctl help exit-codes` for the exit codes.";
 
-/// Deploy to a Maelstrom cluster and see what runs there.
+/// Deploy and manage applications on a Maelstrom cluster
 #[derive(Debug, Parser)]
 #[command(
     name = "maelctl",
@@ -46,8 +47,9 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalOptions {
-    /// The node to connect to: ssh://USER@HOST, https://HOST:PORT, http://HOST:PORT or unix:/PATH. Several are separated by
-    /// commas, and the first one that answers is used [default: those of the current context]
+    /// Node to connect to: `ssh://USER@HOST`, `https://HOST:PORT`, `http://HOST:PORT` or
+    /// `unix:/PATH`. Given a comma-separated list, maelctl uses the first reachable node
+    /// [default: the nodes of the current context]
     #[arg(
         long,
         global = true,
@@ -56,13 +58,15 @@ pub(crate) struct GlobalOptions {
         value_delimiter = ','
     )]
     pub(crate) node: Vec<Target>,
-    /// Use the nodes of this context, in place of --node and the current context
+    /// Context to use for this command; overrides --node and the current context
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) context: Option<String>,
-    /// A token of `maelctl token create`; it names its nodes itself. The variable is safer: other users can see flags
+    /// API token from `maelctl token create`. Prefer the environment variable, because other local
+    /// users can see command-line arguments
     #[arg(long, global = true, env = "MAEL_TOKEN", hide_env_values = true)]
     pub(crate) token: Option<String>,
-    /// Output format
+    /// Output format. Use `json` or `yaml` in scripts, because table layouts can change between
+    /// versions
     #[arg(
         short,
         long,
@@ -72,10 +76,10 @@ pub(crate) struct GlobalOptions {
         default_value_t
     )]
     pub(crate) output: Format,
-    /// Print tables without the header line
+    /// Omit the header row from tables
     #[arg(long, global = true)]
     pub(crate) no_headers: bool,
-    /// Print without colours; also if NO_COLOR is set or stdout is not a terminal
+    /// Disable colored output (also disabled if NO_COLOR is set or stdout is not a terminal)
     #[arg(long, global = true)]
     pub(crate) no_color: bool,
 }
@@ -89,16 +93,11 @@ impl GlobalOptions {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Format {
-    /// For people; may change between versions
     #[default]
     Table,
-    /// Like table, with more columns
     Wide,
-    /// For scripts; stable
     Json,
-    /// The same data as json
     Yaml,
-    /// Names only, one per line
     Name,
 }
 
@@ -112,10 +111,10 @@ impl Format {
 /// The version that a put is based on.
 #[derive(Debug, Args)]
 pub(crate) struct Precondition {
-    /// Only if this is the current version (otherwise exit code 6)
+    /// Fail with exit code 6 unless the resource is currently at this version
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     if_version: Option<String>,
-    /// Only if it does not exist yet (otherwise exit code 6)
+    /// Fail with exit code 6 if the resource already exists
     #[arg(long)]
     if_absent: bool,
 }
@@ -133,7 +132,8 @@ impl Precondition {
 /// The version that a removal is based on.
 #[derive(Debug, Args)]
 pub(crate) struct RmPrecondition {
-    /// Only if this is the current version (otherwise exit code 6); with a single name
+    /// Fail with exit code 6 unless the resource is currently at this version (requires a single
+    /// name)
     #[arg(long, value_name = "VERSION")]
     if_version: Option<String>,
 }

@@ -42,104 +42,104 @@ mod volume;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a project from its compose file: show the plan, and carry it out
+    /// Deploy or update a project from a Compose file
     #[command(aliases = ["up", "deploy"])]
     Apply(apply::Apply),
-    /// Show what `apply` would change
+    /// Preview the changes that `maelctl apply` would make
     Diff(apply::Diff),
     /// Roll back a project to an earlier release
     #[command(before_help = "Examples:\n  maelctl rollback shop\n  maelctl rollback shop --to 3\n")]
     Rollback(project::RollbackArgs),
-    /// Remove the project of a compose file
+    /// Remove the project defined by a Compose file
     #[command(alias = "down")]
     Delete(apply::Delete),
-    /// Projects: list them, follow a release, and undo it
+    /// Manage projects and their releases
     #[command(subcommand, alias = "projects")]
     Project(project::Project),
-    /// Print a project as a compose file, without its secrets
+    /// Export a project as a Compose file, without secret values
     #[command(before_help = "Examples:\n  maelctl export shop > compose.yaml\n")]
     Export(project::ProjectNameArg),
-    /// Components: deploy, list, change and remove them
+    /// Manage components (services, workers, jobs and functions)
     #[command(subcommand, alias = "component", alias = "components")]
     Comp(comp::ComponentCommand),
-    /// Event sources: the HTTP routes, schedules and queues that start components
+    /// Manage event sources (routes, TCP ports, schedules and queues)
     #[command(subcommand, alias = "source", alias = "sources")]
     Es(es::EventSourceCommand),
-    /// Schedules: list, run and pause them, and see their past runs
+    /// Manage cron schedules and view their run history
     #[command(subcommand)]
     Cron(cron::Cron),
-    /// Settings and secrets for components
+    /// Manage settings that are passed to components
     #[command(subcommand, aliases = ["config", "setting", "settings"])]
     Cfg(cfg::SettingCommand),
     /// Manage secrets (encrypted settings)
     #[command(subcommand, alias = "secrets")]
     Secret(cfg::SecretCommand),
-    /// Queues: see how full they are, and move or delete their messages
+    /// Inspect, redrive and purge SQS queues
     #[command(subcommand, alias = "queues")]
     Queue(queue::Queue),
-    /// Nodes: list, drain and remove them
+    /// Manage cluster nodes
     #[command(subcommand, alias = "nodes")]
     Node(node::Node),
-    /// Volumes: see where the data of components are, move them, and remove them
+    /// Manage persistent volumes
     #[command(subcommand, alias = "volumes")]
     Volume(volume::Volume),
-    /// Certificates for https: see their state, or put your own
+    /// Manage TLS certificates
     #[command(subcommand, alias = "certs")]
     Cert(cert::Cert),
-    /// Alerts: get a message when something is wrong, and when it is over
+    /// Manage alert notifications
     #[command(subcommand, alias = "alerts")]
     Alert(alert::Alert),
-    /// Tokens: let people and CI use the cluster from other machines
+    /// Manage API tokens for users and CI
     #[command(subcommand, alias = "tokens")]
     Token(token::Token),
-    /// The cluster as a whole: replace its secret
+    /// Rotate the cluster key
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    /// Explain why a request failed, or why a component runs where it does
+    /// Explain a failed request or a component's placement
     Explain(explain::Explain),
-    /// Open the page: whether all is green, what is slow, and what happened
+    /// Open the dashboard in a browser
     #[command(alias = "dashboard")]
     Ui(ui::Args),
-    /// Watch problems, nodes, components, schedules and queues in the terminal
+    /// Show live cluster status in the terminal
     Top(top::Args),
     /// List instances
     Ps(ps::Args),
-    /// Replace the instances of components with new ones
+    /// Restart components by replacing their instances
     Restart(restart::Args),
-    /// Set the number of instances of a component
+    /// Set a component's instance count or autoscaling range
     Scale(scale::Args),
-    /// Stop components until they are started again, or end single instances
+    /// Stop components or individual instances
     Stop(stop::Stop),
-    /// Start components that were stopped
+    /// Start stopped components
     Start(stop::Start),
-    /// Print or search the logs of components
+    /// Show, follow or search component logs
     Logs(logs::Args),
-    /// Save what the cluster knows to a file, without the data of volumes
+    /// Back up the cluster state (volume data is not included)
     Backup(backup::Args),
-    /// Print what happened in the cluster, and why
+    /// Show cluster events and the audit log
     Events(events::Args),
     /// Send a request to a component and print the response
     Invoke(Box<invoke::Args>),
-    /// Run a job, print its output and end with its exit code
+    /// Run a job and stream its output
     Run(run::Args),
     /// Run a command or a shell in an instance
     Exec(exec::Args),
-    /// Forward a port of this machine to a component
+    /// Forward a local port to a component
     PortForward(port_forward::Args),
-    /// Contexts: the clusters that this machine talks to, usually over ssh
+    /// Manage saved cluster connections
     #[command(subcommand, alias = "contexts")]
     Context(context::Command),
-    /// Connects standard input and output to the node, for `--node ssh://...`
+    /// Proxy stdin and stdout to the local node (used by `--node ssh://...`)
     #[command(name = DIAL_COMMAND, hide = true, before_help = "Examples:\n  maelctl dial-stdio\n")]
     DialStdio,
-    /// Print a completion script for your shell
+    /// Generate a shell completion script
     Completions(completions::Args),
-    /// Print the versions of maelctl and the node
+    /// Show the client and node versions
     #[command(
         before_help = "Examples:\n  maelctl version\n  maelctl version -o json | jq -r .node.version\n"
     )]
     Version,
-    /// Print the help of a command, or the exit codes
+    /// Show help for a command, or list the exit codes
     Help(help::Args),
 }
 

@@ -45,12 +45,13 @@ pub(crate) fn is_merged_list(path: &str) -> bool {
 /// Flags of every `put`.
 #[derive(Debug, Args)]
 pub(crate) struct PutFlags {
-    /// Read the definition from a JSON or YAML file, or from stdin with `-`; flags override it
+    /// Read the definition from a JSON or YAML file, or from stdin with `-`. Flags override values
+    /// in the file
     #[arg(short, long, value_name = "FILE")]
     file: Option<String>,
     #[command(flatten)]
     precondition: Precondition,
-    /// Check the definition and print the result, but change nothing
+    /// Validate the definition and show the result without applying it
     #[arg(long)]
     pub(crate) dry_run: bool,
 }

@@ -30,24 +30,36 @@ pub(crate) enum Exit {
 impl Exit {
     /// All codes with their meaning, for `maelctl help exit-codes`.
     pub(crate) const ALL: [(Self, &str); 10] = [
-        (Self::Ok, "success, also for an empty list"),
+        (
+            Self::Ok,
+            "The command succeeded, even if the result is empty",
+        ),
         (
             Self::Failure,
-            "the request was refused or failed; stderr says why",
+            "The request failed or was rejected; see stderr for the reason",
         ),
-        (Self::Usage, "wrong command line; no request was sent"),
-        (Self::Diff, "a difference was found"),
-        (Self::Auth, "access denied"),
-        (Self::NotFound, "not found"),
-        (Self::Conflict, "conflict: someone else changed it first"),
-        (Self::Timeout, "timed out; the change may have been made"),
+        (
+            Self::Usage,
+            "The command line is invalid, and no request was sent",
+        ),
+        (Self::Diff, "`maelctl diff` found changes"),
+        (Self::Auth, "Access was denied"),
+        (Self::NotFound, "The resource was not found"),
+        (
+            Self::Conflict,
+            "A precondition failed, or the change conflicts with another change",
+        ),
+        (
+            Self::Timeout,
+            "The command timed out, but the change may still have been applied",
+        ),
         (
             Self::Unreachable,
-            "the node cannot be reached; no request was sent",
+            "The node is unreachable, and no request was sent",
         ),
         (
             Self::Partial,
-            "partly done: some names failed, or a node did not answer",
+            "The command partially succeeded: some items failed, or a node did not respond",
         ),
     ];
 }

@@ -19,9 +19,9 @@ pub(crate) use supervision::{
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people: one line, coloured on a terminal.
+    /// Human-readable lines, colored on a terminal.
     Text,
-    /// For machines: one JSON object per line.
+    /// One JSON object per line.
     Json,
 }
 

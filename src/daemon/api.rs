@@ -134,7 +134,12 @@ const STREAM_QUEUE: usize = 256;
     info(
         title = "Maelstrom admin API",
         version = "v1",
-        description = "Durations are whole milliseconds, times are RFC 3339 in UTC, memory is bytes. Names match `[a-z0-9][a-z0-9_-]*` and have at most 60 bytes. Fields are only ever added. Beyond loopback a request needs TLS and `Authorization: Bearer TOKEN`. Other requests whose Host is a name other than localhost are refused, as are all that come from a web page of another site.",
+        description = "Durations are integers in milliseconds, timestamps use RFC 3339 in UTC, and \
+                       memory sizes are in bytes. Names match `[a-z0-9][a-z0-9_-]*` and are at most \
+                       60 bytes long. New versions may add fields but never remove them. Remote \
+                       requests require TLS and an `Authorization: Bearer TOKEN` header. Local \
+                       requests are rejected if the Host header contains a hostname other than \
+                       localhost. Cross-site browser requests are always rejected.",
         license(name = "Apache-2.0")
     ),
     servers((url = "http://127.0.0.1:8374")),
@@ -269,7 +274,7 @@ fn unknown_path(path: &str, known: &[String]) -> ApiError {
     }
 }
 
-/// The version of the node.
+/// Returns the version of the node.
 #[utoipa::path(get, path = "/v1/version", responses((status = 200, body = VersionView)))]
 async fn get_version(State(context): Context, _: Query<()>) -> Json<VersionView> {
     Json(VersionView {
@@ -280,7 +285,7 @@ async fn get_version(State(context): Context, _: Query<()>) -> Json<VersionView>
     })
 }
 
-/// This OpenAPI document.
+/// Returns the OpenAPI document.
 #[utoipa::path(get, path = "/v1/openapi.json", responses((status = 200, body = Object)))]
 async fn get_openapi(_: Query<()>) -> impl IntoResponse {
     const KIND: HeaderValue = HeaderValue::from_static("application/json");
@@ -368,7 +373,7 @@ mod tests {
     fn document() -> Value {
         let mut document = serde_json::to_value(routes().into_openapi()).expect("JSON");
         let refusal = json!({
-            "description": "A refusal",
+            "description": "An error",
             "content": {"application/json": {"schema": {"$ref": "#/components/schemas/ApiError"}}}
         });
         document["components"]["responses"] = json!({"Refusal": refusal});

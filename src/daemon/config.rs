@@ -24,19 +24,19 @@ use crate::model::{ValueError, suggest, units};
 use crate::proxy::TrustedProxies;
 use crate::transport::join::AnyToken;
 
-/// Which runtime runs components.
+/// The runtime that runs components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RuntimeChoice {
-    /// Docker if it answers, else processes.
+    /// Docker if it is available, otherwise host processes.
     Auto,
     Docker,
     Process,
 }
 
-/// As whom a daemon that is root runs the programs that name no user.
+/// The default user for host processes when the daemon runs as root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RunAs {
-    /// The owner of the working directory, or else a user for that component alone.
+    /// The owner of the working directory, otherwise a dedicated user for the component.
     Auto,
     Root,
 }
@@ -44,10 +44,9 @@ pub enum RunAs {
 /// What happens to instances when the daemon stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum OnShutdown {
-    /// They are stopped, because an administrator expects that a stopped service leaves nothing
-    /// running.
+    /// Instances stop together with the daemon.
     Stop,
-    /// They keep running, and the next start adopts them. For upgrades of the daemon.
+    /// Instances keep running, and the daemon adopts them when it restarts.
     Leave,
 }
 
@@ -70,62 +69,62 @@ pub struct AcmeConfig {
     pub challenge_port: u16,
 }
 
-/// The settings of a node.
+/// The node configuration.
 #[derive(Debug, Clone, Args)]
 pub struct Config {
-    /// Data directory of this node [default: /var/lib/maelstrom for root, else
+    /// Data directory of this node [default: /var/lib/maelstrom for root, otherwise
     /// ~/.local/share/maelstrom]
     #[arg(long, env = "MAEL_DATA_DIR", value_name = "DIR")]
     #[arg(default_value_os_t = default_dir(), hide_default_value = true)]
     pub data_dir: PathBuf,
-    /// Address for requests to components
+    /// Listen address for HTTP ingress
     #[arg(long, env = "MAEL_HTTP", value_name = "ADDR")]
     #[arg(default_value = "[::]:8008", value_parser = address)]
     pub http: SocketAddr,
-    /// Serve https, with certificates that the cluster orders by itself; without ADDR on port 443. This
-    /// accepts the terms of the certificate authority [default: none]
+    /// Listen address for HTTPS ingress (port 443 if the flag has no value). Enabling HTTPS turns
+    /// on automatic certificates and accepts the certificate authority's terms of service
+    /// [default: disabled]
     #[arg(long, env = "MAEL_HTTPS", value_name = "ADDR")]
     #[arg(num_args = 0..=1, default_missing_value = "[::]:443", value_parser = address)]
     pub https: Option<SocketAddr>,
-    /// With --https, the port for redirects to https and for the checks of the certificate authority, or
-    /// `none`
+    /// Port for HTTP-to-HTTPS redirects and ACME challenges when HTTPS is enabled, or `none`
     #[arg(long, env = "MAEL_REDIRECT_PORT", value_name = "PORT")]
     #[arg(default_value = "80", value_parser = port_or_none)]
     redirect_port: PortOrNone,
-    /// ACME directory of the certificate authority, or `none` to use only certificates of your own
+    /// ACME directory URL of the certificate authority, or `none` to use only uploaded certificates
     #[arg(long, env = "MAEL_ACME_CA", value_name = "URL")]
     #[arg(default_value = "https://acme-v02.api.letsencrypt.org/directory", value_parser = directory)]
     acme_ca: String,
-    /// PEM file with the root certificate of that URL, for a private authority [default: those of the
-    /// system]
+    /// PEM file with the root certificate of a private ACME server [default: the system trust
+    /// store]
     #[arg(long, env = "MAEL_ACME_ROOT", value_name = "FILE")]
     #[arg(value_parser = read_roots)]
     acme_root: Option<RootCertificates>,
-    /// TCP address of the admin API, beside --socket. On loopback it answers root, the user of this node
-    /// and tokens. On any other address it has TLS and answers only tokens
+    /// TCP listen address of the admin API. A non-loopback address requires TLS and an API token. A
+    /// loopback address also accepts root and the daemon's user without a token
     #[arg(long, env = "MAEL_API", value_name = "ADDR")]
     #[arg(default_value = "none", value_parser = address_or_none)]
     pub api: AddressOrNone,
     /// Unix socket of the admin API [default: maelstrom.sock in the data directory]
     #[arg(long, env = "MAEL_SOCKET", value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Group that may use the socket, and so start programs on this machine [default: none, only
-    /// the owner]
+    /// Group that can access the admin socket. Members of this group can run arbitrary commands on
+    /// the cluster [default: owner only]
     #[arg(long, env = "MAEL_SOCKET_GROUP", value_name = "GROUP")]
     #[arg(value_parser = group)]
     pub socket_group: Option<u32>,
-    /// Address of AWS Lambda's Invoke API, with which SDKs call functions by name. Whoever reaches it
-    /// may call them [default: none]
+    /// Listen address for the Lambda-compatible Invoke API. The endpoint is unauthenticated, so
+    /// anyone who can reach it can invoke functions [default: disabled]
     #[arg(long, env = "MAEL_LAMBDA_API", value_name = "ADDR")]
     #[arg(value_parser = address)]
     pub lambda_api: Option<SocketAddr>,
-    /// Address at which Prometheus reads /metrics. Whoever reaches it sees the names and numbers of components
-    /// [default: none]
+    /// Listen address for Prometheus metrics. The endpoint is unauthenticated and exposes component
+    /// names [default: disabled]
     #[arg(long, env = "MAEL_METRICS", value_name = "ADDR")]
     #[arg(value_parser = address)]
     pub metrics: Option<SocketAddr>,
-    /// Proxies whose X-Forwarded-* headers are kept: networks, addresses, `loopback`, `private` or
-    /// `none`
+    /// Reverse proxies whose `X-Forwarded-*` headers are trusted: CIDR ranges, IP addresses,
+    /// `loopback`, `private` or `none`
     #[arg(long, env = "MAEL_TRUSTED_PROXIES", value_name = "CIDR")]
     #[arg(default_value = "loopback", action = ArgAction::Append)]
     pub trusted_proxies: TrustedProxies,
@@ -134,87 +133,91 @@ pub struct Config {
     #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true)]
     pub proxy_protocol: bool,
-    /// UDP address for other nodes
+    /// UDP listen address for node-to-node traffic
     #[arg(long, env = "MAEL_PEER", value_name = "ADDR")]
     #[arg(default_value = "[::]:8374", value_parser = address)]
     pub peer: SocketAddr,
-    /// Address at which other nodes reach this one, if it is not --peer: behind NAT, or with
-    /// several networks
+    /// Address that other nodes use to reach this node. Set this option if the node is behind NAT
+    /// or has several networks [default: detected automatically]
     #[arg(long, env = "MAEL_ADVERTISE", value_name = "HOST:PORT")]
     #[arg(value_parser = host_port)]
     pub advertise: Option<String>,
-    /// Address of a node in the cluster to join; may be given several times
+    /// Address of an existing cluster node to join (repeatable)
     #[arg(long, env = "MAEL_JOIN", value_name = "HOST:PORT")]
     #[arg(value_delimiter = ',', value_parser = host_port)]
     pub join: Vec<String>,
-    /// Join token, as printed by `maelstromd token`. MAEL_JOIN_TOKEN and --token-file are safer:
-    /// other users can see flags
+    /// Join token from `maelstromd token`. Prefer MAEL_JOIN_TOKEN or --token-file, because other
+    /// local users can see command-line arguments
     #[arg(long, env = "MAEL_JOIN_TOKEN", value_name = "TOKEN")]
     #[arg(hide_env_values = true)]
     token: Option<AnyToken>,
-    /// File with the join token
+    /// File that contains the join token
     // Ignored if `token` is set.
     #[arg(long, env = "MAEL_TOKEN_FILE", value_name = "FILE")]
     #[arg(default_value_if("token", ArgPredicate::IsPresent, None), value_parser = read_token)]
     token_file: Option<AnyToken>,
-    /// If this data directory is a copy of one that is in use, take a new node ID and join the
-    /// cluster, instead of refusing to start
+    /// If the data directory was cloned from another node, join with a new node ID instead of
+    /// refusing to start
     #[arg(long, env = "MAEL_NEW_ID", value_name = "BOOL")]
     #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true)]
     pub new_id: bool,
-    /// Look at the data without the cluster: no contact to other nodes, no schedules and no queues.
-    /// What is changed is forgotten at the next start
+    /// Start the node in isolation to inspect its data, with peer connections, schedules and queues
+    /// disabled. Changes are discarded at the next start
     #[arg(long, env = "MAEL_ALONE", value_name = "BOOL")]
     #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true)]
     pub alone: bool,
-    /// Name of this node [default: the host name]
+    /// Name of this node [default: the hostname]
     #[arg(long, env = "MAEL_NAME")]
     #[arg(default_value = default_name(&host_name()), hide_default_value = true)]
     pub name: NodeName,
-    /// `docker` runs images, `process` runs programs, and `auto` uses Docker if it answers
+    /// Runtime for components: `docker` runs containers, `process` runs host processes, and `auto`
+    /// uses Docker if it is available at startup
     #[arg(long, env = "MAEL_RUNTIME")]
     #[arg(default_value = "auto")]
     pub runtime: RuntimeChoice,
-    /// The user of programs that name none, if this node is root. `auto`: the owner of their working
-    /// directory, or else a user for each component. `root`: every program can do everything
-    #[arg(long, env = "MAEL_RUN_AS", value_name = "WHO")]
+    /// Default user for host processes when the daemon runs as root. `auto` uses the owner of the
+    /// working directory or a dedicated user per component, and `root` gives processes full access
+    /// to the host
+    #[arg(long, env = "MAEL_RUN_AS", value_name = "MODE")]
     #[arg(default_value = "auto")]
     pub run_as: RunAs,
-    /// Address of Docker [default: $DOCKER_HOST, or the usual socket]
+    /// Address of the Docker daemon [default: `$DOCKER_HOST`, otherwise the standard socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
-    /// Memory that all instances on this node may reserve together. If it is set, they also cannot use
-    /// more [default: 4/5 of the machine]
+    /// Total memory that instances can reserve on this node. An explicit value is also enforced as
+    /// a limit on their combined usage [default: 80% of system memory]
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
     #[arg(value_parser = memory)]
     pub memory: Option<u64>,
-    /// Label for the constraints of components, such as zone=a; may be given several times
+    /// Node label for placement constraints, such as zone=a (repeatable)
     #[arg(long = "label", env = "MAEL_LABELS", value_name = "KEY=VALUE")]
     #[arg(value_delimiter = ',', value_parser = label)]
     pub labels: Vec<(String, String)>,
-    /// When the daemon stops, `stop` the instances, or `leave` them running for the next start
+    /// Whether to `stop` instances or `leave` them running when the daemon shuts down
     #[arg(long, env = "MAEL_ON_SHUTDOWN", value_name = "ACTION")]
     #[arg(default_value = "stop")]
     pub on_shutdown: OnShutdown,
-    /// Time for requests to finish when the daemon stops
+    /// Time allowed for in-flight requests to finish during shutdown
     #[arg(long, env = "MAEL_DRAIN_TIMEOUT", value_name = "DURATION")]
     #[arg(default_value = "30s", value_parser = units::parse_duration)]
     pub drain_timeout: Duration,
-    /// How long this node keeps the logs of components, and events
+    /// Retention period for component logs and cluster events (at least 1m)
     #[arg(long, env = "MAEL_LOG_RETENTION", value_name = "DURATION")]
     #[arg(default_value = "7d", value_parser = log_retention)]
     pub log_retention: Duration,
-    /// Room on this node for the compressed log of each component; its oldest lines go first
+    /// Maximum size of each component's compressed logs on this node (at least 2MiB). The oldest
+    /// lines are deleted first
     #[arg(long, env = "MAEL_LOG_MAX_SIZE", value_name = "SIZE")]
     #[arg(default_value = "64MiB", value_parser = log_max_size)]
     pub log_max_size: u64,
-    /// Log format: `text` or `json`
+    /// Log format of the daemon: `text` or `json`
     #[arg(long, env = "MAEL_LOG_FORMAT", value_name = "FORMAT")]
     #[arg(default_value = "text")]
     pub log_format: Format,
-    /// Log level, also per module: warn,maelstrom::proxy=debug
+    /// Log level of the daemon, with optional per-module overrides such as
+    /// `warn,maelstrom::proxy=debug`
     #[arg(long, env = "MAEL_LOG", value_name = "FILTER")]
     #[arg(default_value = "info")]
     pub log: String,

@@ -26,9 +26,10 @@ Examples:
 ";
 
 const PUT_AFTER: &str = "\
-    One node sends a message when a problem begins, and another one when it is over. A heartbeat is the opposite: its \
-    URL is called each minute while no problem is open, so that another service notices when all nodes are dead. The \
-    URL is stored encrypted and never shown again.";
+    The cluster sends one notification when a problem starts and another when the problem is \
+    resolved. The `heartbeat` format acts as a dead man's switch: the cluster calls the URL every \
+    minute while there are no open problems, so an external service can detect a total outage. \
+    Alert URLs are stored encrypted and are never displayed.";
 
 /// Maximum bytes read for a URL. The node enforces the exact limit.
 const INPUT_MAX: usize = 64 * 1024;
@@ -41,7 +42,7 @@ const INPUT_MAX: usize = 64 * 1024;
 pub(crate) enum Alert {
     /// Create or replace an alert
     Put(Put),
-    /// List alerts, with their last delivery and error
+    /// List alerts with their last delivery and last error
     #[command(
         alias = "list",
         before_help = "Examples:\n  maelctl alert ls\n  maelctl alert ls -o wide\n"
@@ -53,7 +54,7 @@ pub(crate) enum Alert {
         before_help = "Examples:\n  maelctl alert rm slack\n"
     )]
     Rm(AlertNames),
-    /// Send a test message, and say whether the receiver took it
+    /// Send a test notification and report whether it was delivered
     #[command(before_help = "Examples:\n  maelctl alert test slack\n")]
     Test(AlertNames),
 }
@@ -61,21 +62,22 @@ pub(crate) enum Alert {
 #[derive(Debug, clap::Args)]
 #[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER, allow_missing_positional = true)]
 pub(crate) struct Put {
-    /// Name of the alert [default: that of its format]
+    /// Name of the alert [default: the name of the format]
     #[arg(add = names::alerts())]
     name: Option<String>,
-    /// https://..., http://... or mailto:ADDRESS; `-` reads it from stdin
+    /// Receiver URL (`https://...`, `http://...` or `mailto:ADDRESS`), or `-` to read the URL from
+    /// stdin
     url: String,
-    /// The kinds of problems, separated by commas [default: all but slow]
+    /// Comma-separated problem types that trigger a notification [default: all except slow]
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = one_of::<ProblemKind>())]
     on: Vec<ProblemKind>,
-    /// What the receiver takes [default: by the URL, or else webhook]
+    /// Notification format [default: detected from the URL, otherwise webhook]
     #[arg(long, value_parser = one_of::<AlertFormat>())]
     format: Option<AlertFormat>,
-    /// Collect problems this long for one message [default: 10s]
+    /// Time window for grouping problems into one notification [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     wait: Option<Duration>,
-    /// A problem is over when it has been gone this long [default: 5m]
+    /// How long a problem must stay clear before it is reported as resolved [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     quiet: Option<Duration>,
 }

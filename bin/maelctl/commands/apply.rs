@@ -29,24 +29,26 @@ Examples:
 ";
 
 const AFTER: &str = "\
-    The cluster carries out the release, and it goes on if this command ends. If one service fails, all go back. \
-    `maelctl project undo NAME` takes back a release that has succeeded. \
-    If docker compose still runs the project on a node, stop it first: apply refuses to take over a \
-    volume that another container writes to.";
+    maelctl shows the planned changes and then starts a release. The release runs in the cluster \
+    and continues if maelctl disconnects. If any service fails to deploy, the whole release is \
+    rolled back. To revert a successful release, run `maelctl rollback PROJECT`. If Docker Compose \
+    is still running the project on a node, stop those containers first, because Maelstrom does \
+    not take over a volume that another container is writing to.";
 
-/// Which project is meant.
+/// The flags that select a project.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ComposeArgs {
-    /// The compose file; further ones are merged into it [default: the one that docker compose takes]
+    /// Compose file; repeat the flag to merge several files [default: the file that Docker Compose
+    /// would use]
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Name of the project [default: `name` in the file, else that of its folder]
+    /// Project name [default: `name` in the Compose file, otherwise the directory name]
     #[arg(short = 'p', long, value_name = "NAME")]
     project_name: Option<String>,
-    /// File with the values of variables [default: .env beside the compose file]
+    /// Environment file for variable interpolation [default: .env next to the Compose file]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
-    /// Also start the services of this profile
+    /// Compose profile to enable
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
 }
@@ -54,18 +56,20 @@ pub(crate) struct ComposeArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl diff\n  maelctl diff -f compose.prod.yaml --prune -o json\n",
-    after_help = "The exit code is 3 if there are changes. Images are built, but nothing is sent."
+    after_help = "The command exits with code 3 if there are changes. Images are built locally but \
+                  are not uploaded."
 )]
 pub(crate) struct Diff {
     #[command(flatten)]
     which: ComposeArgs,
-    /// Host name of the project; it is remembered [default: PROJECT.localhost]
+    /// Public hostname of the project, which is saved for later releases
+    /// [default: PROJECT.localhost]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
-    /// Remove the components of this project that the file no longer has; their volumes stay
+    /// Remove components that are no longer in the Compose file, but keep their volumes
     #[arg(long)]
     prune: bool,
-    /// Build no image, and send the ones that this machine has
+    /// Use existing local images instead of building them
     #[arg(long)]
     no_build: bool,
 }
@@ -77,7 +81,7 @@ pub(crate) struct Apply {
     what: Diff,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// End when the release has begun
+    /// Start the release and exit without waiting for it to finish
     #[arg(short, long)]
     detach: bool,
     #[command(flatten)]
@@ -87,7 +91,7 @@ pub(crate) struct Apply {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl delete\n  maelctl delete -f shop/compose.yaml --yes\n",
-    after_help = "The volumes stay; `maelctl volume rm` removes them."
+    after_help = "The project's volumes are kept. To delete a volume, run `maelctl volume rm`."
 )]
 pub(crate) struct Delete {
     #[command(flatten)]

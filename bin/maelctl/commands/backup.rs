@@ -16,14 +16,16 @@ Examples:
   maelctl backup - | age -r KEY > maelstrom.backup.age
 ";
 
-const AFTER: &str = "The file has the components, event sources, settings, secrets and recorded runs of the whole \
-cluster. It does not have the data of volumes, images and logs. Anyone who has the file can join the cluster and read the \
-secrets, so only you can read the file. `maelstromd restore FILE` makes a new node from it.";
+const AFTER: &str = "\
+    A backup contains the components, event sources, settings, secrets and run history of the \
+    whole cluster. It does not contain volume data, images or logs. Store backups securely, \
+    because anyone who has a backup can join the cluster and read its secrets. To restore a \
+    backup, run `maelstromd restore FILE`.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// The file, which is replaced when the new backup is complete; - for stdout
+    /// Output file, or `-` for stdout. An existing file is replaced only after the backup completes
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }

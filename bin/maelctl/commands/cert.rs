@@ -15,8 +15,8 @@ Examples:
 ";
 
 const PUT_AFTER: &str = "\
-    Nodes with --https order the certificates of their hosts by themselves. One that is put is not renewed; an alert \
-    tells two weeks before its end.";
+    Nodes that run with --https obtain and renew certificates automatically. Uploaded certificates \
+    are not renewed, but they trigger an alert two weeks before they expire.";
 
 /// Maximum bytes read from a file. The node enforces the exact limit.
 const INPUT_MAX: usize = 256 * 1024;
@@ -27,15 +27,16 @@ const INPUT_MAX: usize = 256 * 1024;
     disable_help_subcommand = true
 )]
 pub(crate) enum Cert {
-    /// Use a certificate of your own for a name
+    /// Upload your own TLS certificate for a hostname
     Put(Put),
-    /// List certificates, with their end, their next try and their last error
+    /// List certificates with their expiration date, next renewal attempt and last error
     #[command(
         alias = "list",
         before_help = "Examples:\n  maelctl cert ls\n  maelctl cert ls -o wide\n"
     )]
     Ls,
-    /// Remove certificates; for the host of an event source a new one is ordered at once
+    /// Remove certificates. If a route still uses the hostname, the cluster requests a new
+    /// certificate
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl cert rm shop.example.com\n"
@@ -46,13 +47,13 @@ pub(crate) enum Cert {
 #[derive(Debug, clap::Args)]
 #[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER)]
 pub(crate) struct Put {
-    /// A host, or '*.' and a domain
+    /// Hostname, or a wildcard such as `*.example.com`
     #[arg(add = names::certificates())]
     name: String,
-    /// PEM file with the certificate and its intermediates; `-` is stdin
+    /// PEM file that contains the certificate chain, or `-` for stdin
     #[arg(long, value_name = "FILE")]
     cert: String,
-    /// PEM file with the private key; `-` is stdin [default: the file of --cert]
+    /// PEM file that contains the private key, or `-` for stdin [default: the --cert file]
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
 }

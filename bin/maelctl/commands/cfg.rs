@@ -14,9 +14,10 @@ mod rm;
 mod show;
 
 const AFTER: &str = "\
-    A component gets the settings that its definition names (`comp put --cfg NAME`), and all that were set with \
-    --component for it (those need no --cfg). It gets each one as an environment variable of the same name, or as a \
-    file. A new value replaces the instances that use it, without downtime.";
+    A component receives the settings that it references with `maelctl comp put --cfg NAME`, plus \
+    all settings that are scoped to it with --component. Each setting is passed as an environment \
+    variable or as a file. Changing a setting triggers a rolling update of the components that use \
+    it.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -31,7 +32,7 @@ pub(crate) enum SettingCommand {
     /// List settings
     #[command(alias = "list")]
     Ls(ls::Args),
-    /// Show a setting; the value of a secret stays hidden
+    /// Show a setting (secret values are never displayed)
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove settings
@@ -92,7 +93,8 @@ pub(crate) async fn run_secret(command: SecretCommand, context: &Context) -> Res
 /// The component that a setting belongs to.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ScopeArgs {
-    /// For this component only; overrides the shared value
+    /// Component that the setting is scoped to. A scoped setting overrides a global setting of the
+    /// same name
     #[arg(short, long, value_name = "COMPONENT", add = names::components())]
     component: Option<ComponentName>,
 }

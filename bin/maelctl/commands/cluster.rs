@@ -14,9 +14,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLLS_MAX: u32 = 16;
 
 const ROTATE_AFTER: &str = "\
-    No request fails and no instance restarts. Join tokens and copies of data directories of before then let nobody in, \
-    and certificates are ordered anew. Tokens of the admin API stay. Remove a machine that was lost first \
-    (maelctl node rm): as long as the old secret is valid, whoever has it can get the new one.";
+    Key rotation does not interrupt requests or restart instances. After the rotation, old join \
+    tokens and old copies of data directories can no longer be used to join the cluster. Automatic \
+    TLS certificates are reissued, and API tokens remain valid. If a machine was lost or \
+    compromised, remove it with `maelctl node rm` first, because anyone who holds the old key can \
+    obtain the new key until the old key expires.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -24,14 +26,16 @@ const ROTATE_AFTER: &str = "\
     disable_help_subcommand = true
 )]
 pub(crate) enum Cluster {
-    /// Replace the secret of the cluster while everything runs
+    /// Rotate the cluster key without downtime
     #[command(before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotate --grace 10m\n", after_help = ROTATE_AFTER)]
     Rotate {
-        /// How long the old secret waits for nodes that are away; later they need `maelstromd join` [default: 24h]
+        /// How long the old key remains valid for offline nodes. Nodes that return later must
+        /// rejoin with `maelstromd join` [default: 24h]
         #[arg(long, value_name = "DURATION", env = "MAEL_ROTATION_GRACE", value_parser = cli::duration)]
         grace: Option<Duration>,
     },
-    /// Show how far the last rotation is, and which secrets are still of before it
+    /// Show the progress of the latest key rotation, and list secrets that have not been changed
+    /// since then
     #[command(before_help = "Examples:\n  maelctl cluster rotation\n")]
     Rotation,
 }

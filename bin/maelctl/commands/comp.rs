@@ -22,9 +22,15 @@ mod show;
 )]
 pub(crate) enum ComponentCommand {
     /// Create or replace a component
+    #[command(
+        after_help = "This command replaces the whole definition, so omitted fields return to their defaults. \
+                      To change individual fields, use `maelctl comp set`."
+    )]
     Put(Box<put::Args>),
-    /// Change some values of a component and keep the rest
-    #[command(before_help = put::SET_EXAMPLES)]
+    /// Update individual fields of a component
+    #[command(before_help = put::SET_EXAMPLES,
+        after_help = "Fields that you do not specify keep their current values. Flags such as --env, --cfg \
+                      and --volume add to the existing entries.")]
     Set(Box<put::Args>),
     /// List components
     #[command(
@@ -32,13 +38,13 @@ pub(crate) enum ComponentCommand {
         before_help = "Examples:\n  maelctl comp ls\n  maelctl comp ls -o name | xargs -n1 maelctl comp show\n"
     )]
     Ls,
-    /// Show a component in full
+    /// Show the details of a component
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove components and their event sources
     #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
-    /// Follow a deploy, list earlier revisions, roll back
+    /// Monitor rollouts, list revisions and roll back
     #[command(subcommand)]
     Rollout(rollout::Rollout),
 }

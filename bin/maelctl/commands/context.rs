@@ -13,12 +13,12 @@ use crate::exit::Failure;
 #[command(
     before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com ssh://admin@n2.example.com\n  \
                    maelctl context use prod\n  maelctl --context default ps\n",
-    after_help = "With ssh:// your own keys and ~/.ssh/config apply, and no port is opened on the server. The user \
-                  there must be in the group maelstrom.",
+    after_help = "SSH connections use your existing keys and `~/.ssh/config`, so the server needs \
+                  no additional open port. The remote user must belong to the `maelstrom` group.",
     disable_help_subcommand = true
 )]
 pub(crate) enum Command {
-    /// Give the nodes of a cluster a name, and check that they answer
+    /// Save a cluster connection as a context and test the connection
     #[command(
         alias = "create",
         before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com\n  MAEL_TOKEN=... maelctl context add prod\n"
@@ -27,22 +27,23 @@ pub(crate) enum Command {
         /// Name of the context
         #[arg(value_parser = cli::name)]
         name: String,
-        /// Its nodes; the first that answers is used [default: those in the token, which the context keeps]
+        /// Node URLs, of which maelctl uses the first reachable one [default: the addresses in the
+        /// API token, which is saved with the context]
         #[arg(value_name = "URL", value_delimiter = ',')]
         nodes: Vec<Target>,
     },
-    /// Send all commands to this context from now on
+    /// Set the current context
     #[command(
         before_help = "Examples:\n  maelctl context use prod\n  maelctl context use default\n"
     )]
     Use {
-        /// Name of the context; `default` is the node of this machine
+        /// Name of the context, or `default` for the local node
         name: String,
     },
-    /// List the contexts
+    /// List contexts
     #[command(alias = "list", before_help = "Examples:\n  maelctl context ls\n")]
     Ls,
-    /// Forget a context; its cluster is not changed
+    /// Remove a context without affecting its cluster
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl context rm staging\n"

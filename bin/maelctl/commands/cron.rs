@@ -25,13 +25,13 @@ pub(crate) enum Cron {
     /// List schedules with their last and next run
     #[command(alias = "list", before_help = "Examples:\n  maelctl cron ls\n")]
     Ls,
-    /// List the next planned times of a schedule
+    /// List the upcoming run times of a schedule
     Next(NextRunsArgs),
     /// List the past runs of a schedule, newest first
     History(History),
-    /// Run a schedule now
+    /// Trigger a run of a schedule immediately
     Run(Run),
-    /// Pause schedules; runs missed meanwhile are not caught up
+    /// Pause schedules. Runs that are due while a schedule is paused are skipped
     #[command(before_help = "Examples:\n  maelctl cron pause nightly\n")]
     Pause(switch::Args),
     /// Resume paused schedules
@@ -47,7 +47,7 @@ pub(crate) struct NextRunsArgs {
     /// Name of the schedule
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
-    /// How many times to print, at most 100
+    /// Number of run times to show, up to 100
     #[arg(short = 'n', long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     count: u32,
 }
@@ -60,7 +60,7 @@ pub(crate) struct History {
     /// Name of the schedule
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
-    /// Also print the end of each response
+    /// Include the last part of each run's output
     #[arg(long)]
     show_output: bool,
 }

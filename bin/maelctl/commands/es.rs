@@ -25,7 +25,7 @@ pub(crate) enum EventSourceCommand {
         before_help = "Examples:\n  maelctl es ls\n  maelctl es ls -o json | jq '.items[].name'\n"
     )]
     Ls,
-    /// Show an event source in full
+    /// Show the details of an event source
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove event sources
@@ -37,12 +37,12 @@ pub(crate) enum EventSourceCommand {
     /// Disable event sources without removing them
     #[command(before_help = "Examples:\n  maelctl es disable nightly\n")]
     Disable(switch::Args),
-    /// Let the requests of HTTP routes wait at the nodes, while something is changed
+    /// Pause HTTP routes and queue their incoming requests, for example during maintenance
     #[command(
         before_help = "Examples:\n  maelctl es hold shop && ./migrate; maelctl es resume shop\n"
     )]
     Hold(switch::Args),
-    /// End a hold, and pass the waiting requests on
+    /// Resume paused HTTP routes and deliver their queued requests
     #[command(before_help = "Examples:\n  maelctl es resume shop\n")]
     Resume(switch::Args),
 }

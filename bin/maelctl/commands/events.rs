@@ -20,27 +20,29 @@ Examples:
 ";
 
 const AFTER: &str = "\
-    Nodes keep events as long as logs, by default for 7 days. With --since or --until, all nodes are asked.";
+    Events have the same retention period as logs, which is 7 days by default. With --since or \
+    --until, the command searches the event history of all nodes.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// Keep printing new entries
+    /// Stream new events as they occur
     #[arg(short, long)]
     follow: bool,
-    /// Only entries about this component
+    /// Filter events by component
     #[arg(long, value_name = "NAME", add = names::components())]
     component: Option<ComponentName>,
-    /// Only entries from or about this node, by name or ID
+    /// Filter events by node name or ID
     #[arg(long, value_name = "NODE", add = names::nodes())]
     on: Option<NodeName>,
-    /// Only entries from this time on: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or RFC 3339
+    /// Show events since this time: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or an RFC
+    /// 3339 timestamp
     #[arg(long, value_name = "TIME")]
     since: Option<TimeSpec>,
-    /// Only entries up to this time
+    /// Show events up to this time
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
     until: Option<TimeSpec>,
-    /// Number of entries, the newest ones [default: 100; with --since all]
+    /// Number of most recent events to show [default: 100, or all with --since]
     #[arg(short = 'n', long, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(0..=i64::from(EVENTS_MAX)))]
     tail: Option<u32>,
 }

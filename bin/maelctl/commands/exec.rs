@@ -29,9 +29,10 @@ Examples:
   maelctl exec --new -it web -- python manage.py createsuperuser
 ";
 
-const AFTER: &str = "Ends with the exit code of the command, or with 125 if the command could not be run \
-                     or the session was cut off. A service or function that sleeps is woken. When \
-                     maelctl ends, the command and all that it has started end too.";
+const AFTER: &str = "\
+    maelctl exits with the remote command's exit code, or with 125 if the command could not start \
+    or the connection was lost. A service or function that has scaled to zero is started first. \
+    When maelctl exits, the remote command and its child processes are terminated.";
 
 /// Timeout for the node's cleanup after the command. Removing a container takes under a second.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,20 +49,20 @@ const RESET: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[m\x1b[?1;1000;1002;1003;1006;200
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// Name of a component, or ID of an instance as `maelctl ps` shows it
+    /// Component name, or an instance ID from `maelctl ps`
     #[arg(value_parser = name_or_instance, add = names::components())]
     name: String,
     /// Pass standard input to the command
     #[arg(short, long, alias = "stdin")]
     interactive: bool,
-    /// Run the command in a terminal
+    /// Allocate a pseudo-terminal
     #[arg(short, long)]
     tty: bool,
-    /// Run the command in a new instance with the image, settings and volumes of the component. The
-    /// instance gets no events, and is removed afterwards
+    /// Run the command in a temporary instance that has the component's image, settings and volumes
+    /// but receives no traffic
     #[arg(long)]
     new: bool,
-    /// The program and its arguments [default: an interactive shell]
+    /// Command and arguments [default: an interactive shell]
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
 }

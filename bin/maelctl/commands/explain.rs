@@ -18,7 +18,7 @@ use crate::output::{DetailView, optional};
     arg_required_else_help = true
 )]
 pub(crate) struct Explain {
-    /// The error ID in the answer that a client got
+    /// Error ID from the response to a failed request
     #[arg(value_parser = error_id)]
     id: Option<String>,
     #[command(subcommand)]
@@ -27,7 +27,7 @@ pub(crate) struct Explain {
 
 #[derive(Debug, Subcommand)]
 enum Subject {
-    /// Explain the number of instances of a component, and their nodes
+    /// Explain the scaling and placement decisions for a component
     #[command(alias = "component")]
     Comp(Args),
 }

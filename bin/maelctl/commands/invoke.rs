@@ -29,29 +29,29 @@ pub(crate) struct Args {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// Request method [default: GET, or POST with data]
+    /// HTTP method [default: GET, or POST if there is a body]
     #[arg(short = 'X', long)]
     method: Option<Method>,
-    /// Request path, with an optional query
+    /// Request path, with an optional query string
     #[arg(long, default_value = "/")]
     path: String,
-    /// Request header
+    /// HTTP request header (repeatable)
     #[arg(short = 'H', long = "header", value_name = "'NAME: VALUE'", value_parser = cli::header)]
     headers: Vec<(String, String)>,
-    /// Request body; @FILE reads it from a file, @- from stdin
+    /// Request body. Use @FILE to read a file, or @- to read stdin
     #[arg(short, long, value_name = "DATA")]
     data: Option<String>,
-    /// Longest time until the response begins [default: the request timeout of the component]
+    /// Maximum time to wait for the response headers [default: the component's request timeout]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     timeout: Option<std::time::Duration>,
-    /// Print to stderr how long each phase took
+    /// Print a timing breakdown to stderr
     #[arg(long)]
     show_timing: bool,
-    /// Send the request at this time; `maelctl es ls` lists it until then, `maelctl es rm` cancels
-    /// it
+    /// Schedule the request for this time. Use `maelctl es ls` to list scheduled requests and
+    /// `maelctl es rm` to cancel one
     #[arg(long, value_name = "TIME", conflicts_with_all = ["in", "show_timing"])]
     at: Option<String>,
-    /// Send the request after this time
+    /// Schedule the request to be sent after this delay
     #[arg(long = "in", id = "in", value_name = "DURATION", value_parser = cli::duration, conflicts_with = "show_timing")]
     after: Option<std::time::Duration>,
 }

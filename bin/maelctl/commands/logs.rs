@@ -30,37 +30,38 @@ pub(crate) struct Args {
     /// Names of components [default: all]
     #[arg(value_name = "NAME", value_parser = cli::name, add = names::components())]
     names: Vec<String>,
-    /// Keep printing new lines
+    /// Stream new log lines as they are written
     #[arg(short, long)]
     follow: bool,
-    /// Only lines from this time on: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or RFC 3339
+    /// Show logs since this time: 10m, 14:05, "yesterday 14:05", "2026-01-31 14:05" or an RFC 3339
+    /// timestamp
     #[arg(long, value_name = "TIME")]
     since: Option<TimeSpec>,
-    /// Only lines up to this time
+    /// Show logs up to this time
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
     until: Option<TimeSpec>,
-    /// Only lines that match this regular expression, each with its whole stack trace
+    /// Filter logs by regular expression. A match inside a stack trace shows the whole trace
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Option<String>,
-    /// Only lines of this run of a schedule, as `maelctl cron history NAME -o name` prints it
+    /// Show the logs of one scheduled run, using an ID from `maelctl cron history NAME -o name`
     #[arg(long, value_name = "ID")]
     run: Option<String>,
-    /// Print the access log instead, which `comp put --access-log` switches on
+    /// Show the HTTP access log, which you enable with `maelctl comp set NAME --access-log FORMAT`
     #[arg(long, conflicts_with_all = ["stream", "instance", "run"])]
     access: bool,
-    /// Number of lines, the newest ones [default: 100; with --since or --run 100000]
+    /// Number of most recent lines to show [default: 100, or 100000 with --since or --run]
     #[arg(short = 'n', long, value_name = "LINES", value_parser = clap::value_parser!(u32).range(0..=i64::from(TAIL_MAX)))]
     tail: Option<u32>,
-    /// Only lines of this instance
+    /// Filter logs by instance
     #[arg(long, value_name = "ID", add = names::instances())]
     instance: Option<InstanceId>,
-    /// Only lines of this stream; `system` has messages of Maelstrom
+    /// Filter logs by stream. The `system` stream contains messages from Maelstrom itself
     #[arg(long, value_parser = ["stdout", "stderr", "system"])]
     stream: Option<String>,
-    /// Print the time of each line
+    /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
-    /// Print only the text, without node and instance
+    /// Omit the node and instance prefix from each line
     #[arg(long, conflicts_with = "timestamps")]
     raw: bool,
 }

@@ -24,22 +24,22 @@ pub(crate) enum Node {
         before_help = "Examples:\n  maelctl node ls\n  maelctl node ls -o wide\n"
     )]
     Ls,
-    /// Show a node in full
+    /// Show the details of a node
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
-    /// Set or remove labels of a node
+    /// Set or remove node labels
     Label(label::Label),
-    /// Give a node another name
+    /// Rename a node
     Rename(label::Rename),
-    /// Remove nodes that will not come back
+    /// Permanently remove nodes from the cluster
     #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
-    /// Move all instances away from nodes, and start none there
+    /// Mark nodes as unschedulable and move their instances to other nodes
     Drain(mode::Drain),
-    /// Start no new instances on nodes; running ones continue
+    /// Mark nodes as unschedulable without stopping their instances
     #[command(before_help = "Examples:\n  maelctl node cordon node2\n")]
     Cordon(mode::NodeSelector),
-    /// Put drained or cordoned nodes back into service
+    /// Mark drained or cordoned nodes as schedulable again
     #[command(before_help = "Examples:\n  maelctl node uncordon node2\n")]
     Uncordon(mode::NodeSelector),
 }

@@ -20,8 +20,9 @@ Examples:
   maelctl port-forward web :8080
 ";
 
-const AFTER: &str = "Listens on 127.0.0.1 until Ctrl-C. Each connection goes to an instance on any node, \
-                     and wakes the component if it sleeps.";
+const AFTER: &str = "\
+    maelctl listens on 127.0.0.1 until you press Ctrl-C. If the component has scaled to zero, a \
+    new connection starts an instance.";
 
 /// Maximum concurrent connections; the rest wait in the listen backlog. A node allows 48
 /// long-running requests, so this leaves some for other commands.
@@ -33,8 +34,8 @@ pub(crate) struct Args {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// The port of the component, and in front of it the port of this machine if that is another one.
-    /// With :PORT the system chooses a free one
+    /// Component port, optionally preceded by a different local port. Use :PORT to pick a free
+    /// local port
     #[arg(value_name = "[LOCAL:]PORT", value_parser = ports)]
     ports: (u16, NonZeroU16),
 }

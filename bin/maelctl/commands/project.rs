@@ -35,7 +35,7 @@ pub(crate) enum Project {
     /// List projects
     #[command(alias = "list", before_help = "Examples:\n  maelctl project ls\n")]
     Ls,
-    /// Show a project with its latest release
+    /// Show a project and its latest release
     #[command(
         aliases = ["get", "inspect", "describe"],
         before_help = "Examples:\n  maelctl project show shop\n  maelctl project show shop --wait\n"
@@ -43,7 +43,7 @@ pub(crate) enum Project {
     Show {
         #[command(flatten)]
         which: ProjectNameArg,
-        /// Wait until the release is done or has failed (then exit code 1)
+        /// Wait for the release to finish, and exit with code 1 if it fails
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -52,13 +52,13 @@ pub(crate) enum Project {
     /// List the last ten releases of a project
     #[command(before_help = "Examples:\n  maelctl project history shop\n")]
     History(ProjectNameArg),
-    /// Take back the last release, or end the one that is under way
+    /// Roll back the latest release, or abort a release that is in progress
     #[command(
         visible_alias = "rollback",
         before_help = "Examples:\n  maelctl project undo shop\n  maelctl project undo shop --to 3\n"
     )]
     Undo(RollbackArgs),
-    /// Remove a project with all that it has put; its volumes stay
+    /// Remove a project and its resources, but keep its volumes
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl project rm shop\n"
@@ -98,7 +98,7 @@ pub(crate) struct ProjectNameArg {
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ConfirmArgs {
-    /// Do not ask; without a terminal nobody is asked either
+    /// Skip the confirmation prompt (also skipped in non-interactive sessions)
     #[arg(short, long)]
     yes: bool,
 }

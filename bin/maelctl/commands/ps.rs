@@ -10,7 +10,7 @@ use crate::output::{age, bytes, optional};
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl ps\n  maelctl ps hello -o wide\n")]
 pub(crate) struct Args {
-    /// Only instances of this component
+    /// Filter instances by component
     #[arg(value_name = "COMPONENT", add = names::components())]
     component: Option<ComponentName>,
 }

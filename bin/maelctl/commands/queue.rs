@@ -16,8 +16,8 @@ mod purge;
 mod redrive;
 
 const AFTER: &str = "\
-    The node sends these requests to the queue service, with the credentials from the environment of maelstromd. \
-    These commands only work for queues that an event source reads.";
+    Queue commands work only on queues that an event source consumes. The node calls SQS with the \
+    AWS credentials from the environment of maelstromd.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -26,7 +26,7 @@ const AFTER: &str = "\
     disable_help_subcommand = true
 )]
 pub(crate) enum Queue {
-    /// List queues with the number of their messages
+    /// List queues and their message counts
     #[command(
         alias = "list",
         before_help = "Examples:\n  maelctl queue ls\n  maelctl queue ls -o wide\n"
@@ -34,9 +34,9 @@ pub(crate) enum Queue {
     Ls,
     /// Show messages without removing them
     Peek(peek::Args),
-    /// Move dead letters back to their queue
+    /// Move messages from a dead-letter queue back to the source queue
     Redrive(redrive::Args),
-    /// Delete all messages of a queue
+    /// Delete all messages in a queue
     Purge(purge::Args),
 }
 
@@ -52,10 +52,10 @@ pub(crate) async fn run(command: Queue, context: &Context) -> Result<(), Failure
 /// The flags that select a queue.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct QueueSelector {
-    /// Name of a queue that an event source reads
+    /// Name of a queue that an event source consumes
     #[arg(value_name = "QUEUE", add = names::queues())]
     queue: String,
-    /// Event source that reads it; needed if several regions or endpoints have a queue of this name
+    /// Event source that consumes the queue (required if the queue name is ambiguous)
     #[arg(long, value_name = "NAME", add = names::sources())]
     source: Option<SourceName>,
 }

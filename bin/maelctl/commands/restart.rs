@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Names of the components
     #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::components())]
     names: Vec<String>,
-    /// Wait until the new instances are ready or have failed (then exit code 1)
+    /// Wait for the rollout to finish, and exit with code 1 if it fails
     #[arg(long)]
     wait: bool,
     #[command(flatten)]

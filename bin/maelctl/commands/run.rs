@@ -22,10 +22,11 @@ Examples:
   maelctl run backup
   maelctl run import --data @customers.csv
   maelctl run migrate -- --to 42 --verbose
-
-Ends with the exit code of the job, or with 125 if the job could not be run. Ctrl-C ends the job and
-waits for it; Ctrl-C again leaves at once.
 ";
+
+const AFTER: &str = "\
+    maelctl exits with the job's exit code, or with 125 if the job could not start. Press Ctrl-C \
+    to cancel the job and wait for it to stop. Press Ctrl-C again to exit immediately.";
 
 /// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
 pub(super) const OWN_FAILURE: u8 = 125;
@@ -36,15 +37,15 @@ const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESULT_TRIES: u32 = 40;
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES)]
+#[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// Name of the component, which has the kind `job`
+    /// Name of the job
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// Standard input of the job; @FILE reads it from a file, @- from stdin
+    /// Standard input for the job. Use @FILE to read a file, or @- to read stdin
     #[arg(short, long, value_name = "DATA")]
     data: Option<String>,
-    /// Arguments, which are added to the command of the job
+    /// Arguments to append to the job's command
     #[arg(last = true, value_name = "ARGUMENTS")]
     arguments: Vec<String>,
 }

@@ -17,8 +17,8 @@ pub(crate) struct Args {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// N: always this many; MIN-MAX: as many as the load needs, within this range; 0: end all
-    /// instances, and start new ones only for new events
+    /// A fixed instance count (N), an autoscaling range (MIN-MAX), or 0 to scale to zero until the
+    /// next event
     #[arg(value_name = "N", value_parser = changes)]
     changes: Value,
 }

@@ -17,17 +17,17 @@ use crate::wait::WaitOptions;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl stop hello\n  maelctl stop nightly-4t2kx0pm\n",
-    after_help = "A component stays stopped until `maelctl start`, also after a deploy and after a \
-                  restart of the nodes. HTTP clients get a 503 that says so; schedules and queues \
-                  pause. Running requests have a minute to end. Jobs get the signal to stop at once, \
-                  and their events are not tried again. If you stop a single instance, its \
-                  component starts another one if it needs one."
+    after_help = "A stopped component stays stopped across deployments and node restarts until you \
+                  run `maelctl start`. While a component is stopped, its routes return status 503 \
+                  and its schedules and queues are paused. In-flight requests have one minute to \
+                  finish. Running jobs receive the stop signal immediately and are not retried. If \
+                  you stop a single instance, Maelstrom starts a replacement when one is needed."
 )]
 pub(crate) struct Stop {
-    /// Names of components, or IDs of instances as `maelctl ps` shows them
+    /// Component names, or instance IDs from `maelctl ps`
     #[arg(required = true, value_name = "NAME", value_parser = name_or_instance, add = names::components())]
     names: Vec<String>,
-    /// Do not wait until the instances have ended
+    /// Exit without waiting for the instances to stop
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -40,7 +40,7 @@ pub(crate) struct Start {
     /// Names of the components
     #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::components())]
     names: Vec<String>,
-    /// Wait until an instance is ready or has failed (then exit code 1)
+    /// Wait for an instance to become ready, and exit with code 1 if it fails
     #[arg(long)]
     wait: bool,
     #[command(flatten)]

@@ -12,13 +12,13 @@ use crate::exit::Failure;
 const CREATE_EXAMPLES: &str = "\
 Examples:
   maelctl token create ci --role deploy --only 'shop*' --for 90d
-  MAEL_TOKEN=... maelctl comp set shop --image shop:8 --wait      in CI, with nothing else
+  MAEL_TOKEN=... maelctl comp set shop --image shop:8 --wait
   maelctl token create ann --role admin --for 365d
 ";
 
 const CREATE_AFTER: &str = "\
-    The token is printed once. It has the addresses of the nodes that serve the API to the network \
-    (maelstromd serve --api).";
+    The token is displayed only once. It embeds the addresses of the nodes that expose the admin \
+    API with `maelstromd serve --api`, so a client needs no other configuration.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -26,30 +26,32 @@ const CREATE_AFTER: &str = "\
     disable_help_subcommand = true
 )]
 pub(crate) enum Token {
-    /// Create a token and print it
+    /// Create an API token
     #[command(before_help = CREATE_EXAMPLES, after_help = CREATE_AFTER)]
     Create {
-        /// Who uses it; the events show this name
+        /// Name of the token, which identifies its user in the audit log
         #[arg(value_parser = cli::name)]
         name: String,
-        /// `view` reads, but no secrets. `deploy` also changes and runs components that have no power over their
-        /// nodes. `admin` may do everything
+        /// Role of the token: `view` has read-only access without secrets, `deploy` can also change
+        /// and run unprivileged components, and `admin` has full access
         #[arg(long, value_parser = role)]
         role: Role,
-        /// Only components, volumes and projects with these names; a * at the end stands for any rest
+        /// Restrict the token to components, volumes and projects with these names. A trailing `*`
+        /// is a wildcard
         #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
         only: Vec<String>,
-        /// How long it is valid
+        /// Lifetime of the token
         #[arg(long = "for", value_name = "DURATION", default_value = "90d", value_parser = cli::duration)]
         life: Duration,
-        /// Where its holder reaches a node, if that is another address than the node knows
+        /// Node address to embed in the token, for clients that connect through NAT or a load
+        /// balancer
         #[arg(long = "address", value_name = "HOST:PORT", value_delimiter = ',')]
         addresses: Vec<String>,
     },
-    /// List tokens
+    /// List API tokens
     #[command(alias = "list", before_help = "Examples:\n  maelctl token ls\n")]
     Ls,
-    /// End tokens, those that were created with them, and their open connections
+    /// Revoke tokens and any tokens created with them, and close their connections
     #[command(aliases = ["rm", "delete", "remove"], before_help = "Examples:\n  maelctl token revoke ann\n")]
     Revoke {
         /// Names of the tokens

@@ -25,8 +25,9 @@ Examples:
   maelctl top --once -o json | jq .rates
 ";
 
-const AFTER: &str = "Rates are those of the last 10 seconds. The key q ends it. With -o name it prints the open \
-                     problems, one in a line, and nothing if all is green. `maelctl ui` shows the same in a browser.";
+const AFTER: &str = "\
+    Rates are averaged over the last 10 seconds. Press q to quit. With `-o name`, the command \
+    prints one open problem per line, and prints nothing if the cluster is healthy.";
 
 /// Refresh interval.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ const STALE_AFTER: Duration = Duration::from_secs(4);
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// Print everything once and end; also if the output is not a terminal, or TERM is dumb
+    /// Print one snapshot and exit (the default if stdout is not a terminal or TERM is `dumb`)
     #[arg(long)]
     once: bool,
 }

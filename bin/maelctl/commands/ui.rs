@@ -40,8 +40,9 @@ Examples:
   maelctl --context production ui --no-open --port 8400
 ";
 
-const AFTER: &str = "Listens on 127.0.0.1 until Ctrl-C. The page changes nothing. Whoever has its address, \
-                     with the key in it, can read logs and the definitions of components.";
+const AFTER: &str = "\
+    maelctl serves the read-only dashboard on 127.0.0.1 until you press Ctrl-C. Keep the dashboard \
+    URL private, because it contains a key that grants access to logs and component definitions.";
 
 /// Maximum concurrent connections; the rest wait in the listen backlog. A browser opens six.
 const CONNECTIONS_MAX: usize = 32;
@@ -52,13 +53,13 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// The view to open; the page shows the path of each view at its bottom
+    /// Dashboard path to open, as shown in the footer of each view
     #[arg(default_value = "/", value_parser = view)]
     path: String,
-    /// The port of this machine [default: a free one]
+    /// Local port to listen on [default: a free port]
     #[arg(long)]
     port: Option<u16>,
-    /// Print the address, and do not open a browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     no_open: bool,
 }

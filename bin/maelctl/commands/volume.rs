@@ -15,26 +15,28 @@ mod move_to;
     disable_help_subcommand = true
 )]
 pub(crate) enum Volume {
-    /// List the volumes of components, on all nodes
+    /// List volumes on all nodes
     #[command(alias = "list", before_help = "Examples:\n  maelctl volume ls\n")]
     Ls,
-    /// Move a volume to another node, with the components that mount it
+    /// Move a volume and the components that mount it to another node
     #[command(alias = "mv")]
     Move(move_to::Args),
-    /// Unblock the components of a missing volume, after a restore or without its data
+    /// Allow components to start with a volume that is missing or was recreated
     #[command(
         before_help = "Examples:\n  maelctl volume accept pgdata\n  maelctl volume accept pgdata --on node2\n",
-        after_help = "A volume that `volume ls` shows as missing or recreated blocks its components. \
-                      Once accepted, they use the volume as it is, or a new one if there is none. \
-                      Nothing is deleted."
+        after_help = "Components do not start while `maelctl volume ls` reports their volume as \
+                      missing or recreated. After you accept the volume, the components use its \
+                      current contents, or a new volume if none exists. Accepting a volume does \
+                      not delete any data."
     )]
     Accept(VolumeSelector),
-    /// Remove volumes with their data
+    /// Remove volumes and permanently delete their data
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
-        after_help = "The data is lost. A volume that a component uses is not removed, but the old copy \
-                      that a move has left is. Removing a missing volume accepts its loss."
+        after_help = "You cannot remove a volume that a component uses, but you can remove the old \
+                      copy left by `maelctl volume move`. Removing a missing volume confirms that \
+                      its data is lost."
     )]
     Rm(VolumeSelector),
 }
@@ -44,7 +46,7 @@ pub(crate) struct VolumeSelector {
     /// Names of the volumes
     #[arg(required = true, add = names::volumes())]
     names: Vec<String>,
-    /// Name or ID of the node; only needed if several nodes have a volume of this name
+    /// Name or ID of the node (required if several nodes have a volume with this name)
     #[arg(long, value_name = "NODE", add = names::nodes())]
     on: Option<String>,
 }

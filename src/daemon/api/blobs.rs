@@ -15,8 +15,8 @@ use crate::daemon::agent::blobs::TransferError;
 use crate::daemon::agent::moves::STALL_TIMEOUT;
 use crate::model::blob::Digest;
 
-/// Returns the blobs that no live node has, after checking that this node has space for them. The
-/// others are retained for another day.
+/// Returns the requested blobs that no live node stores, after checking that this node has space
+/// for them. Blobs that already exist are retained for another day.
 #[utoipa::path(
     post,
     path = "/v1/blobs/missing",
@@ -45,11 +45,11 @@ pub(super) async fn missing_blobs(
     Ok(Json(BlobList { blobs }))
 }
 
-/// Stores a blob of any size on this node. Its name is its digest: `sha256:` and 64 hexadecimal digits.
+/// Uploads a blob to this node. The blob's name is `sha256:` followed by its hexadecimal digest.
 #[utoipa::path(
     put,
     path = "/v1/blobs/{name}",
-    request_body(content = String, content_type = "application/octet-stream", description = "The bytes"),
+    request_body(content = String, content_type = "application/octet-stream", description = "The content of the blob"),
     responses((status = 200, body = BlobList))
 )]
 pub(super) async fn put_blob(

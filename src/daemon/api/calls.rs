@@ -33,7 +33,8 @@ pub(super) fn delivery(id: &CallId) -> String {
     format!("call/{id}")
 }
 
-/// Returns the status of a call's job. The result is retained for 15 seconds or until it is read.
+/// Returns the status of the job started by a request with the `maelstrom-call` header. The result
+/// is retained for 15 seconds or until it is read.
 #[utoipa::path(get, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn get_call(
     State(context): Context,
@@ -43,8 +44,8 @@ pub(super) async fn get_call(
     context.job_of(&id, None).await
 }
 
-/// Terminates a call's job with SIGINT, then SIGKILL after 10 seconds. For a component update, this
-/// is its pre-deploy job.
+/// Cancels the job or pre-deploy job started by a request with the `maelstrom-call` header. The job
+/// receives SIGINT, followed by SIGKILL after 10 seconds.
 #[utoipa::path(delete, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn end_call(
     State(context): Context,

@@ -17,7 +17,7 @@ use crate::model::address::parse_host;
 use crate::pki::certificates::{Certificate, CertificateRecord};
 use crate::registry::rows::certificates;
 
-/// Lists the certificates by name, and the hosts that have none yet.
+/// Lists certificates, including hostnames that are still waiting for a certificate.
 #[utoipa::path(get, path = "/v1/certificates", responses((status = 200, body = List<CertificateView>)))]
 pub(super) async fn list_certificates(
     State(context): Context,
@@ -26,7 +26,7 @@ pub(super) async fn list_certificates(
     Ok(context.list(certificate_views(&context)))
 }
 
-/// Stores a user-provided certificate for a host or wildcard domain. It is not renewed
+/// Uploads a certificate for a hostname or wildcard domain. Uploaded certificates are not renewed
 /// automatically.
 #[utoipa::path(
     put,
@@ -61,8 +61,8 @@ pub(super) async fn put_certificate(
     Ok(change::put_response(&name, edited))
 }
 
-/// Deletes a certificate and returns it. If a source uses the name, a new one is ordered
-/// immediately.
+/// Deletes a certificate. If a route still uses the hostname, the cluster requests a new
+/// certificate.
 #[utoipa::path(delete, path = "/v1/certificates/{name}", responses((status = 200, body = CertificateView)))]
 pub(super) async fn delete_certificate(
     State(context): Context,

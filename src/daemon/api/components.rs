@@ -36,7 +36,7 @@ mod release;
 /// Timeout for the advisory check for files that the process cannot read.
 const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Lists the components by name.
+/// Lists components.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]
 pub(super) async fn list_components(
     State(context): Context,
@@ -58,7 +58,7 @@ pub(super) async fn list_components(
     Ok(context.list(views.collect()))
 }
 
-/// Shows a component.
+/// Returns a component.
 #[utoipa::path(get, path = "/v1/components/{name}", responses((status = 200, body = ComponentView)))]
 pub(super) async fn get_component(
     State(context): Context,
@@ -83,7 +83,7 @@ pub(super) async fn get_component(
     params(
         PutQuery,
         VersionPrecondition,
-        ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
+        ("maelstrom-call" = Option<String>, Header, description = "A client-generated ID for use with `/v1/calls/{name}`")
     ),
     request_body(content = ComponentDefinition, description = "The definition"),
     responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
@@ -107,9 +107,9 @@ pub(super) async fn put_component(
     params(
         PutQuery,
         VersionPrecondition,
-        ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
+        ("maelstrom-call" = Option<String>, Header, description = "A client-generated ID for use with `/v1/calls/{name}`")
     ),
-    request_body(content = ComponentDefinition, description = "The changed values; null removes one"),
+    request_body(content = ComponentDefinition, description = "The fields to change; a null value resets a field"),
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn patch_component(
@@ -155,7 +155,7 @@ pub(super) async fn stop_component(
     context.set_stopped(name, true).await
 }
 
-/// Resumes a stopped component, so events and its minimum count start instances again.
+/// Resumes a stopped component.
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}/stop",

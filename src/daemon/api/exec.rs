@@ -29,9 +29,9 @@ use crate::runtime::exec::Pipes;
 /// Linux limits to 128 KiB.
 const EXEC_MAX: usize = 100_000;
 
-/// Runs a command in an instance. The name is that of a component, or the ID of an instance. The request
-/// needs the headers `Connection: upgrade` and `Upgrade: maelstrom-exec`; then the connection carries the
-/// frames that `src/model/session.rs` describes.
+/// Runs a command in an instance, selected by component name or instance ID. The request requires
+/// the headers `Connection: upgrade` and `Upgrade: maelstrom-exec`. The upgraded connection uses
+/// the framing defined in `src/model/session.rs`.
 #[utoipa::path(post, path = "/v1/exec/{name}", request_body = Exec, responses((status = 101)))]
 pub(super) async fn exec(
     State(context): Context,

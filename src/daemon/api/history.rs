@@ -18,7 +18,8 @@ use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange, StepMetr
 /// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;
 
-/// Returns a time series of requests, errors and latency for one component or the aggregate of all.
+/// Returns a time series of requests, errors and latency for one component or for the whole
+/// cluster.
 #[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = MetricsHistory)))]
 pub(super) async fn get_history(
     State(context): Context,

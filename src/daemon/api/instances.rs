@@ -33,7 +33,7 @@ pub(super) async fn list_instances(
     Ok(context.partial_list(views, &missing))
 }
 
-/// Terminates an instance. A job's event is not retried.
+/// Terminates an instance. A terminated job is not retried.
 #[utoipa::path(
     post,
     path = "/v1/instances/{name}/stop",

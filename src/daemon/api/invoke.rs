@@ -33,7 +33,7 @@ const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
     params(
         InvokeQuery,
         ("maelstrom-header" = Option<String>, Header, description = "A header of the event as `NAME: VALUE`; can be repeated"),
-        ("maelstrom-call" = Option<String>, Header, description = "An id for `/v1/calls/{name}`, chosen by the client")
+        ("maelstrom-call" = Option<String>, Header, description = "A client-generated ID for use with `/v1/calls/{name}`")
     ),
     request_body(content = String, content_type = "*/*", description = "The body of the event, at most 6 MiB"),
     responses((
@@ -41,9 +41,9 @@ const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
         body = String,
         content_type = "*/*",
         headers(
-            ("maelstrom-status" = u16, description = "The status of the component's answer"),
-            ("maelstrom-header" = String, description = "A header of the component's answer as `NAME: VALUE`; repeated"),
-            ("maelstrom-timing" = inline(Timing), description = "Where the time went, as JSON")
+            ("maelstrom-status" = u16, description = "The status code of the component's response"),
+            ("maelstrom-header" = String, description = "A response header from the component as `NAME: VALUE`; can be repeated"),
+            ("maelstrom-timing" = inline(Timing), description = "A timing breakdown in JSON format")
         )
     ))
 )]

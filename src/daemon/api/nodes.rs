@@ -17,13 +17,13 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::node_labels;
 use crate::registry::rows::nodes;
 
-/// Lists the nodes by name.
+/// Lists nodes.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]
 pub(super) async fn list_nodes(State(context): Context, _: Query<()>) -> ApiResult<List<NodeView>> {
     Ok(context.list(all_nodes(&context).await?))
 }
 
-/// Shows a node, by name or id.
+/// Returns a node by name or ID.
 #[utoipa::path(get, path = "/v1/nodes/{name}", responses((status = 200, body = NodeView)))]
 pub(super) async fn get_node(
     State(context): Context,
@@ -34,7 +34,7 @@ pub(super) async fn get_node(
     Ok(Json(node))
 }
 
-/// Removes a node that is down or has left. It cannot join again under its id.
+/// Permanently removes a node that is down or has left the cluster.
 #[utoipa::path(delete, path = "/v1/nodes/{name}", responses((status = 200, body = NodeView)))]
 pub(super) async fn remove_node(
     State(context): Context,
@@ -90,7 +90,7 @@ pub(super) async fn change_node(
     Ok(Json(node))
 }
 
-/// Drains a node: it gets no new instances and its existing ones are moved away.
+/// Marks a node as unschedulable and moves its instances to other nodes.
 #[utoipa::path(
     post,
     path = "/v1/nodes/{name}/drain",
@@ -105,7 +105,7 @@ pub(super) async fn drain_node(
     set_mode(&context, &name, NodeMode::Draining, query).await
 }
 
-/// Cordons a node: it gets no new instances and keeps those it has.
+/// Marks a node as unschedulable without stopping its instances.
 #[utoipa::path(
     post,
     path = "/v1/nodes/{name}/cordon",
@@ -120,7 +120,7 @@ pub(super) async fn cordon_node(
     set_mode(&context, &name, NodeMode::Cordoned, query).await
 }
 
-/// Makes a node active again.
+/// Marks a node as schedulable again.
 #[utoipa::path(
     post,
     path = "/v1/nodes/{name}/uncordon",

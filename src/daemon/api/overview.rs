@@ -20,7 +20,7 @@ use crate::observe::metrics::MetricsWindow;
 /// Interval between updates, and between cluster-wide samples.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Shows the state of the whole cluster. The rates are those of the last ten seconds.
+/// Returns an overview of the cluster, with rates averaged over the last ten seconds.
 #[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
 pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> Json<Overview> {
     let request = GetSample(MetricsWindow::TenSeconds);
@@ -40,7 +40,7 @@ pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<Rec
     })
 }
 
-/// Sends the overview, and then its changes as merge patches (RFC 7396), up to four times a second.
+/// Streams the cluster overview, followed by up to four JSON merge patches (RFC 7396) per second.
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
 pub(super) async fn get_live(
     State(context): Context,

@@ -10,7 +10,7 @@ use crate::base::id::{ComponentName, NodeName};
 use crate::daemon::agent::task::{Message, PlacementPlan};
 use crate::placement::NodeVerdict;
 
-/// Explains how many instances of a component run on which nodes.
+/// Explains the scaling and placement decisions for a component.
 #[utoipa::path(
     get,
     path = "/v1/components/{name}/plan",

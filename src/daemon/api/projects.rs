@@ -33,7 +33,7 @@ mod waiting;
 /// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
 const COMMIT_MAX: usize = 80;
 
-/// Lists the projects by name.
+/// Lists projects.
 #[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
 pub(super) async fn list_projects(
     State(context): Context,
@@ -138,8 +138,8 @@ pub(super) async fn put_project(
     Ok(Json(ProjectPlan { unresolved, ..plan }))
 }
 
-/// Begins a release that restores release `to`, or else the state before the current one. No job runs for it.
-/// Without `to`, a release in progress is rolled back instead.
+/// Rolls back a project to the release given in `to`, without running jobs. If `to` is omitted, the
+/// latest or in-progress release is reverted.
 #[utoipa::path(
     post,
     path = "/v1/projects/{name}/undo",

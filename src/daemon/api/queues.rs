@@ -24,7 +24,7 @@ const PEEK: u32 = 10;
 /// Total timeout for a request's receives; half the request deadline.
 const RECEIVE: Duration = Duration::from_secs(15);
 
-/// Lists the queues that event sources read, by name.
+/// Lists the queues that event sources consume.
 #[utoipa::path(get, path = "/v1/queues", responses((status = 200, body = List<QueueView>)))]
 pub(super) async fn list_queues(
     State(context): Context,
@@ -39,7 +39,7 @@ pub(super) async fn list_queues(
     Ok(context.partial_list(views, &missing.into_iter().flatten().collect()))
 }
 
-/// Returns messages from a queue and releases them again. Increments their receive count.
+/// Returns messages from a queue without deleting them, which increments their receive count.
 #[utoipa::path(
     post,
     path = "/v1/queues/{name}/peek",
@@ -77,9 +77,9 @@ pub(super) async fn peek_queue(
     }))
 }
 
-/// Redrives dead letters to their source queue: asynchronously if the queue service supports it,
-/// otherwise one by one for a few seconds. A broken connection may leave one message in both
-/// queues.
+/// Moves messages from a dead-letter queue back to the source queue. If the queue service has no
+/// native redrive, each request moves messages for a few seconds. An interrupted redrive can leave
+/// one message in both queues.
 #[utoipa::path(
     post,
     path = "/v1/queues/{name}/redrive",
@@ -127,7 +127,7 @@ pub(super) async fn redrive_queue(
     }))
 }
 
-/// Deletes all messages of a queue.
+/// Deletes all messages in a queue.
 #[utoipa::path(
     post,
     path = "/v1/queues/{name}/purge",

@@ -26,7 +26,7 @@ pub(super) async fn get_rollout(
     context.rollout(&name).await
 }
 
-/// Starts an instance of a component if there is none, and does not wait until it is ready.
+/// Starts an instance if the component has none, without waiting for readiness.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/start",
@@ -47,7 +47,7 @@ pub(super) async fn start_component(
     Ok(view)
 }
 
-/// Lists the revisions of a component, the newest first.
+/// Lists the revisions of a component, newest first.
 #[utoipa::path(
     get,
     path = "/v1/components/{name}/revisions",

@@ -20,14 +20,14 @@ use crate::transport::token::Secret;
 const GRACE_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(5)..=Duration::from_hours(30 * 24);
 
-/// Returns the progress of the latest secret rotation.
+/// Returns the progress of the latest cluster key rotation.
 #[utoipa::path(get, path = "/v1/rotation", responses((status = 200, body = RotationView)))]
 pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> ApiResult<RotationView> {
     rotation_view(&context).await
 }
 
-/// Rotates the cluster secret. The old one expires once all nodes have the new one, or after the
-/// grace period.
+/// Rotates the cluster key. The old key expires once all nodes have the new key, or after the grace
+/// period.
 #[utoipa::path(post, path = "/v1/rotation", request_body = RotationSpec, responses((status = 200, body = RotationView)))]
 pub(super) async fn rotate(
     State(context): Context,

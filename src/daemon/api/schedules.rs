@@ -24,7 +24,7 @@ use crate::source::cron::{FireTimes, SchedulePolicy};
 /// Number of upcoming times shown with a source; enough to verify its weekday and time zone.
 pub(super) const SHOWN: usize = 5;
 
-/// Lists the runs of a schedule, the newest first.
+/// Lists the runs of a schedule, newest first.
 #[utoipa::path(get, path = "/v1/sources/{name}/runs", responses((status = 200, body = List<RunView>)))]
 pub(super) async fn list_runs(
     State(context): Context,
@@ -65,7 +65,7 @@ pub(super) async fn next_runs(
     }))
 }
 
-/// Requests an immediate run. The node that owns the schedule starts it.
+/// Triggers a run of a schedule immediately.
 #[utoipa::path(post, path = "/v1/sources/{name}/run", responses((status = 200, body = RunView)))]
 pub(super) async fn start_run(
     State(context): Context,

@@ -20,7 +20,7 @@ use crate::registry::secrets;
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
 const MAX_LISTED_VALUE: usize = 1024;
 
-/// Lists the settings by name: global ones first, then per component.
+/// Lists global settings, followed by component-scoped settings.
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<CfgView>)))]
 pub(super) async fn list_settings(
     State(context): Context,
@@ -40,7 +40,7 @@ pub(super) async fn list_settings(
     Ok(context.list(views.collect()))
 }
 
-/// Shows a setting, without its value if it is a secret.
+/// Returns a setting. Secret values are omitted.
 #[utoipa::path(
     get,
     path = "/v1/cfg/{name}",
@@ -67,7 +67,7 @@ pub(super) async fn get_setting(
     Ok((etag(&view.version), Json(view)))
 }
 
-/// Creates or replaces a setting. A secret stays secret until it is removed.
+/// Creates or replaces a setting. An existing secret cannot be converted to a plain-text setting.
 #[utoipa::path(
     put,
     path = "/v1/cfg/{name}",
@@ -75,7 +75,7 @@ pub(super) async fn get_setting(
     request_body(
         content = String,
         content_type = "application/octet-stream",
-        description = "The value, byte for byte"
+        description = "The raw value"
     ),
     responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]

@@ -18,7 +18,7 @@ use crate::model::source::Trigger;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::{Definitions, Entry, sources};
 
-/// Lists the event sources by name.
+/// Lists event sources.
 #[utoipa::path(get, path = "/v1/sources", responses((status = 200, body = List<SourceView>)))]
 pub(super) async fn list_sources(
     State(context): Context,
@@ -38,7 +38,7 @@ pub(super) async fn list_sources(
     Ok(context.partial_list(views.collect(), &missing))
 }
 
-/// Shows an event source.
+/// Returns an event source.
 #[utoipa::path(get, path = "/v1/sources/{name}", responses((status = 200, body = SourceView)))]
 pub(super) async fn get_source(
     State(context): Context,

@@ -24,7 +24,7 @@ const LIFETIME_RANGE: std::ops::RangeInclusive<Duration> =
 const PATTERNS_MAX: usize = 64;
 const ADDRESSES_MAX: usize = 5;
 
-/// Lists the tokens by name.
+/// Lists API tokens.
 #[utoipa::path(get, path = "/v1/tokens", responses((status = 200, body = List<TokenView>)))]
 pub(super) async fn list_tokens(
     State(context): Context,
@@ -41,7 +41,7 @@ pub(super) async fn list_tokens(
     ))
 }
 
-/// Creates a token. Its secret is returned only in this response.
+/// Creates an API token. The token's value is returned only in this response.
 #[utoipa::path(post, path = "/v1/tokens/{name}", request_body = TokenSpec, responses((status = 200, body = TokenView)))]
 pub(super) async fn create_token(
     State(context): Context,

@@ -47,7 +47,7 @@ pub(super) async fn move_volume(
         .map(Json)
 }
 
-/// Shows the last move of a volume.
+/// Returns the status of a volume's latest move.
 #[utoipa::path(get, path = "/v1/volumes/{name}/move", responses((status = 200, body = MoveView)))]
 pub(super) async fn get_move(
     State(context): Context,

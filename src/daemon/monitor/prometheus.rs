@@ -85,7 +85,7 @@ impl Monitor {
             self.recorder.lock().totals().map(own).collect();
         text.metric(
             "maelstrom_http_requests_total",
-            "Requests, runs and messages, by the class of their status.",
+            "Requests, scheduled runs and queue deliveries, by `component` and `code` (2xx to 5xx, or none).",
         );
         for (label, sums, _) in &all {
             for (code, count) in StatusClass::NAMES.iter().zip(sums.classes) {
@@ -94,7 +94,7 @@ impl Monitor {
         }
         text.metric(
             "maelstrom_http_request_duration_seconds",
-            "Time until the head of the answer.",
+            "Latency until the response headers arrive, by `component`.",
         );
         for (label, sums, _) in &all {
             for limit in LIMITS {
@@ -114,7 +114,7 @@ impl Monitor {
         }
         text.metric(
             "maelstrom_cold_start_seconds_total",
-            "Time of cold starts, by phase.",
+            "Time spent in cold starts, by `component` and `phase` (pull, start or ready).",
         );
         for (label, sums, _) in &all {
             for (phase, micros) in ["pull", "start", "ready"].iter().zip(sums.cold_micros) {
@@ -127,32 +127,32 @@ impl Monitor {
         let plain: [(&str, &str, Value); 6] = [
             (
                 "maelstrom_cold_starts_total",
-                "Instances that started while requests waited.",
+                "Instances started while requests were waiting, by `component`.",
                 |sums, _| sums.cold_starts as f64,
             ),
             (
                 "maelstrom_cpu_seconds_total",
-                "Processor time of the instances.",
+                "CPU time used by instances, by `component`.",
                 |sums, _| seconds(sums.processor_micros),
             ),
             (
                 "maelstrom_memory_bytes",
-                "Memory that the instances use.",
+                "Memory used by instances, by `component`.",
                 |_, now| now.memory as f64,
             ),
             (
                 "maelstrom_instances",
-                "Instances in any state.",
+                "Number of instances in any state, by `component`.",
                 |_, now| now.instances as f64,
             ),
             (
                 "maelstrom_http_requests_in_flight",
-                "Requests that instances handle.",
+                "Requests currently being processed, by `component`.",
                 |_, now| now.in_flight as f64,
             ),
             (
                 "maelstrom_requests_waiting",
-                "Requests that wait for an instance.",
+                "Requests waiting for an instance, by `component`.",
                 |_, now| now.waiting as f64,
             ),
         ];
@@ -168,7 +168,7 @@ impl Monitor {
     fn write_cluster(&self, text: &mut TextEncoder) {
         text.metric(
             "maelstrom_problems",
-            "Open problems of the cluster, by kind.",
+            "Number of open problems, by `kind` (cluster-wide).",
         );
         let problems = Arc::clone(&self.problems.borrow());
         for &kind in ProblemKind::VARIANTS {
@@ -185,7 +185,7 @@ impl Monitor {
             .count();
         text.metric(
             "maelstrom_nodes",
-            "Nodes of the cluster, as this node sees them.",
+            "Number of nodes, by `state` (cluster-wide).",
         );
         text.sample("{state=\"alive\"}", alive + 1);
         text.sample(
@@ -200,7 +200,10 @@ impl Monitor {
             .collect();
         let mut summaries = self.summaries.lock();
         let definitions = self.catalog.read();
-        text.metric("maelstrom_revision", "Number of the revision in force.");
+        text.metric(
+            "maelstrom_revision",
+            "Current revision number, by `component` (cluster-wide).",
+        );
         for name in names {
             if let Some(revisions) = summaries.revisions(&definitions, &name) {
                 text.sample(
@@ -211,7 +214,7 @@ impl Monitor {
         }
         text.metric(
             "maelstrom_schedule_last_success_timestamp_seconds",
-            "Planned time of the last run that succeeded.",
+            "Scheduled time of the last successful run, by `source` (cluster-wide).",
         );
         for (name, schedule) in summaries.schedules(&definitions, Clock::wall()) {
             if let Some(last) = schedule.summary.last_ok {
@@ -238,11 +241,11 @@ impl Monitor {
         let metrics = [
             (
                 "maelstrom_queue_messages",
-                "Messages that wait in the queues that this node reads.",
+                "Messages waiting in the queues that this node consumes, by `source`.",
             ),
             (
                 "maelstrom_queue_dead_letters_total",
-                "Messages that have failed for good.",
+                "Messages that failed permanently, by `source`.",
             ),
         ];
         for (index, (name, help)) in metrics.into_iter().enumerate() {
@@ -259,33 +262,39 @@ impl Monitor {
             self.name,
             env!("CARGO_PKG_VERSION")
         );
-        text.metric("maelstrom_build_info", "Name and version of this node.")
-            .sample(labels, 1);
+        text.metric(
+            "maelstrom_build_info",
+            "Always 1, labeled with `node` and `version`.",
+        )
+        .sample(labels, 1);
         if let Some(disk) = self.disk() {
             text.metric(
                 "maelstrom_disk_used_bytes",
-                "Used part of the disk of the data directory.",
+                "Used space on the filesystem that holds the data directory.",
             )
             .sample("", disk.used);
             text.metric(
                 "maelstrom_disk_size_bytes",
-                "Size of the disk of the data directory.",
+                "Size of the filesystem that holds the data directory.",
             )
             .sample("", disk.total);
         }
         text.metric(
             "process_start_time_seconds",
-            "Start of the daemon, in seconds since 1970.",
+            "Start time of the daemon as a Unix timestamp.",
         )
         .sample("", self.started.0 / 1000);
         let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
-        text.metric("process_cpu_seconds_total", "Processor time of the daemon.")
+        text.metric("process_cpu_seconds_total", "CPU time used by the daemon.")
             .sample("", used);
         let status = procfs::process::Process::myself().and_then(|own| own.status());
         if let Some(kibibytes) = status.ok().and_then(|status| status.vmrss) {
-            text.metric("process_resident_memory_bytes", "Memory of the daemon.")
-                .sample("", kibibytes * 1024);
+            text.metric(
+                "process_resident_memory_bytes",
+                "Resident memory of the daemon.",
+            )
+            .sample("", kibibytes * 1024);
         }
     }
 }

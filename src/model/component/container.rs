@@ -62,53 +62,55 @@ impl ContainerOptions {
 }
 
 fields! { ContainerOptions {
-    /// Its user, by name or number. For a program also `own`, a user for it alone [default: that of the image; for
-    /// a program the owner of --cwd, or else `own`]
+    /// User name or UID to run as. For a host process, `own` creates a dedicated user [default: the
+    /// image's user; for a host process, the owner of --cwd or `own`]
     #[flag(Security, 1, "USER[:GROUP]")]
     user: "user" parsed(|text| values::key(text, "USER or USER:GROUP")),
-    /// Working directory
+    /// Working directory [default: the image's working directory; a temporary directory for a host
+    /// process]
     #[flag(Runtime, 4, "DIR", aliases = ["workdir", "working-dir"])]
     cwd: "cwd" parsed(volumes::absolute_path),
-    /// Host name of the container
+    /// Hostname of the container
     #[flag(Networking, 5, "NAME")]
     hostname: "hostname" parsed(hostname),
-    /// Do not let it change the files of its image
+    /// Mount the container's root filesystem read-only
     #[flag(Security, 2, "BOOL", implicit_value = "true")]
     read_only: "read_only" flag() = false,
-    /// Give it all capabilities and all devices of its node
+    /// Run a privileged container, which has all capabilities and access to all host devices
     #[flag(Security, 8, "BOOL", implicit_value = "true")]
     privileged: "privileged" flag() = false,
-    /// Let it mount Docker's socket or the data directory of its node, and so control the whole cluster
+    /// Allow mounting the Docker socket or the node's data directory, which gives the container
+    /// control of the whole cluster
     #[flag(Security, 9, "BOOL", implicit_value = "true")]
     host_access: live "host_access" flag() = false,
-    /// Linux capability that it gets, such as NET_ADMIN
+    /// Add a Linux capability, such as NET_ADMIN
     #[flag(Security, 3, "NAME")]
     cap_add: "cap_add" with(|field, e| list(field, e, capability)) = Vec::new(),
-    /// Linux capability that it loses, or ALL
+    /// Drop a Linux capability, or ALL. NET_RAW is dropped unless you add it explicitly
     #[flag(Security, 4, "NAME")]
     cap_drop: "cap_drop" with(|field, e| list(field, e, capability)) = Vec::new(),
-    /// Security option of Docker, such as no-new-privileges
+    /// Docker security option, such as no-new-privileges
     #[flag(Security, 5, "OPTION")]
     security_opt: "security_opt" with(|field, e| list(field, e, |text| Ok(text.to_owned())))
         = Vec::new(),
-    /// Limit of a resource, such as nofile=4096:8192
+    /// Set a ulimit, such as nofile=4096:8192
     #[flag(Resources, 6, "NAME=SOFT[:HARD]", long = "ulimit")]
     ulimits: "ulimits" pairs(resource, |text| ulimit(text).map(drop)) = BTreeMap::new(),
-    /// Kernel parameter of the container
+    /// Set a kernel parameter in the container
     #[flag(Security, 6, "NAME=VALUE", long = "sysctl")]
     sysctls: "sysctls" pairs(|key| values::key(key, "a name"), |_| Ok(())) = BTreeMap::new(),
-    /// Size of /dev/shm, such as 256MiB
+    /// Size of /dev/shm [default: 64MiB]
     #[flag(Resources, 5, "SIZE")]
     // At least one page; a smaller value suggests a missing unit.
     shm_size: "shm_size" bytes(4096..=1 << 40),
-    /// Maximum number of processes and threads
+    /// Maximum number of processes and threads in a container [default: 4096]
     #[flag(Resources, 4, "N")]
     // Linux's maximum PID.
     pids_limit: "pids_limit" whole(1..=4_194_304),
-    /// Line for its hosts file
+    /// Add an entry to the container's /etc/hosts file
     #[flag(Networking, 6, "NAME:ADDRESS", long = "add-host")]
     extra_hosts: "extra_hosts" with(|field, e| list(field, e, host_line)) = Vec::new(),
-    /// Device of the node that it gets
+    /// Add a host device to the container
     #[flag(Security, 7, "PATH[:PATH][:rwm]", long = "device")]
     devices: "devices" with(|field, e| list(field, e, device)) = Vec::new(),
 }}

@@ -67,107 +67,113 @@ pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)
     [overrides, home, moves, is_max_set, is_restart_set] {
-    /// What it does with events: `service` (a server that answers requests), `job` (a command that
-    /// is started for each event and ends), `function` (made for AWS Lambda) or `worker` (gets none,
-    /// and always runs) [default: service]
+    /// Component type: `service` (serves requests), `worker` (runs continuously in the background),
+    /// `job` (runs to completion for each event) or `function` (AWS Lambda handler)
+    /// [default: service]
     #[flag(Common, 3, "KIND")]
     kind: "kind" choice() = Kind::Service,
-    /// Handler of a function, such as app.handler; replaces the command of the image
+    /// Function handler, such as app.handler, which overrides the image's command
     #[flag(Functions, 1, "NAME")]
     handler: "handler" parsed(values::handler),
-    /// Longest time of a function for one event [default: 30s]
+    /// Timeout for one function invocation [default: 30s]
     #[flag(Functions, 3, "DURATION")]
     event_timeout: "event_timeout" duration(TIMEOUTS) = EVENT_TIMEOUT,
-    /// Form in which a function gets HTTP requests: `2.0`, `1.0` or `alb` [default: 2.0]
+    /// Payload format of HTTP events: API Gateway `2.0` or `1.0`, or `alb` [default: 2.0]
     #[flag(Functions, 2, "FORMAT")]
     events: "events" choice() = EventFormat::V2,
-    /// Component that gets the asynchronous events and scheduled runs that a function has failed to
-    /// handle
+    /// Component that receives the function's failed asynchronous and scheduled invocations
     #[flag(Functions, 4, "NAME")]
     dead_letter: live "dead_letter" parsed(values::component_name),
-    /// Port on which it listens [default: the exposed port of the image, or 8080; a program gets a
-    /// free port in the variable PORT]
+    /// Port that the application listens on [default: the image's exposed port or 8080; a host
+    /// process receives a free port in `$PORT`]
     #[flag(Common, 4, "PORT")]
     port: "port" whole(1..=65_535),
-    /// Whether a container gets its port in the variable PORT; if not, its port is the first that it opens
-    /// [default: true]
+    /// Set the PORT environment variable in the container. If this is disabled and no port is
+    /// configured, Maelstrom uses the first port that the container opens [default: true]
     #[flag(Networking, 3, "BOOL")]
     port_variable: "port_variable" flag() = true,
-    /// Further port that callers may reach; added to those that it has
+    /// Expose an additional port to other components (repeatable)
     #[flag(Networking, 1, "PORT", delimiter = ',')]
     expose: live "expose" with(mesh::read_ports) = Vec::new(),
-    /// What callers send to its port: `tcp` (bytes) or `http` (requests, each to any instance)
-    /// [default: http for a job, a function and with --health-path, else tcp]
+    /// How traffic from other components is load balanced: per connection (`tcp`) or per request
+    /// (`http`) [default: http for jobs, functions and services with --health-path, otherwise tcp]
     #[flag(Networking, 2, "NAME")]
     protocol: live "protocol" choice(),
-    /// Component that it calls by its name, as in db:5432; added to those that it has. A program also
-    /// needs the PORT, unless that is the port of the component or stands in its own variables
-    #[flag(Common, 8, "[NAME=]COMPONENT[:PORT]", delimiter = ',')]
+    /// Component that this component can reach by name, such as db or cache=shop-cache
+    /// (repeatable). For a host process, append :PORT if the port cannot be inferred from the
+    /// target component or from environment variables
+    #[flag(Common, 8, "[NAME=]COMPONENT", delimiter = ',')]
     uses: "uses" with(mesh::read_uses) = Vec::new(),
-    /// Environment variable; added to those that it has
+    /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
-    /// Setting or secret that it gets as a variable or a file (see `maelctl cfg`); added to those
-    /// that it has
-    #[flag(Common, 6, "NAME[=VARIABLE|=/PATH|=./FILE]")]
+    /// Pass a setting or secret as an environment variable (NAME or NAME=VARIABLE) or as a file
+    /// (NAME=/PATH or NAME=./FILE) (repeatable)
+    #[flag(Common, 6, "NAME[=TARGET]")]
     // The fingerprint covers settings separately, through the settings hash.
     cfg: live "cfg" with(settings::read) = Vec::new(),
-    /// Memory limit; an instance that uses more is killed
+    /// Memory limit per instance. An instance that exceeds the limit is killed [default: unlimited]
     #[flag(Resources, 2, "SIZE")]
     // Docker refuses to start a container with less than 6 MiB.
     memory_limit: "memory.limit" bytes(6 << 20..=MEMORY_MAX),
-    /// Memory that a node reserves for each instance, such as 128MiB
+    /// Memory reserved for each instance during placement [default: 128MiB, or the memory limit if
+    /// lower]
     #[flag(Resources, 1, "SIZE", long = "memory")]
     memory_reserve: "memory.reserve" bytes(0..=MEMORY_MAX)
         = memory_limit.map_or(MEMORY, |limit| limit.min(MEMORY)),
-    /// CPU limit in cores, such as 0.5 or 500m
+    /// CPU limit in cores, such as 0.5 or 500m [default: unlimited]
     #[flag(Resources, 3, "CORES")]
     cpu: "cpu" parsed(values::cpu)
         => json!(cpu.map(|thousandths| f64::from(thousandths.get()) / 1000.0)),
-    /// Volume or path to mount; added to those that it has
+    /// Mount a named volume or a host path, such as data:/var/lib/data (repeatable)
     #[flag(Common, 7, "SRC:DST[:ro]", long = "volume", short = 'v')]
     volumes: "volumes" with(volumes::read) = Vec::new(),
-    /// Container network
+    /// Docker network to attach the container to [default: `maelstrom`, which isolates containers
+    /// from each other]
     #[flag(Networking, 4, "NAME")]
     network: "network" parsed(volumes::check_name),
-    /// Label; added to those that it has
+    /// Set a label on the component and its containers (repeatable)
     #[flag(Runtime, 6, "NAME=VALUE", long = "label", short = 'l')]
     labels: "labels" pairs(values::label, |_| Ok(())) = BTreeMap::new(),
 
-    /// Requests that one instance handles at once
+    /// Maximum concurrent requests per instance. For services, the default is a soft limit that
+    /// rises when no more instances can start [default: 80; 1 for jobs and functions]
     #[flag(Scaling, 3, "N", long = "concurrency")]
     // 80 is Cloud Run's default and suits an event loop or thread pool. The original Maelstrom's
     // default of 1 started a container for every second request. Exceeding the ephemeral ports of
     // one address pair (about 28,000) gains nothing; the rest is headroom for instances that hold
     // streams.
     concurrency: live "concurrency.limit" whole(1..=100_000) = default_concurrency(kind),
-    /// Requests per instance at which another instance starts
+    /// Autoscaling target for concurrent requests per instance [default: 70% of the concurrency
+    /// limit]
     #[flag(Scaling, 4, "N")]
     // 70 %, as in Knative. The headroom absorbs events that arrive while scaling up.
     concurrency_target: live "concurrency.target" whole(1..=100_000)
         = at_least_one(u32::from(concurrency) * 70 / 100),
-    /// WebSockets and event streams that one instance may have beside its requests
+    /// Maximum WebSocket and server-sent event connections per instance, counted separately from
+    /// requests [default: 10000]
     #[flag(Requests, 5, "N", long = "connections")]
     // WebSockets and event streams cost memory rather than CPU. The ephemeral ports of one address
     // pair allow 28,000.
     connections: live "concurrency.connections" whole(1..=100_000) = at_least_one(10_000),
-    /// Whether a client gets the same instance again: `cookie` (from its first request on) or `none`
-    /// [default: once an answer concerns this client alone]
+    /// Sticky sessions: `cookie` pins every client to an instance, and `none` disables pinning
+    /// [default: a client is pinned after its first client-specific response]
     #[flag(Requests, 2, "KIND")]
     affinity: live "affinity" choice() = Affinity::Auto,
-    /// Run at most one instance: `strict` (never two, even during a network partition) or
-    /// `best-effort`
+    /// Run a single instance. `strict` never allows two instances, whereas `best-effort` can run
+    /// two during a rollout, a move or a network partition
     #[flag(Scaling, 10, "KIND")]
     singleton: live "singleton" choice() = Singleton::No,
-    /// Run one instance on each node, or a job once on each
+    /// Run one instance on every eligible node. A global job runs once per node
     #[flag(Scaling, 9, "BOOL", long = "global", implicit_value = "true")]
     is_global: live "instances.global" flag() = false,
-    /// Instances that run even when idle
+    /// Minimum number of instances, where 0 enables scale to zero [default: 0; 1 for workers]
     #[flag(Scaling, 1, "N", long = "min")]
     // Scale to zero by default. Workers need one instance, because no event starts them.
     min_instances: live "instances.min" whole(0..=INSTANCES)
         = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
-    /// Maximum number of instances in the cluster
+    /// Maximum number of instances in the cluster [default: 10; 1 for workers, singletons and
+    /// components with a writable volume]
     #[flag(Scaling, 2, "N", long = "max")]
     max_instances: live "instances.max" whole(1..=INSTANCES)
         = at_least_one(if is_global {
@@ -176,32 +182,34 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             default_max_instances(kind, singleton, writes_to(&volumes, &image_volumes))
                 .max(min_instances)
         }),
-    /// Maximum number of instances on one node
+    /// Maximum number of instances per node [default: the cluster-wide maximum; 1 with a fixed host
+    /// port]
     #[flag(Scaling, 8, "N", long = "per-node")]
     max_per_node: live "instances.per_node" whole(1..=INSTANCES)
         = match fixed_port(&workload, named_port(kind, port, &env), &network) {
             None if !is_global => max_instances,
             None | Some(_) => NonZeroU32::MIN,
         },
-    /// Freeze an instance that is idle for this long; not for servers with worker processes, such
-    /// as gunicorn or Puma [default: never]
+    /// Idle time before an instance is frozen (paused in memory), or `never`. Do not freeze
+    /// pre-fork servers such as Gunicorn or Puma [default: never; 0s for functions]
     #[flag(Scaling, 6, "DURATION", long = "freeze-after")]
     // Opt-in for services: servers that monitor their workers (gunicorn, Puma) kill them as
     // unresponsive after a freeze.
     freeze_after: live "idle.freeze" unless("never", |field, e| field.duration(e, freeze_times(kind)))
         = (kind == Kind::Function).then_some(Duration::ZERO)
         => freeze_after.map_or_else(|| "never".into(), |time| time.written()),
-    /// Stop an instance that is idle for this long
+    /// Idle time before an instance is stopped [default: 5m; 10s for jobs]
     #[flag(Scaling, 5, "DURATION", long = "idle")]
     // The default matches the original Maelstrom. Cloud Run keeps idle instances for up to 15
     // minutes.
     idle_timeout: live "idle.stop" duration(IDLE)
         = if kind == Kind::Job { JOB_IDLE } else { Duration::from_secs(300) },
-    /// Longest time from the start of an instance until it is ready
+    /// Maximum time for a new instance to become ready [default: 5m]
     #[flag(Health, 8, "DURATION")]
     // Slow programs (JVM, migrations at start, machine learning) take a minute on a busy machine.
     start_timeout: live "start_timeout" duration(TIMEOUTS) = START_TIMEOUT,
-    /// Longest time from a request to its response headers, including a cold start
+    /// Maximum time until the response headers arrive, including queueing and any cold start
+    /// [default: 5m; one year for jobs; at least the event timeout plus 1m for functions]
     #[flag(Requests, 1, "DURATION")]
     // The timeout must cover pull, start and handler, so 60 s would fail the first request to a
     // slow component. Knative, Cloud Run and the original Maelstrom use 300 s.
@@ -212,13 +220,15 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             // An event may also wait for a cold start.
             Kind::Function => Duration::from_secs(300).max(event_timeout + Duration::from_secs(60)),
         },
-    /// Requests that may wait for an instance
+    /// Maximum number of requests that can wait for an instance. Additional requests receive status
+    /// 503 [default: 4096]
     #[flag(Requests, 4, "N")]
     // Fits four bursts of 1,000 clients against a cold component. A queued event takes a few KiB,
     // so a full queue takes tens of MiB by default and 10 GB at the maximum, more than a node
     // should risk.
     queue_limit: live "queue" whole(0..=1_000_000) = 4_096,
-    /// Largest request body, such as 64MiB, or `unlimited`
+    /// Maximum request body size, or `unlimited`. Larger requests receive status 413
+    /// [default: 64MiB; 6MiB for functions]
     #[flag(Requests, 3, "SIZE")]
     // The body limit protects the instance; the node has separate limits. The default is twice
     // Cloud Run's 32 MiB and covers forms and photos; large uploads can use `unlimited`. Functions
@@ -226,17 +236,20 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     max_body: live "max_body" unless("unlimited", |field, e| field.bytes(e, 0..=u64::MAX >> 1))
         = Some(if kind == Kind::Function { 6 << 20 } else { 64 << 20 })
         => max_body.map_or_else(|| "unlimited".into(), |most| most.written()),
-    /// Log each request, as `json` or `combined`; `maelctl logs NAME --access` prints the lines
+    /// Enable the HTTP access log in `json` or `combined` format. Read the log with
+    /// `maelctl logs NAME --access`
     #[flag(Logging, 1, "FORMAT")]
     access_log: live "access_log" choice(),
-    /// `off` passes bodies on as they come, for a program that answers while it reads [default: on]
+    /// Buffer HTTP bodies to protect instances from slow clients. Turn buffering off for
+    /// bidirectional streaming [default: true]
     #[flag(Requests, 6, "on|off")]
     buffer: live "buffer" switch() = true,
-    /// Job that runs before a change takes effect, such as a migration; if it fails, nothing changes
+    /// Pre-deploy job, such as a database migration. If the job fails, the deployment is canceled
     #[flag(Rollouts, 1, "JOB")]
     before: live "before" parsed(values::component_name),
-    /// When a change replaces an instance: `start-first` (no downtime) or `stop-first` (the old one
-    /// ends before the new one starts)
+    /// Update strategy: `start-first` starts the new instance before stopping the old one, and
+    /// `stop-first` does the reverse, which causes brief downtime [default: start-first; stop-first
+    /// for strict singletons, writable volumes and fixed host ports]
     #[flag(Rollouts, 2, "ORDER")]
     restart_order: live "restart" choice()
         = default_restart_order(
@@ -244,8 +257,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             fixed_port(&workload, named_port(kind, port, &env), &network),
             writes_to(&volumes, &image_volumes),
         ),
-    /// Label that a node must have, or must not have: zone=a or disk!=hdd; replaces the one for the
-    /// same label
+    /// Placement constraint on node labels, such as zone=a, disk!=hdd or node=NAME (repeatable). A
+    /// node must match all constraints
     #[flag(Scaling, 7, "CONDITION", long = "constraint")]
     constraints: live "constraints" with(values::constraints) = Vec::new(),
     ..log: LogOptions,
@@ -255,22 +268,24 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
 }}
 
 fields! { Image(credentials: Option<Credentials>) {
-    /// Container image, such as nginx:1
+    /// Container image, such as nginx:1 [default: none, which runs the command as a host process]
     #[flag(Common, 1, "IMAGE", long = "image")]
     reference: "image.reference" parsed(values::image) = String::new(),
     pinned: "pinned" parsed(|text| values::digest(text, &reference)) = None
         => json!(pinned.map(|digest| format!("{reference}@{digest}"))),
-    /// Program and its arguments; with --image, replaces the command of the image
+    /// Command to run, with its arguments. For a container, this value overrides the image's
+    /// command
     #[flag(Common, 2, "'CMD ARGS'")]
     command: "command" command_line() = Vec::new(),
-    /// Replaces the entrypoint of the image
+    /// Override the image's entrypoint
     #[flag(Runtime, 3, "'CMD ARGS'")]
     entrypoint: "entrypoint" command_line() = Vec::new(),
-    /// Run a small init process in front of the program, which ends what it leaves behind
+    /// Run an init process in the container that forwards signals and reaps zombie processes
     #[flag(Runtime, 5, "BOOL", implicit_value = "true")]
     // Off by default, as in Docker and Compose: an image's own init (s6-overlay) must be PID 1.
     init: "init" flag() = false,
-    /// When to pull the image: `always`, `missing` or `never`
+    /// Image pull policy: `always`, `missing` or `never`. `maelctl apply` sets `cluster` for images
+    /// that it uploads [default: missing]
     #[flag(Runtime, 2, "WHEN")]
     pull: "pull" choice() = PullPolicy::Missing,
     ..container: ContainerOptions,
@@ -283,52 +298,54 @@ fields! { Command {
 }}
 
 fields! { LogOptions {
-    /// Log driver of the container runtime
+    /// Docker logging driver, such as journald
     #[flag(Logging, 2, "NAME")]
     driver: "log.driver" parsed(values::log_driver),
-    /// Option of the log driver
+    /// Set an option of the logging driver (repeatable)
     #[flag(Logging, 3, "NAME=VALUE", long = "log-opt")]
     options: "log.options" pairs(|key| values::key(key, "an option name"), |_| Ok(()))
         = BTreeMap::new(),
 }}
 
 fields! { StopConfig {
-    /// Signal that asks an instance to stop, such as SIGTERM
+    /// Signal that starts the graceful shutdown of an instance [default: the image's stop signal,
+    /// otherwise SIGTERM]
     #[flag(Rollouts, 7, "SIGNAL")]
     // The signal that Docker, systemd and Kubernetes send.
     signal: "stop.signal" parsed(values::signal) = STOP_SIGNAL.to_owned(),
-    /// Time between that signal and the kill
+    /// Grace period between the stop signal and SIGKILL [default: 10s; 1m for workers]
     #[flag(Rollouts, 8, "DURATION")]
     // Capped at an hour to bound drains.
     grace: "stop.grace" duration(Duration::ZERO..=HOUR),
 }}
 
 fields! { Health {
-    /// Health check: a GET of this path must return 2xx or 3xx [default: an accepted connection is
-    /// enough]
+    /// Path for HTTP health checks, which must return a 2xx or 3xx status [default: a TCP
+    /// connection check]
     #[flag(Health, 1, "PATH")]
     path: live "health.path" parsed(address::target),
-    /// Host header of the health check [default: the host of its HTTP source, else localhost]
+    /// Host header for HTTP health checks [default: the hostname of the component's route,
+    /// otherwise localhost]
     #[flag(Health, 6, "HOST")]
     host: live "health.host" parsed(values::health_host),
-    /// Header of the health check; may be given several times
+    /// Additional header for HTTP health checks (repeatable)
     #[flag(Health, 7, "NAME=VALUE", long = "health-header")]
     headers: live "health.headers" pairs(values::health_header, source::header_value)
         = BTreeMap::new(),
-    /// Command that checks an instance, run beside it: exit code 0 means that it is healthy
+    /// Health check command, which runs in the instance and must exit with code 0
     #[flag(Health, 2, "'CMD ARGS'")]
     command: live "health.command" command_line() = Vec::new(),
-    /// Time between two health checks
+    /// Interval between health checks [default: 10s]
     #[flag(Health, 3, "DURATION")]
     // The default in Kubernetes and the original Maelstrom. Ten checks per second already cost a
     // small instance noticeable CPU, and less than hourly is useless.
     interval: live "health.interval" duration(Duration::from_millis(100)..=HOUR)
         = Duration::from_secs(10),
-    /// Timeout of one health check
+    /// Timeout for each health check [default: 5s]
     #[flag(Health, 4, "DURATION")]
     // Kubernetes' 1 s default kills instances that are busy or in a GC pause.
     timeout: live "health.timeout" duration(*TIMEOUTS.start()..=HOUR) = Duration::from_secs(5),
-    /// Consecutive failures after which an instance is replaced
+    /// Number of consecutive failed health checks before an instance is replaced [default: 3]
     #[flag(Health, 5, "N")]
     // Kubernetes' default. The earlier Maelstrom's default of 1 replaced an instance after a single
     // lost response. With the shortest interval, 1,000 failures still take 100 s.
@@ -336,19 +353,21 @@ fields! { Health {
 }}
 
 fields! { Rollout {
-    /// Order of the nodes in a rollout: `parallel`, `series` (one by one), or `series-first` (one
-    /// node, then all others)
+    /// Order in which nodes are updated: `parallel`, `series` (one at a time) or `series-first`
+    /// (one node, then all others) [default: series-first]
     #[flag(Rollouts, 3, "ORDER")]
     order: live "rollout.order" choice() = RolloutOrder::SeriesFirst,
-    /// Whether to roll back a new definition that fails: `true` or `false`
+    /// Roll back automatically if a new revision fails [default: true]
     #[flag(Rollouts, 4, "BOOL", long = "rollback")]
     rollback: live "rollout.rollback" flag() = true,
-    /// Longest time until an instance of a new definition is ready; after it the rollout fails
+    /// Time allowed for the first instance of a new revision to become ready before the rollout
+    /// fails [default: 10m]
     #[flag(Rollouts, 5, "DURATION")]
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
     deadline: live "rollout.deadline" duration(TIMEOUTS) = Duration::from_secs(600),
-    /// How long the answers of a new definition are judged while an old instance stands by; 0s for not at all
+    /// Bake time, during which Maelstrom monitors the new revision's error rate and keeps an old
+    /// instance on standby. Use 0s to disable the bake time [default: 2m]
     #[flag(Rollouts, 6, "DURATION")]
     // Long enough to evaluate at one request per ten seconds, and short enough to retire old code
     // quickly.

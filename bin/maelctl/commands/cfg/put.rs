@@ -23,30 +23,30 @@ Examples:
 ";
 
 const AFTER: &str = "\
-    A secret is stored encrypted and never shown again. Use --file for secrets: other users of the machine can see \
-    your command line, and your shell keeps it in its history. In an environment variable, a value loses the line \
-    feeds at its end; in a file it stays unchanged.";
+    Secrets are stored encrypted and are never displayed. Pass secret values with --file, because \
+    command-line arguments are visible to other local users and are saved in your shell history. \
+    Trailing newlines are stripped from environment variables but preserved in files.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
 pub(crate) struct Args {
-    /// Name and value, or only the name with --file
+    /// Name and value of the setting. Omit the value when you use --file
     #[arg(value_name = "NAME[=VALUE]", required_unless_present = "env_file")]
     what: Option<String>,
-    /// Put each variable of a .env file, or of stdin with `-`; it is read as docker compose reads it
+    /// Import all variables from a .env file in Docker Compose format, or from stdin with `-`
     #[arg(long, value_name = "PATH", conflicts_with_all = ["what", "file", "if_version"])]
     env_file: Option<String>,
     /// Read the value from this file, or from stdin with `-`
     #[arg(short, long, value_name = "PATH")]
     file: Option<String>,
-    /// Store it encrypted and never show it again
+    /// Store the value as an encrypted secret
     #[arg(long)]
     pub(super) secret: bool,
     #[command(flatten)]
     scope: ScopeArgs,
     #[command(flatten)]
     precondition: Precondition,
-    /// Check the setting and print the result, but change nothing
+    /// Validate the setting without saving it
     #[arg(long)]
     dry_run: bool,
 }

@@ -18,7 +18,8 @@ pub(crate) struct Args {
     names: Vec<CfgName>,
     #[command(flatten)]
     scope: ScopeArgs,
-    /// Remove it even if components use it; they cannot start without it
+    /// Remove the setting even if it is in use, which prevents the components that reference it
+    /// from starting
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -33,7 +33,7 @@ impl clap::Args for FieldFlags {
                         .long(PASSWORD_STDIN)
                         .action(ArgAction::SetTrue)
                         .help_heading(heading)
-                        .help("Read the password for the registry from stdin"),
+                        .help("Read the registry password from stdin"),
                 ),
                 _ => command.arg(arg),
             }

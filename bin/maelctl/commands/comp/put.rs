@@ -46,19 +46,19 @@ const PASSWORD_MAX: u64 = 64 * 1024;
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Name of the component: [a-z0-9][a-z0-9_-]*, at most 60 bytes
+    /// Name of the component (up to 60 lowercase letters, digits, hyphens and underscores)
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
     #[command(flatten)]
     fields: FieldFlags,
     #[command(flatten)]
     put: PutFlags,
-    /// Wait until the rollout is done or has failed (then exit code 1)
+    /// Wait for the rollout to finish, and exit with code 1 if it fails
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     #[command(flatten)]
     time: WaitOptions,
-    /// Forget the files of earlier versions, which pages that are still open may ask for
+    /// Purge the cached static assets of earlier revisions
     #[arg(long, conflicts_with = "dry_run")]
     forget_files: bool,
 }

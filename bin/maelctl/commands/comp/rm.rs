@@ -15,7 +15,7 @@ pub(crate) struct Args {
     names: Vec<String>,
     #[command(flatten)]
     precondition: RmPrecondition,
-    /// Do not ask for confirmation
+    /// Skip the confirmation prompt
     #[arg(short, long)]
     yes: bool,
 }

@@ -21,9 +21,9 @@ const REASON_MAX: usize = 60;
     disable_help_subcommand = true
 )]
 pub(crate) enum Rollout {
-    /// Show the progress of the current rollout (exit code 1 if it failed)
+    /// Show the progress of the current rollout, and exit with code 1 if it failed
     Status(Status),
-    /// Roll back to the last revision that did not fail, or to one you name
+    /// Roll back a component to an earlier revision
     #[command(visible_alias = "rollback")]
     Undo(Undo),
     /// List the revisions of a component
@@ -38,7 +38,7 @@ pub(crate) struct Status {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// Wait until the rollout is done or has failed, and print each step to stderr
+    /// Wait for the rollout to finish, and print its progress to stderr
     #[arg(long, visible_alias = "watch")]
     wait: bool,
     #[command(flatten)]
@@ -48,17 +48,18 @@ pub(crate) struct Status {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl comp rollout undo hello\n  maelctl comp rollout undo hello --to 3 --wait\n",
-    after_help = "This puts the whole definition of that revision again, with its scale, as a new \
-                  revision. A second undo goes further back."
+    after_help = "A rollback creates a new revision from the complete earlier definition, \
+                  including its scaling limits. Each additional rollback goes further back in the \
+                  revision history."
 )]
 pub(crate) struct Undo {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// The revision to go back to [default: the last earlier one that did not fail]
+    /// Revision to restore [default: the most recent earlier revision that did not fail]
     #[arg(long, value_name = "REVISION")]
     to: Option<u32>,
-    /// Wait until the rollout is done or has failed
+    /// Wait for the rollout to finish, and exit with code 1 if it fails
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -73,7 +74,7 @@ pub(crate) struct History {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
-    /// Show this revision in full
+    /// Show the details of this revision
     #[arg(long, value_name = "REVISION")]
     revision: Option<u32>,
 }

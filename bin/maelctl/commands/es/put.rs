@@ -26,17 +26,16 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Name of the event source: [a-z0-9][a-z0-9_-]*, at most 60 bytes
+    /// Name of the event source (up to 60 lowercase letters, digits, hyphens and underscores)
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
-    /// The component that handles the requests
+    /// Component that receives the events
     #[arg(long, short, value_name = "NAME", add = names::components())]
     component: Option<String>,
-    /// Port of the component that gets the requests of a route, or the connections of --tcp [default:
-    /// its main port]
+    /// Component port that receives the HTTP or TCP traffic [default: the component's main port]
     #[arg(long)]
     port: Option<u16>,
-    /// Create it disabled; `maelctl es enable` starts it
+    /// Keep the event source disabled until you run `maelctl es enable`
     #[arg(long)]
     disabled: bool,
     #[command(flatten)]
@@ -58,33 +57,36 @@ pub(crate) struct Args {
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "HTTP routes (ingress)")]
 struct Http {
-    /// Host, such as api.example.com or '*.example.com' [default: any]
+    /// Hostname to match, such as `api.example.com` or `*.example.com` [default: any host]
     #[arg(long, value_name = "HOST")]
     #[serde(rename = "host")]
     http_host: Option<String>,
-    /// Path prefix; /api matches /api and /api/v1, but not /apis [default: /]
+    /// Path prefix to match. For example, /api matches /api and /api/v1 but not /apis [default: /]
     #[arg(long, value_name = "PATH")]
     #[serde(rename = "path")]
     http_path: Option<String>,
-    /// Remove the prefix from the path that the component gets
+    /// Strip the path prefix before forwarding the request
     #[arg(long)]
     strip_prefix: bool,
-    /// Answer only clients in these networks, such as 10.0.0.0/8,2001:db8::7 [default: all]
+    /// IP allowlist, such as `10.0.0.0/8,2001:db8::7`. Other clients receive status 403
+    /// [default: all clients]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow: Vec<String>,
-    /// Ask for a login; this setting has one USER:PASSWORD on each line
+    /// Require HTTP basic authentication, using a setting or secret that contains one USER:PASSWORD
+    /// per line
     #[arg(long, value_name = "SETTING", add = names::settings())]
     basic_auth: Option<String>,
-    /// Ask for `Authorization: Bearer TOKEN`; this setting has one token on each line
+    /// Require a bearer token, using a setting or secret that contains one token per line
     #[arg(long, value_name = "SETTING", add = names::settings())]
     bearer_auth: Option<String>,
-    /// Requests of one client to one node, such as 10/s or 300/m; more get 429
+    /// Rate limit per client on each node, such as 10/s, 300/m or 1000/h. Excess requests receive
+    /// status 429
     #[arg(long)]
     rate: Option<String>,
-    /// Let requests wait at the nodes, until `maelctl es resume`
+    /// Queue incoming requests until you run `maelctl es resume`
     #[arg(long)]
     hold: bool,
-    /// Tell browsers to use only https for this long, such as 365d
+    /// Send the Strict-Transport-Security (HSTS) header with this max-age, such as 365d
     #[arg(long, value_name = "DURATION")]
     hsts: Option<String>,
 }
@@ -92,7 +94,7 @@ struct Http {
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "TCP ports")]
 struct Tcp {
-    /// Port that every node opens; its connections reach the component as bytes
+    /// TCP port to publish on every node
     #[arg(long = "tcp", value_name = "PORT")]
     listen: Option<u16>,
 }
@@ -100,48 +102,52 @@ struct Tcp {
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "Cron schedules")]
 struct Cron {
-    /// Schedule, such as '*/5 * * * *', @daily, or AWS's 'rate(5 minutes)' and 'cron(0 8 ? * 2-6 *)'
+    /// Cron expression with five fields, or six with leading seconds. `@daily`, `@every 5m` and the
+    /// AWS forms `rate(5 minutes)` and `cron(0 8 ? * 2-6 *)` are also accepted
     #[arg(long = "cron", value_name = "EXPR")]
     schedule: Option<String>,
-    /// Time zone [default: UTC]
+    /// IANA time zone of the schedule, such as Europe/Berlin [default: UTC]
     #[arg(long = "tz", value_name = "ZONE")]
     timezone: Option<String>,
-    /// Request method [default: GET, or POST with a body]
+    /// HTTP method [default: GET, or POST if there is a body]
     #[arg(long)]
     method: Option<String>,
-    /// Request header
+    /// HTTP request header (repeatable)
     #[arg(long = "header", value_name = "'NAME: VALUE'", value_parser = cli::header)]
     headers: Vec<(String, String)>,
-    /// Request body
+    /// HTTP request body
     #[arg(long, value_name = "TEXT")]
     body: Option<String>,
-    /// If the previous run is still active: `allow` a second one, `forbid` it, `replace` the
-    /// previous one, or `queue` it [default: allow]
-    #[arg(long, value_name = "RULE")]
+    /// Concurrency policy when the previous run is still active: `allow` runs both, `forbid` skips
+    /// the new run, `replace` cancels the old run, and `queue` delays the new run [default: allow]
+    #[arg(long, value_name = "POLICY")]
     overlap: Option<String>,
-    /// Which missed runs to catch up on: `none`, `latest`, `all`, or the last N with `all:N`
-    /// [default: latest]
-    #[arg(long, value_name = "RULE")]
+    /// Missed runs to start after an outage: `none`, `latest`, `all` (up to 100), or `all:N` for
+    /// the last N [default: latest]
+    #[arg(long, value_name = "POLICY")]
     missed: Option<String>,
-    /// Skip a run that would start later than this after its planned time [default: 1h]
+    /// How long after its scheduled time a run may still start or be retried [default: 1h]
     #[arg(long, value_name = "DURATION")]
     start_deadline: Option<String>,
-    /// Delay each run by a fixed part of this, to spread load [default: 0s]
+    /// Maximum delay added to runs to spread load. Each schedule gets a fixed offset within this
+    /// range [default: 0s]
     #[arg(long, value_name = "DURATION")]
     jitter: Option<String>,
-    /// How often to retry a failed run [default: 0; of a function 2]
+    /// Number of times to retry a failed run, with exponential backoff [default: 0; 2 for
+    /// functions]
     #[arg(long, value_name = "N")]
     retries: Option<String>,
-    /// `at-least-once` or `at-most-once` [default: at-least-once]
-    #[arg(long, value_name = "PROMISE")]
+    /// Delivery guarantee: `at-least-once` can repeat a run after a failure, and `at-most-once` can
+    /// skip a run [default: at-least-once]
+    #[arg(long, value_name = "GUARANTEE")]
     delivery: Option<String>,
-    /// If the clock change skips the planned time: `skip` or `run-at-transition` [default:
-    /// run-at-transition]
-    #[arg(long, value_name = "RULE")]
+    /// What to do when daylight saving time skips the scheduled time: `skip` or `run-at-transition`
+    /// [default: run-at-transition]
+    #[arg(long, value_name = "POLICY")]
     dst_gap: Option<String>,
-    /// If the clock change repeats the planned time: `first`, `second` or `both` [default:
-    /// first]
-    #[arg(long, value_name = "RULE")]
+    /// Which occurrence runs when daylight saving time repeats the scheduled time: `first`,
+    /// `second` or `both` [default: first]
+    #[arg(long, value_name = "POLICY")]
     dst_overlap: Option<String>,
 }
 
@@ -151,36 +157,38 @@ struct Sqs {
     /// Name, URL or ARN of an SQS queue
     #[arg(long = "sqs", value_name = "QUEUE")]
     queue: Option<String>,
-    /// Read all queues whose names start with QUEUE
+    /// Treat the queue name as a prefix and consume all matching queues
     #[arg(long)]
     prefix: bool,
-    /// Messages that the cluster handles at once [default: 10]
+    /// Maximum number of messages processed concurrently across the cluster [default: 10]
     #[arg(long, value_name = "N")]
     concurrency: Option<u32>,
-    /// Messages per request, 1 to 10 [default: 1]
+    /// Maximum number of messages per request, up to 10 [default: 1]
     #[arg(long, value_name = "N")]
     batch: Option<u32>,
-    /// How long an incomplete batch waits for more messages [default: 0s]
+    /// Maximum time to wait for a batch to fill (standard queues only) [default: 0s]
     #[arg(long, value_name = "DURATION")]
     window: Option<String>,
-    /// Long polling time; a shorter time costs more calls, but lets a node stop sooner [default:
-    /// 20s]
+    /// Long polling wait time. A shorter wait speeds up node shutdown but uses more SQS API calls
+    /// [default: 20s]
     #[arg(long = "poll-wait", value_name = "DURATION")]
     wait: Option<String>,
-    /// Visibility timeout: how long a message stays hidden after its node died [default: 30s]
+    /// Visibility timeout, which is extended automatically while a message is being processed
+    /// [default: 30s]
     #[arg(long, value_name = "DURATION")]
     visibility: Option<String>,
-    /// Delay before a failed message is retried; doubles with each failure [default: 10s]
+    /// Initial retry delay for a failed message. The delay doubles after each failure, up to 15
+    /// minutes [default: 10s]
     #[arg(long, value_name = "DURATION")]
     backoff: Option<String>,
-    /// What to do with a message that gets a 4xx response: `retry` or `dead-letter` [default:
-    /// retry]
-    #[arg(long, value_name = "WHAT")]
+    /// What to do when the component rejects a message with a 4xx status: `retry` or `dead-letter`
+    /// [default: retry]
+    #[arg(long, value_name = "ACTION")]
     refused: Option<String>,
-    /// AWS region [default: that of the queue's URL, else of the node's environment]
+    /// AWS region [default: taken from the queue URL, otherwise from the node's environment]
     #[arg(long)]
     region: Option<String>,
-    /// SQS endpoint, if it is not that of AWS
+    /// Custom endpoint URL for an SQS-compatible service
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
 }
@@ -189,10 +197,11 @@ struct Sqs {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Requests sent by schedules and queues")]
 struct Request {
-    /// Request path, such as /tasks/clean
+    /// HTTP request path, such as /tasks/clean [default: /]
     #[arg(long)]
     path: Option<String>,
-    /// Timeout of a request [default: the request timeout of the component]
+    /// Request timeout, including the wait for an instance [default: the component's request
+    /// timeout]
     #[arg(long, value_name = "DURATION")]
     timeout: Option<String>,
 }

@@ -9,7 +9,8 @@ use crate::exit::Failure;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node label node2 zone=a disk=ssd\n  maelctl node label node2 disk-\n",
-    after_help = "Components ask for labels with --constraint. What is set here takes precedence over the settings of the node."
+    after_help = "Components select nodes by label with --constraint. Labels set with this command \
+                  override the labels in the node configuration."
 )]
 pub(crate) struct Label {
     /// Name or ID of the node
@@ -23,13 +24,14 @@ pub(crate) struct Label {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node rename ip-10-0-0-5 db1\n",
-    after_help = "Components that are bound to the node stay there. Its logs and events have the new name after its next reload."
+    after_help = "Renaming a node does not move the components that are bound to it. Logs and \
+                  events show the new name after the node's next reload."
 )]
 pub(crate) struct Rename {
     /// Name or ID of the node
     #[arg(value_parser = cli::name)]
     name: String,
-    /// Its new name
+    /// New name of the node
     #[arg(value_parser = cli::name)]
     new: String,
 }

@@ -11,15 +11,15 @@ use crate::wait::WaitOptions;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node drain node2\n  maelctl node drain node2 --wait --timeout 5m\n",
-    after_help = "New requests go to other nodes at once. Running requests finish, and then the \
-                  instances of the node stop. What no other node can run, such as a database whose \
-                  volume is there, is named and stays; with --force it stops after all others. The \
-                  node stays drained, even after a restart, until `maelctl node uncordon`."
+    after_help = "New requests are routed to other nodes immediately, and instances stop after \
+                  their in-flight requests finish. Components that cannot move, such as a database \
+                  with a local volume, keep running unless you pass --force. The node remains \
+                  drained, even across restarts, until you run `maelctl node uncordon`."
 )]
 pub(crate) struct Drain {
     #[command(flatten)]
     which: NodeSelector,
-    /// Wait until all instances have left the node (exit code 9 if some can only run there)
+    /// Wait for the drain to finish, and exit with code 9 if some instances cannot move
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -31,8 +31,8 @@ pub(crate) struct NodeSelector {
     /// Names or IDs of the nodes
     #[arg(required = true, value_name = "NAME", value_parser = cli::name)]
     names: Vec<String>,
-    /// Allow this even for the last active node. A drain then also stops the components that no other
-    /// node can run, after all others
+    /// Proceed even if this is the last active node. A forced drain also stops components that
+    /// cannot move
     #[arg(long)]
     force: bool,
 }

@@ -9,11 +9,12 @@ use crate::exit::Failure;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node rm node2\n",
-    after_help = "The node must be in state `down` or `left`. Its ID cannot join again, and earlier join \
-                  tokens end. If others may have its disk, also run `maelctl cluster rotate`. To use the \
-                  machine again, join with an empty data directory and a new token: components whose \
-                  volumes are still there return to it. Until then they start nowhere, so that \
-                  none runs without its data."
+    after_help = "Only nodes in the `down` or `left` state can be removed. Removing a node blocks \
+                  its ID permanently and invalidates existing join tokens. If someone else may \
+                  have access to the node's disk, also run `maelctl cluster rotate`. To reuse the \
+                  machine, join it again with an empty data directory and a new token. Components \
+                  whose volumes are on the removed machine stay stopped until it rejoins, so that \
+                  they never start without their data."
 )]
 pub(crate) struct Args {
     /// Names or IDs of the nodes

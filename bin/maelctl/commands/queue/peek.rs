@@ -11,10 +11,10 @@ use crate::output::{bytes, optional};
 const BODY_WIDTH: usize = 60;
 
 const AFTER: &str = "\
-    To show a message, the node must receive it. It returns the message at once, but the receive count grows by one. \
-    In a queue with a redrive policy, this brings the message closer to the dead-letter queue; with --dlq it has no \
-    effect. In a FIFO queue, the message group is blocked for a moment, and messages of a group that is being handled \
-    are not shown.";
+    Peeking receives each message and releases it immediately, which increments the message's \
+    receive count. If the queue has a redrive policy, repeated peeking can move messages to the \
+    dead-letter queue. In a FIFO queue, peeking briefly blocks the message group, and groups that \
+    are being processed are not shown.";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// Maximum number of messages
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=PEEK_MAX as i64))]
     limit: u32,
-    /// Show the messages of its dead-letter queue
+    /// Show messages from the dead-letter queue instead
     #[arg(long)]
     dlq: bool,
 }

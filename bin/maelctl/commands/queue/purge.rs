@@ -13,10 +13,10 @@ use crate::exit::Failure;
 pub(crate) struct Args {
     #[command(flatten)]
     which: QueueSelector,
-    /// Purge its dead-letter queue instead
+    /// Purge the dead-letter queue instead
     #[arg(long)]
     dlq: bool,
-    /// Do not ask for confirmation
+    /// Skip the confirmation prompt
     #[arg(short, long)]
     yes: bool,
 }

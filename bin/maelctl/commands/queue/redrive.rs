@@ -7,10 +7,10 @@ use crate::context::Context;
 use crate::exit::Failure;
 
 const AFTER: &str = "\
-    If the queue service can move messages by itself (AWS can), it does so in the background. Otherwise, and with \
-    --max, the node moves them one by one, in order and with their attributes. It sends each message before it deletes \
-    the original, so after a failure a message may be in both queues, but is never lost. The receive count of moved \
-    messages starts again at zero.";
+    If the queue service supports native redrive, as Amazon SQS does, the messages move in the \
+    background. If it does not, or if you pass --max, the node moves the messages one at a time \
+    and preserves their order and attributes. An interrupted redrive can leave a message in both \
+    queues, but never loses a message. A redrive resets the receive count of each message.";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -23,7 +23,7 @@ pub(crate) struct Args {
     /// Maximum number of messages to move
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// Do not ask for confirmation
+    /// Skip the confirmation prompt
     #[arg(short, long)]
     yes: bool,
 }

@@ -20,16 +20,17 @@ const PROGRESS_EVERY: u32 = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # afterwards: the old copy\n",
-    after_help = "The components that mount the volume stop, and their other volumes move too. Events \
-                  wait meanwhile. If the move fails, the components go on where they were. The old \
-                  copy stays until you remove it, and nothing mounts it."
+    before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # delete the old copy after the move\n",
+    after_help = "Components that mount the volume are stopped during the move, and their other \
+                  volumes move with them. Incoming events are queued while the data is copied. If \
+                  the move fails, the components restart on the original node. The old copy of the \
+                  volume stays on the original node until you remove it."
 )]
 pub(crate) struct Args {
     /// Name of the volume
     #[arg(add = names::volumes())]
     volume: String,
-    /// Name or ID of the node that gets it
+    /// Name or ID of the destination node
     #[arg(value_name = "NODE", value_parser = cli::name, add = names::nodes())]
     to: String,
 }
