@@ -18,6 +18,9 @@ pub mod connections;
 pub(crate) mod disk;
 #[cfg(feature = "client")]
 pub mod man;
+#[path = "../tests/support/reference.rs"]
+#[cfg(all(test, feature = "client"))]
+pub(crate) mod reference;
 #[cfg(feature = "client")]
 pub(crate) mod tcp_table;
 #[cfg(feature = "daemon")]

@@ -13,6 +13,8 @@ mod cli;
 mod commands;
 mod context;
 mod contexts;
+#[cfg(test)]
+mod docs;
 mod document;
 mod exit;
 mod input;

@@ -9,6 +9,8 @@
 
 mod cli;
 mod demo;
+#[cfg(test)]
+mod docs;
 mod hello;
 
 use std::io::IsTerminal as _;

@@ -1,4 +1,4 @@
-//! Support table for compose keys. A test keeps the copy in `docs/compose.md` in sync.
+//! Support table for compose keys. `docs/reference/compose.md` is generated from it.
 //!
 //! Unlisted keys are errors, so none is silently dropped.
 

@@ -6,6 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::keys::{KeySupport, SERVICE, TOP};
 use super::*;
+use crate::base::reference;
 use crate::model::blob::Manifest;
 
 /// Translates the given files in a temporary directory. Returns the project and its diagnostics.
@@ -40,30 +41,44 @@ fn doc<'a>(project: &'a Project, service: &str) -> &'a Json {
     &project.spec.components[&format!("p-{service}")].definition
 }
 
+const INTRODUCTION: &str = "# Compose file reference
+
+This page lists how `maelctl apply` handles each key of a Compose file. Keys that are not listed are rejected, except
+for `x-` extensions. To check a file without deploying it, run `maelctl diff -f compose.yaml`.
+
+## The x-maelstrom extension
+
+The `x-maelstrom` section of a service accepts [component fields](component-fields.md) and the following keys.
+
+| Key | Description |
+| --- | --- |
+| `http`, `tcp`, `cron`, `sqs`, `once` | An [event source](event-source-fields.md) of that kind |
+| `sources` | Additional event sources, keyed by name |
+| `secrets` | Environment variables whose values are already stored in the cluster as secrets |
+| `run` | Whether a job runs as part of a release |
+
+";
+
 #[test]
-fn docs_match_key_table() {
-    let row = |(keys, how): &(&str, KeySupport)| {
+fn compose_reference_is_up_to_date() {
+    let row = |(keys, support): &(&str, KeySupport)| {
         let keys = keys
             .split(' ')
             .map(|key| format!("`{}`", key.replace("[]", "").replace(".*", "")));
-        let text = match how {
+        let behavior = match support {
             KeySupport::Supported(text) => (*text).to_owned(),
-            KeySupport::Harmless => "not needed".to_owned(),
-            KeySupport::Ignored(text) => format!("**warning:** {text}"),
-            KeySupport::Unsupported(text) => format!("**error:** {text}"),
+            KeySupport::Harmless => "Accepted, but has no effect".to_owned(),
+            KeySupport::Ignored(text) => format!("**Ignored** with the warning \"{text}\""),
+            KeySupport::Unsupported(text) => format!("**Rejected** with the error \"{text}\""),
         };
-        format!("| {} | {text} |\n", Vec::from_iter(keys).join(", "))
+        [Vec::from_iter(keys).join(", "), behavior]
     };
-    for table in [SERVICE, TOP] {
-        let rows = format!(
-            "| --- | --- |\n{}\n",
-            String::from_iter(table.iter().map(row))
-        );
-        assert!(
-            include_str!("../../docs/compose.md").contains(&rows),
-            "docs/compose.md needs:\n{rows}"
-        );
+    let mut page = INTRODUCTION.to_owned();
+    for (title, keys) in [("Service keys", SERVICE), ("Top-level keys", TOP)] {
+        let table = reference::table(["Keys", "Behavior"], keys.iter().map(row));
+        page += &format!("## {title}\n\n{table}");
     }
+    reference::check_page("compose", &page);
 }
 
 #[test]

@@ -368,6 +368,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::base::reference;
 
     /// Generates the OpenAPI document, adding what utoipa cannot infer and deduplicating schemas.
     fn document() -> Value {
@@ -437,20 +438,32 @@ mod tests {
         value.as_array()?.as_slice().try_into().ok()
     }
 
+    const INTRODUCTION: &str = "# Admin API reference
+
+Every node serves the REST API that `maelctl` uses. The [OpenAPI document](../openapi.json) describes all parameters
+and schemas.
+
+```sh
+curl --unix-socket /run/maelstrom/maelstrom.sock http://localhost/v1/components
+```";
+
     #[test]
-    fn checked_in_openapi_document_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/openapi.json");
-        let document = format!("{:#}\n", document());
-        if std::env::var_os("MAELSTROM_WRITE_OPENAPI").is_some() {
-            std::fs::write(path, document).expect("docs/openapi.json can be written");
-            return;
+    fn openapi_reference_is_up_to_date() {
+        let mut document = document();
+        reference::check_file("openapi.json", &format!("{document:#}\n"));
+
+        let mut rows = Vec::new();
+        for (path, item) in object(&mut document["paths"]) {
+            for (method, operation) in object(item).iter().filter(|(key, _)| *key != "parameters") {
+                let texts = ["summary", "description"].map(|key| operation[key].as_str());
+                let description = Vec::from_iter(texts.into_iter().flatten()).join(" ");
+                rows.push([format!("`{} {path}`", method.to_uppercase()), description]);
+            }
         }
-        let kept = std::fs::read_to_string(path).expect("docs/openapi.json");
-        assert!(
-            kept == document,
-            "the admin API has changed. Update its document and commit it:\n\
-             MAELSTROM_WRITE_OPENAPI=1 cargo test --lib openapi"
-        );
+        let endpoints = reference::table(["Endpoint", "Description"], rows);
+        let conventions = document["info"]["description"].as_str().expect("text");
+        let page = format!("{INTRODUCTION}\n\n{conventions}\n\n## Endpoints\n\n{endpoints}");
+        reference::check_page("api", &page);
     }
 
     #[test]

@@ -120,6 +120,8 @@ macro_rules! fields {
         }
     };
     (@type $member:ident whole($range:expr)) => { FieldType::Integer($range) };
+    (@type $member:ident duration($range:expr)) => { FieldType::Duration($range) };
+    (@type $member:ident bytes($range:expr)) => { FieldType::Size($range) };
     (@type $member:ident flag()) => { FieldType::Boolean };
     (@type $member:ident switch()) => { FieldType::Switch };
     (@type $member:ident command_line()) => { FieldType::CommandLine };

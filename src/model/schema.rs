@@ -5,6 +5,7 @@
 //! tolerates more spellings, such as `"80"` for `80`.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -25,8 +26,11 @@ pub struct FieldSpec {
 /// The values that a field accepts.
 #[derive(Debug)]
 pub enum FieldType {
-    /// A string or number with its own syntax, such as a duration.
+    /// A string or number with its own syntax, such as an image reference.
     Scalar,
+    Duration(RangeInclusive<Duration>),
+    /// A size in bytes.
+    Size(RangeInclusive<u64>),
     Integer(RangeInclusive<u32>),
     Boolean,
     /// A boolean, `on` or `off`.
@@ -109,6 +113,10 @@ impl FieldSpec {
     pub(super) fn scalar(path: &'static str) -> Self {
         Self::new(path, FieldType::Scalar)
     }
+
+    pub(super) fn with_help(self, help: &'static str) -> Self {
+        Self { help, ..self }
+    }
 }
 
 impl FieldType {
@@ -120,7 +128,9 @@ impl FieldType {
     /// Everything is nullable: `null` selects the default, and removes a value in a merge patch.
     fn schema(&self) -> Value {
         match self {
-            Self::Scalar => json!({"type": ["string", "number", "null"]}),
+            Self::Scalar | Self::Duration(_) | Self::Size(_) => {
+                json!({"type": ["string", "number", "null"]})
+            }
             Self::Integer(range) => {
                 json!({"type": ["integer", "null"], "minimum": range.start(), "maximum": range.end()})
             }

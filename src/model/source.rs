@@ -58,12 +58,18 @@ pub struct Source {
 }
 
 impl Source {
+    /// Metadata for every field. Each kind of event source is a nested object.
+    pub fn fields() -> Vec<FieldSpec> {
+        let enabled = FieldSpec::new("enabled", FieldType::Boolean)
+            .with_help("Whether the event source delivers events");
+        let mut fields = vec![FieldSpec::scalar("component"), enabled];
+        fields.extend(Trigger::specs());
+        fields
+    }
+
     /// The JSON Schema of a definition.
     pub fn json_schema() -> Value {
-        let mut fields = Trigger::specs();
-        fields.push(FieldSpec::scalar("component"));
-        fields.push(FieldSpec::new("enabled", FieldType::Boolean));
-        schema::object(&fields)
+        schema::object(&Self::fields())
     }
 
     /// Parses a definition.

@@ -12,6 +12,7 @@ use crate::support::cluster::{self, Cluster};
 use crate::support::daemon::{Daemon, TEST_TIMEOUT, exchange, free_port, request};
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::queue::{self, Kind, REGION, Server};
+use crate::support::reference;
 use crate::support::sample::testapp;
 
 /// Deploys the component `api`, which responds to `/release` with this status.
@@ -503,4 +504,32 @@ async fn prometheus_scrapes_three_nodes_and_has_data_for_the_dashboard_and_the_r
         .expect("promtool");
     assert!(found.status.success(), "{found:?}");
     assert_eq!(cluster::count(node, "alive"), 3);
+}
+
+const METRICS_INTRODUCTION: &str = "# Metrics reference
+
+A node exports these Prometheus metrics at `/metrics` when `metrics` is set in its
+[node configuration](configuration.md). Scrape every node. Cluster-wide metrics are reported by all nodes, so aggregate
+them with `max` rather than `sum`.
+
+";
+
+#[test]
+fn metrics_reference_is_up_to_date() {
+    let address = format!("127.0.0.1:{}", free_port());
+    let _cluster = Cluster::start_with("metrics", 1, &["--metrics", &address]);
+    let stream = TcpStream::connect(&address).expect("the metrics port is open");
+    let scrape = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    let (status, text) = exchange(stream, scrape);
+    assert_eq!(status, 200, "{text}");
+    let rows = text
+        .lines()
+        .zip(text.lines().skip(1))
+        .filter_map(|(help, kind)| {
+            let (name, help) = help.strip_prefix("# HELP ")?.split_once(' ')?;
+            let (_, kind) = kind.rsplit_once(' ')?;
+            Some([format!("`{name}`"), kind.to_owned(), help.to_owned()])
+        });
+    let table = reference::table(["Metric", "Type", "Description"], rows);
+    reference::check_page("metrics", &format!("{METRICS_INTRODUCTION}{table}"));
 }

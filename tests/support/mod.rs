@@ -13,6 +13,7 @@ pub mod machines;
 pub mod maelctl;
 pub mod netns;
 pub mod queue;
+pub mod reference;
 pub mod successor;
 pub mod workstation;
 

@@ -1,5 +1,5 @@
-//! Component fields: document paths, allowed values and defaults, with rationale. A test keeps
-//! `docs/components.md` in sync.
+//! Component fields: document paths, allowed values and defaults, with rationale. The doc comments
+//! become `--help` and `docs/reference/component-fields.md`.
 //!
 //! Cross-field validation is in `rules.rs`.
 
@@ -271,6 +271,7 @@ fields! { Image(credentials: Option<Credentials>) {
     /// Container image, such as nginx:1 [default: none, which runs the command as a host process]
     #[flag(Common, 1, "IMAGE", long = "image")]
     reference: "image.reference" parsed(values::image) = String::new(),
+    /// Image digest that all nodes run [default: resolved from the tag at deploy time]
     pinned: "pinned" parsed(|text| values::digest(text, &reference)) = None
         => json!(pinned.map(|digest| format!("{reference}@{digest}"))),
     /// Command to run, with its arguments. For a container, this value overrides the image's

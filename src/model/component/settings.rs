@@ -47,6 +47,14 @@ impl ToDocValue for SettingRef {
     }
 
     fn field_type() -> FieldType {
-        FieldType::StringOrObject(["name", "env", "file"].map(FieldSpec::scalar).into())
+        FieldType::StringOrObject(vec![
+            FieldSpec::scalar("name").with_help("Name of the setting or secret"),
+            FieldSpec::scalar("env").with_help(
+                "Environment variable that holds the value, or the file path if `file` is set",
+            ),
+            FieldSpec::scalar("file").with_help(
+                "File that holds the value: a container path, or a name in `$MAELSTROM_CFG`",
+            ),
+        ])
     }
 }

@@ -8,7 +8,6 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::aliases::{ALIASES, SHORT};
 use crate::model::cfg::InjectionMode;
 use crate::model::fields::FieldSet;
 use crate::model::fields::tests::{given, paths};
@@ -855,45 +854,6 @@ fn a_password_is_in_no_error_and_in_no_redacted_document() {
             .problem
             .contains("placeholder")
     );
-}
-
-/// Returns all field aliases.
-fn other_names() -> impl Iterator<Item = String> {
-    let short = SHORT.iter().map(|(group, part)| format!("{group}.{part}"));
-    let aliases = ALIASES.iter().flat_map(|(name, alias)| [*name, *alias]);
-    short.chain(aliases.map(str::to_owned))
-}
-
-#[test]
-fn the_manual_names_every_field_and_default() {
-    let manual = include_str!("../../../docs/components.md");
-    let row = |path: &str| {
-        let start = format!("| `{path}` |");
-        let row = manual.lines().find(|line| line.starts_with(&start));
-        row.unwrap_or_else(|| panic!("docs/components.md has no row for {path}"))
-    };
-    let all = good(json!({"image": "nginx"})).redacted();
-    for path in paths(&all) {
-        let default = row(&path).split('|').nth(3).expect("a default");
-        // Defaults that depend on other fields are documented in prose.
-        let words = ["image", "concurrency.target", "instances.per_node"];
-        let value = &all[path.split('.').next().expect("a name")];
-        let value = match value.as_object() {
-            Some(parts) => path.split_once('.').map(|(_, part)| &parts[part]),
-            None => Some(value),
-        };
-        let value = value.map(|value| value.to_string().replace('"', ""));
-        let is_told = value.is_none_or(|value| {
-            ["null", "[]", "{}"].contains(&&*value) || default.contains(&format!("`{value}`"))
-        });
-        assert!(is_told || words.contains(&&*path), "{path}: {default}");
-    }
-    let items = ["cfg[].name", "cfg[].env", "cfg[].file"];
-    let volume = ["type", "source", "target", "read_only", "options"]
-        .map(|part| format!("volumes[].{part}"));
-    for path in other_names().chain(items.map(str::to_owned)).chain(volume) {
-        row(&path);
-    }
 }
 
 #[test]

@@ -113,10 +113,17 @@ impl ToDocValue for Volume {
     }
 
     fn field_type() -> FieldType {
-        let mut fields = Vec::from(["source", "target", "options"].map(FieldSpec::scalar));
-        fields.push(FieldSpec::new("type", VolumeKind::field_type()));
-        fields.push(FieldSpec::new("read_only", FieldType::Boolean));
-        FieldType::StringOrObject(fields)
+        FieldType::StringOrObject(vec![
+            FieldSpec::new("type", VolumeKind::field_type())
+                .with_help("Mount type [default: bind if the source is a path, otherwise volume]"),
+            FieldSpec::scalar("source").with_help("Volume name or absolute host path"),
+            FieldSpec::scalar("target").with_help("Absolute path in the container"),
+            FieldSpec::new("read_only", FieldType::Boolean)
+                .with_help("Mount the volume read-only [default: false]"),
+            FieldSpec::scalar("options").with_help(
+                "Mount options for tmpfs, or `create` to create a missing host directory",
+            ),
+        ])
     }
 }
 

@@ -98,7 +98,7 @@ impl Component {
 impl Credentials {
     pub(super) fn specs() -> Vec<FieldSpec> {
         let username = FieldSpec {
-            help: "User name for the registry",
+            help: "Username for a private registry",
             flag: Some(Flag {
                 heading: Heading::Runtime,
                 position: 1,
@@ -109,7 +109,9 @@ impl Credentials {
             ..FieldSpec::scalar("credentials.username")
         };
         // The password has no flag, because other users can read command lines.
-        vec![username, FieldSpec::scalar("credentials.password")]
+        let password = FieldSpec::scalar("credentials.password")
+            .with_help("Password or token for a private registry, which is stored encrypted");
+        vec![username, password]
     }
 
     fn read(top: &Object<'_>, e: &mut Errors) -> Option<Self> {

@@ -24,13 +24,18 @@ pub struct Once {
 }
 
 fields! { Once {
+    /// Delivery time in RFC 3339 format. An event with a past time is delivered immediately
     at: "at" required("a time such as 2030-01-31T08:00:00Z", moment) = Wall(u64::MAX)
         => at.to_string().into(),
+    /// How long after the delivery time a failed event is still retried
     // The default outlasts a failed rollout and its rollback. The maximum matches a queue's
     // two-week message retention.
     give_up_after: "give_up_after"
         duration(Duration::ZERO..=Duration::from_secs(14 * 24 * 3600)) = Duration::from_secs(3600),
+    /// Maximum number of retries [default: unlimited]
     retries: "retries" whole(0..=100),
+    /// Component that receives the event if all attempts fail [default: the target component's
+    /// `dead_letter`]
     dead_letter: "dead_letter" parsed(component_name),
     ..request: Request,
 }}

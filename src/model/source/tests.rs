@@ -461,20 +461,6 @@ fn the_canonical_document_has_no_defaults() {
     }
 }
 
-#[test]
-fn the_manual_names_every_field() {
-    let manual = include_str!("../../../docs/event-sources.md");
-    for path in minimal()
-        .into_iter()
-        .flat_map(|doc| paths(&good(doc).with_defaults()))
-    {
-        assert!(
-            manual.contains(&format!("| `{path}` |")),
-            "docs/event-sources.md has no row for {path}"
-        );
-    }
-}
-
 /// Generates arbitrary JSON, biased towards source field names.
 fn any_json() -> impl Strategy<Value = Value> {
     let all = minimal()

@@ -1,0 +1,74 @@
+//! Generates the reference pages for `maelstromd` and the node configuration.
+
+#[path = "../../tests/support/clap_markdown.rs"]
+mod clap_markdown;
+#[path = "../../tests/support/reference.rs"]
+mod reference;
+
+use clap::{Args as _, Command, CommandFactory as _};
+use maelstrom::daemon::config::Config;
+
+use crate::EXIT_CLONED_DATA_DIR;
+use crate::cli::Cli;
+use reference::{check_page, table};
+
+const DAEMON: &str = "# maelstromd reference
+
+`maelstromd` is the daemon that runs on every node. You can also set the options of `maelstromd serve` in the
+[node configuration](configuration.md).
+
+";
+
+const CONFIGURATION: &str = r#"# Node configuration (maelstrom.toml)
+
+To configure an installed node, edit `/etc/maelstrom/maelstrom.toml` and run `sudo systemctl reload maelstrom`.
+Every value in the file is a quoted string, and list items are separated by commas.
+
+```toml
+http = "[::]:80"
+labels = "zone=a,disk=ssd"
+```
+
+Each key is also available as a flag of `maelstromd serve` and as an environment variable. Flags take precedence over
+environment variables, which take precedence over the file.
+
+"#;
+
+#[test]
+fn daemon_reference_is_up_to_date() {
+    let mut root = Cli::command();
+    root.build();
+    let mut page = DAEMON.to_owned();
+    for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+        page += &clap_markdown::command(command, 2);
+    }
+    let codes = [
+        (0, "The command succeeded, or the node shut down cleanly"),
+        (1, "The command failed; see stderr for the reason"),
+        (
+            2,
+            "A flag, environment variable or configuration key is invalid",
+        ),
+        (
+            EXIT_CLONED_DATA_DIR,
+            "The data directory was cloned from another node (see `--new-id`)",
+        ),
+    ];
+    let codes = codes.map(|(code, meaning)| [code.to_string(), meaning.to_owned()]);
+    page += &format!("## Exit codes\n\n{}", table(["Code", "Meaning"], codes));
+    check_page("daemon", &page);
+}
+
+#[test]
+fn configuration_reference_is_up_to_date() {
+    let mut options = Config::augment_args(Command::new("serve").disable_help_flag(true));
+    options.build();
+    let rows = options.get_arguments().map(|arg| {
+        let variable = clap_markdown::variable(arg).expect("an environment variable");
+        let names = format!("`{}`<br>`{arg}`<br>`{variable}`", arg.get_id());
+        let (description, default) = clap_markdown::describe(arg);
+        [names, description, default]
+    });
+    let keys = table(["Key, flag and variable", "Description", "Default"], rows);
+    check_page("configuration", &format!("{CONFIGURATION}{keys}"));
+}
