@@ -48,7 +48,7 @@ fn ownership_overlaps_and_gaps_are_bounded_by_view_staleness() {
 }
 
 /// Prints the cost of each kind of fault when workers stop at once, for the guarantees in
-/// docs/event-sources.md.
+/// docs/concepts/guarantees.md.
 #[test]
 fn the_cost_of_a_handover_is_measured_for_each_fault() {
     println!(

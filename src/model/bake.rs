@@ -1,6 +1,6 @@
 //! Bake time of a new revision: per-node reports and error thresholds.
 //!
-//! `deploy::analysis` evaluates the reports of all nodes. `docs/monitoring.md` explains the rule.
+//! `deploy::analysis` evaluates the reports of all nodes. See `docs/guides/deploy-and-roll-back.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Simulates bake time for a revision that returns errors. Counts responses and falls back to the
 //! standby like `src/proxy/forward/sender.rs`, feeding `rollout::Evidence`. Checks the guarantees
-//! in `docs/monitoring.md`.
+//! in `docs/guides/deploy-and-roll-back.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Simulated browsers: sticky-session clients that enter through any host and hold WebSockets open.
-//! Checks the guarantees in `docs/components.md` and `docs/applications.md`.
+//! Checks the guarantees in `docs/guides/ingress.md`.
 //!
 //! Service mesh callers use the same model, with a fixed host, no cookie, and a TCP connection in
 //! place of the WebSocket.

@@ -508,7 +508,7 @@ impl Simulation {
         self.end_process(host);
         let old = std::mem::replace(&mut self.machines[host].disk, *before);
         // Keep the list of known nodes. With an older list, the node would not wait for nodes that
-        // joined after the copy was made, as docs/operations.md says.
+        // joined after the copy was made.
         self.machines[host].disk.known = old.known;
         self.forget_writes();
         self.boot(host);

@@ -373,7 +373,7 @@ impl Script {
             steps.extend(act.map(|act| Step { at_ms: at, act }));
             at += rng.below(2 * MEAN_STEP_INTERVAL_MS);
         }
-        // docs/operations.md forbids combining a far-future clock with a disk restore: peers would
+        // Combining a far-future clock with a disk restore is unsupported: peers would
         // treat the restored node's new writes as old.
         let is_ahead =
             |step: &Step| matches!(step.act, ScriptAction::Clock { by_ms, .. } if by_ms >= HOUR_MS);
@@ -583,8 +583,8 @@ fn draw_fault(
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
     let back_ms = 50 + rng.below(2) * rng.below(12_000) + rng.below(1_500);
-    // Losing a disk loses its grants and votes (see docs/event-sources.md), so scenarios that
-    // depend on them never lose disks.
+    // Losing a disk loses its grants and votes (see docs/concepts/guarantees.md), so scenarios
+    // that depend on them never lose disks.
     let keeps_grants = mix.schedules.iter().any(|plan| plan.at_most_once)
         || mix.components.iter().any(|shape| shape.strict);
     Some(match kind {

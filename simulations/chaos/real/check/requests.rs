@@ -1,6 +1,7 @@
 //! Checks request outcomes, serving versions and delivery counts.
 //!
-//! The guarantees are in `docs/operations.md`; the retry policy is in `src/proxy/retry.rs`.
+//! The guarantees are in `docs/concepts/guarantees.md`; the retry policy is in
+//! `src/proxy/retry.rs`.
 
 use std::collections::BTreeMap;
 

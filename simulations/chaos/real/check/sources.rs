@@ -1,4 +1,4 @@
-//! Checks schedules and queues against the guarantees in `docs/event-sources.md`.
+//! Checks schedules and queues against the guarantees in `docs/concepts/guarantees.md`.
 
 use std::collections::BTreeMap;
 
