@@ -14,6 +14,8 @@ mod commands;
 mod context;
 mod contexts;
 #[cfg(test)]
+mod doc_examples;
+#[cfg(test)]
 mod docs;
 mod document;
 mod exit;
