@@ -431,3 +431,33 @@ fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
     let shown = image::json("GET", &format!("/images/{}/json", built.name), None);
     assert_eq!(shown["Config"]["Labels"]["seen"], "hush,tools/docker");
 }
+
+/// `scripts/package-test` covers the earlier steps of the tutorial.
+#[test]
+#[ignore = "requires root and dockerd"]
+fn first_cluster_tutorial_deploys_its_application() {
+    let page = include_str!("../../docs/getting-started/first-cluster.md");
+    let (_, section) = page.split_once("\n## Deploy").expect("a deploy section");
+    let blocks = section.split("```sh\n").skip(1);
+    let script = String::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
+
+    let machines = Machines::start("tutorial", 3);
+    let (cluster, laptop) = (machines.cluster(), laptop());
+    // Requests go to the node that applied the release, which already has the route.
+    let node = &cluster.nodes[1];
+    let script = script
+        .replace("maelctl", "\"$0\"")
+        .replace("nginx:alpine", "sample-web:1")
+        .replace(":80\"", ":8080\"")
+        .replace("n2.example.com:8008", &node.http.to_string());
+    let (code, output) = outcome(
+        Command::new("bash")
+            .args(["-euxc", &script, env!("CARGO_BIN_EXE_maelctl")])
+            .current_dir(laptop.path(""))
+            .env("MAEL_NODE", crate::support::maelctl::address(node))
+            .env("XDG_CACHE_HOME", laptop.path(".cache"))
+            .env("no_proxy", "*"),
+    );
+    assert_eq!(code, 0, "{output}");
+    assert_has(&output, &["hello from web"]);
+}
