@@ -10,10 +10,10 @@ use procfs::{FromRead as _, ProcessCGroups};
 
 /// How long a freeze may take. The kernel freezes a few hundred processes in well under a
 /// millisecond; a process in uninterruptible IO takes as long as its disk.
-const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Poll interval while waiting for all processes to freeze.
-const POLL: Duration = Duration::from_millis(1);
+pub(super) const POLL: Duration = Duration::from_millis(1);
 
 /// A cgroup that can be frozen.
 #[derive(Debug, Clone, PartialEq, Eq)]

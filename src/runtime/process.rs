@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use super::ballast::BallastFile;
 use super::exec::Pipes;
 use super::files::{FileAccess, InstanceFiles, SettingsFiles};
+use super::freezer;
 use super::logs::LogStore;
 use super::{
     AdoptedInstance, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, IsolationConfig,
@@ -573,6 +574,34 @@ impl Inner {
         }
     }
 
+    /// Freezes an instance and waits until its threads have stopped, because both the cgroup freezer
+    /// and `SIGSTOP` are asynchronous. After a timeout, the instance keeps running.
+    async fn freeze(&self, id: &InstanceId) -> Result<(), RuntimeError> {
+        self.set_frozen(id, true)?;
+        let Some(running) = self.get(id) else {
+            return Ok(());
+        };
+        let result = if let Some(cgroup) = running.group.freezer() {
+            cgroup.freeze().await
+        } else {
+            let members = self.tree_of(&running).members();
+            let stopped = tokio::time::timeout(freezer::FREEZE_TIMEOUT, async {
+                for pid in members {
+                    while !tree::is_stopped(pid) {
+                        // The process may have been forked after its parent was listed.
+                        _ = rustix::process::kill_process(pid, Signal::STOP);
+                        tokio::time::sleep(freezer::POLL).await;
+                    }
+                }
+            });
+            stopped.await.map_err(io::Error::from)
+        };
+        result.or_else(|error| {
+            self.set_frozen(id, false)?;
+            Err(RuntimeError::new(Phase::Ready, error.to_string()))
+        })
+    }
+
     fn set_frozen(&self, id: &InstanceId, frozen: bool) -> Result<(), RuntimeError> {
         let ready = |reason| RuntimeError::new(Phase::Ready, reason);
         let running = self
@@ -833,7 +862,7 @@ impl Runtime for ProcessRuntime {
             if let Some(running) = self.0.get(id) {
                 running.joined.cancelled().await;
             }
-            self.0.set_frozen(id, true)
+            self.0.freeze(id).await
         })
     }
 

@@ -198,7 +198,7 @@ impl Cgroup {
         self.freezer().is_some_and(|freezer| freezer.is_frozen())
     }
 
-    fn freezer(&self) -> Option<Freezer> {
+    pub(super) fn freezer(&self) -> Option<Freezer> {
         let (kind, dir) = self.dirs.iter().find(|(kind, _)| kind.freezes())?;
         Some(Freezer::of(dir, matches!(kind, HierarchyKind::V2 { .. })))
     }

@@ -28,6 +28,15 @@ pub(in crate::runtime) fn stat(pid: i32) -> Option<Stat> {
     Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
 
+/// Whether every thread of a process is stopped or has exited.
+pub(super) fn is_stopped(pid: Pid) -> bool {
+    let threads = Process::new(pid.as_raw_nonzero().get()).and_then(|process| process.tasks());
+    let threads = threads.into_iter().flatten().flatten();
+    threads
+        .filter_map(|thread| thread.stat().ok())
+        .all(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X'))
+}
+
 /// Returns the resource usage of `pids`, counting shared memory once.
 pub(super) fn usage(pids: &[i32]) -> ResourceUsage {
     let ticks = pids.iter().filter_map(|pid| stat(*pid));
