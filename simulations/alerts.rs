@@ -16,7 +16,8 @@ use maelstrom::observe::alerts::{
 };
 use maelstrom::placement::{Candidate, leader, rendezvous};
 
-/// Ticks during which faults and problems are injected. The remainder covers the longest backoff.
+/// Number of initial ticks during which faults and problems are injected. The remaining ticks
+/// outlast the longest retry backoff.
 const FAULTY_TICKS: u64 = 600;
 const TICKS: u64 = 1500;
 
@@ -45,7 +46,8 @@ struct Node {
     stored: NotificationLog,
     notifier: Notifier,
     delivery: Option<Delivery>,
-    /// Side of the network partition.
+    /// The side of the network partition that this node is on. Only nodes on the same side can
+    /// communicate.
     side: u64,
     down: std::ops::Range<u64>,
     full_until: u64,

@@ -13,7 +13,8 @@ use simulation::{FAULTS, Fault, HANDOVER_BOUND, HandoverStats, Simulation};
 
 use crate::seed_runner;
 
-/// Mean time between faults; too short for views to converge every time.
+/// Mean time between faults. Deliberately too short for the nodes' membership views to converge
+/// after every fault.
 const MEAN_FAULT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Number of scenarios. Each simulates three minutes.

@@ -18,7 +18,8 @@ use maelstrom::pki::certificates::{
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
 use maelstrom::placement::{Candidate, rendezvous};
 
-/// Ticks during which faults are injected. The remainder covers the longest backoff.
+/// Number of initial ticks during which faults are injected. The remaining ticks outlast the
+/// longest retry backoff.
 const FAULTY_TICKS: u64 = 1500;
 const TICKS: u64 = 2000;
 
@@ -44,9 +45,11 @@ struct Node {
     queue: WorkQueue<()>,
     /// Decoded registry state, as cached by the daemon's catalog.
     records: BTreeMap<String, CertificateRecord>,
-    /// The step in progress and the record it started from.
+    /// The ACME step in progress: the domain name, the action, and the certificate record as of the
+    /// start of the step.
     work: Option<(String, AcmeAction, Option<CertificateRecord>)>,
-    /// Side of the network partition.
+    /// The side of the network partition that this node is on. Only nodes on the same side can
+    /// communicate.
     side: u64,
     down: Range<u64>,
 }

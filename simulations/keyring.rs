@@ -13,7 +13,8 @@ use maelstrom::base::time::Wall;
 use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
 use maelstrom::pki::keyring::{Generation, Keyring, ROW, must_stop};
 
-/// Rotations and faults begin in the first ticks. A short fault ends well before the deadline of any rotation.
+/// Number of initial ticks in which rotations and faults may begin. A fault of up to `SHORT_FAULT`
+/// ticks ends well before any rotation's deadline.
 const FAULTY_TICKS: u64 = 60;
 const SHORT_FAULT: u64 = 100;
 const GRACE: u64 = 300;
@@ -77,7 +78,8 @@ impl Node {
             .any(|one| live.iter().any(|own| own.secret == one.secret))
     }
 
-    /// Whether this node would shut down as locked out after dialling all nodes.
+    /// Whether this node, after dialing all nodes, would conclude that a rotation has locked it out
+    /// and shut down.
     fn stops(&self, nodes: &[Self]) -> bool {
         let is_told = |other: &Self| self.trusts(other.keyring.ended()) && !other.accepts(self);
         let reached = nodes.iter().filter(|other| other.accepts(self)).count() - 1;

@@ -42,7 +42,8 @@ fn releases_are_atomic_and_blobs_survive_node_loss() {
     );
 }
 
-/// A stale driver writes a component for the second time while another node rolls back.
+/// A stale release coordinator writes a component for the second time while another node rolls the
+/// release back.
 #[test]
 fn a_repeated_release_step_conflicts_with_a_concurrent_rollback() {
     assert_eq!(projects::simulate(227), Ok(Some(false)));

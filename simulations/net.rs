@@ -89,7 +89,7 @@ pub struct Net<M> {
     cut: BTreeSet<(Host, Host)>,
     /// The additional delay from one host to another.
     far: BTreeMap<(Host, Host), Duration>,
-    /// Messages from one host to another that are sent before this time arrive after it.
+    /// For each stalled link, the time until which its messages are held back.
     clogged: BTreeMap<(Host, Host), Mono>,
     trace: Hash64,
 }
@@ -227,7 +227,7 @@ impl<M: Clone> Net<M> {
         self.queue.len()
     }
 
-    /// The hash of everything that has happened.
+    /// Returns the hash of all events so far, used to check determinism.
     pub fn trace_hash(&self) -> u64 {
         self.trace.finish()
     }

@@ -1,7 +1,7 @@
-//! Releases of a project and the copies of its blobs, on nodes that crash, are partitioned or have a full disk.
-//! Each node has a real `crdt::Registry`; `rollout::release` and `placement::copies` decide as in the daemon.
+//! Simulates project releases and blob replication under node crashes, partitions and full disks.
+//! Each node runs a real `crdt::Registry` and the daemon's release and replica placement logic.
 //!
-//! Nodes that reach each other exchange all their rows at once, and an instance is ready after a moment.
+//! Connected nodes exchange all their rows at once, and instances become ready after a short delay.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,8 @@ use maelstrom::placement::replicas::under_replication;
 
 const TICK: Duration = Duration::from_millis(200);
 
-/// Ticks with faults and new releases. The remainder allows convergence.
+/// Number of initial ticks in which faults are injected and releases are started. The remaining
+/// ticks allow convergence.
 const FAULTY_TICKS: u64 = 200;
 const TICKS: u64 = 500;
 
@@ -44,9 +45,10 @@ type Violation = &'static str;
 
 struct Node {
     registry: Registry,
-    /// The merged project row and its version, because parsing it dominates the run time.
+    /// Cache of the merged project row and its version. Without it, parsing dominates the run time.
     parsed: RefCell<Option<(Version, Project)>>,
-    /// Side of the network partition.
+    /// The side of the network partition that this node is on. Only nodes on the same side can
+    /// communicate.
     side: u64,
     down_until: u64,
     /// Tick until which the disk is full, so that the node can neither write nor replicate.
@@ -60,9 +62,10 @@ struct Simulation {
     rng: Rng,
     tick: u64,
     nodes: Vec<Node>,
-    /// The target of each release, and the state before it. These rows never change.
+    /// The target and previous component versions of each release, by release ID. Entries are
+    /// immutable.
     contents: BTreeMap<u64, (Versions, Versions)>,
-    /// The releases whose job has succeeded somewhere.
+    /// IDs of the releases whose migration job has succeeded on some node.
     migrated: BTreeSet<u64>,
     /// Whether the scenario injects faults. Without faults, releases only race with each other, and
     /// their jobs must not overlap.
@@ -79,7 +82,8 @@ fn components() -> BTreeSet<ComponentName> {
     PROJECT.iter().map(|(one, _)| name(one)).collect()
 }
 
-/// Every eleventh version of a component does not work.
+/// Whether this version of the component is simulated as failing, which holds for every eleventh
+/// version.
 fn is_broken(component: &ComponentName, version: u64) -> bool {
     (version + component.as_str().len() as u64).is_multiple_of(11) && version > 0
 }

@@ -29,7 +29,7 @@ fn run_scenarios(worlds: u64, collect: TombstoneGc) -> seed_runner::SeedResults<
 fn replicas_converge_without_lost_writes_or_resurrected_deletes() {
     let seen = run_scenarios(count(), TombstoneGc::Proven).hold();
     println!("{seen:?}");
-    // Guard against a vacuous pass.
+    // Require every coverage point to have been hit, so that the test cannot pass vacuously.
     let blind = seen.uncovered();
     assert!(blind.is_empty(), "never happened: {blind:?}");
 }

@@ -1,5 +1,5 @@
-//! A component changes while its new image takes minutes to pull: one node in virtual time with a
-//! simulated runtime.
+//! Tests updating a component whose new image takes minutes to pull, on one node in virtual time
+//! with a simulated runtime.
 
 use std::sync::Arc;
 use std::time::Duration;

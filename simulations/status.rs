@@ -1,5 +1,5 @@
 //! Measures the cost and fan-out of node status: full nodes in virtual time, counting every call.
-//! Requests are modelled as held permits; `chaos` simulates their full path.
+//! Requests are modeled as held permits; `chaos` simulates their full path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use maelstrom::placement::forwarding::Destination;
 
 use crate::net::{Host, LinkConditions, Net, NetEvent};
 
-/// The size of each node's event log, which only a snapshot sends again.
+/// Size of each node's event log in bytes. The log is resent only as part of a full status
+/// snapshot.
 const LOG_BYTES: usize = 50_000;
 
 #[derive(Debug)]
@@ -53,7 +54,7 @@ struct Simulation {
     endpoints: Vec<Arc<EndpointSets>>,
     wakes: BTreeSet<(Host, Mono)>,
     component: Arc<Component>,
-    /// The sizes of the calls to each host.
+    /// Encoded size in bytes of each RPC request, by destination host.
     calls: BTreeMap<Host, Vec<usize>>,
     /// A host that responds to probes but not to calls.
     busy: Option<Host>,
@@ -77,7 +78,8 @@ fn api() -> ComponentName {
 }
 
 impl Simulation {
-    /// A settled cluster in which hosts 0 and 1 have one instance each, and another one is the owner.
+    /// Creates a converged cluster in which hosts 0 and 1 run one instance each and a different
+    /// host owns the component.
     fn new(size: usize, concurrency: u32) -> Self {
         let doc = serde_json::json!({
             "command": "api", "min": 2, "max": 2, "concurrency": concurrency, "constraints": ["runs=true"],
@@ -98,7 +100,8 @@ impl Simulation {
             node.handle_changed([api()], now);
         }
         world.run(2_000);
-        // The first response of a revision is broadcast to all nodes.
+        // Serve one request before measuring, because a revision's first response triggers a status
+        // broadcast to all nodes.
         world.serve(1);
         assert!(world.owner() > 1);
         world.calls.clear();

@@ -77,7 +77,8 @@ pub struct Activation {
     instances: BTreeMap<InstanceId, Instance>,
     queue: Queue,
     target: NodeTarget,
-    /// Whether this node is requesting the singleton lease. Strict singletons only.
+    /// Whether this node is requesting the singleton lease. Used only if the component is a strict
+    /// singleton.
     wants_lease: bool,
     singleton_lease: Option<Mono>,
     /// Number of forwarded events still in flight.
@@ -100,11 +101,12 @@ pub struct Activation {
     next_load_check: Mono,
     /// When [`Activation::reconcile`] last ran.
     settled: Mono,
-    /// The sum of `served` at the last load check.
+    /// Total number of events served by all instances, as of the last load check.
     last_served: u64,
     /// Per-instance concurrency added on top of the default limit.
     extra_requests: u32,
-    /// A hash of the instances and their states: now, and at the last [`Activation::take_changed`].
+    /// Hashes of the instances and their states, for change detection: the current hash, and the
+    /// hash at the last [`Activation::take_changed`].
     state_hash: (u64, u64),
 }
 
@@ -142,7 +144,7 @@ impl Activation {
         }
     }
 
-    /// The current definition.
+    /// The component's current definition.
     pub fn component(&self) -> &Arc<Component> {
         &self.component
     }
@@ -306,9 +308,9 @@ impl Activation {
         })
     }
 
-    /// Returns eviction candidates as (last use, id, bytes freed) in LRU order; surplus instances
-    /// with open connections rank last. Spares the node's target count, or only the warm minimum
-    /// when evicting for a queued event.
+    /// Returns eviction candidates as (last use, ID, bytes freed) in LRU order; surplus instances
+    /// with open connections rank last. Leaves as many instances as the node target requires, or
+    /// only the warm minimum when evicting for a queued event.
     pub fn evictable(&self, for_an_event: bool) -> Vec<(Mono, InstanceId, u64)> {
         let kept = if for_an_event {
             self.target.warm
@@ -337,7 +339,7 @@ impl Activation {
             .collect();
         idle.sort();
         idle.truncate(present().count().saturating_sub(kept as usize));
-        // The standby is evicted first.
+        // Give the standby instance a last-use time of zero, so that it is evicted first.
         let standby = self
             .instances
             .values()
@@ -479,9 +481,9 @@ impl Activation {
 
     fn set_target(&mut self, target: NodeTarget) {
         if target.serving_elsewhere < self.target.serving_elsewhere {
-            // Fewer instances are serving on other nodes, so the unreachable ones may be gone. The
-            // plan replaces lost instances, so local last-resort instances no longer need
-            // scale-down protection.
+            // Fewer instances are serving on other nodes, so the unreachable ones may be gone, and
+            // the placement plan will replace them. Allow scale-down of the local instances that
+            // were started as a fallback for them.
             self.instances
                 .values_mut()
                 .for_each(|instance| instance.is_last_resort = false);

@@ -48,7 +48,8 @@ const EXTENDS_MAX: usize = 16;
 /// Command-line options for loading a project.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Later files are merged into earlier ones. If empty, files are discovered automatically.
+    /// The compose files to load. Later files are merged into earlier ones. If empty, files are
+    /// discovered automatically.
     pub files: Vec<PathBuf>,
     /// Env files to load instead of the `.env` next to the first compose file.
     pub env_files: Vec<PathBuf>,
@@ -65,7 +66,7 @@ pub struct Options {
 pub struct ComposeFiles {
     /// The name of the project.
     pub name: String,
-    /// The directory of the first file.
+    /// The project directory, which contains the first compose file.
     pub dir: PathBuf,
     root: Node,
     variables: Variables,

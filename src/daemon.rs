@@ -49,7 +49,8 @@ use lifecycle::shutdown::Shutdown;
 use servers::{MeshServer, Ports, Servers};
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
-/// Queries take milliseconds, while a worker blocked on its next message would never finish.
+/// Kept short: database queries finish in milliseconds, and a worker's blocking wait for its next
+/// message would never finish.
 const FINAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running daemon.
@@ -146,8 +147,9 @@ impl Daemon {
             shutdown.api.clone(),
         );
 
-        // Serving before the first plan would duplicate instances that run elsewhere. A removed
-        // node never gets a plan and is stopped immediately.
+        // Wait for the first placement plan before serving, or requests would start duplicates of
+        // instances that run elsewhere. A node removed from the cluster never gets a plan, so a
+        // fatal error also ends the wait.
         tokio::select! {
             _ = &mut node.is_planned => {}
             _ = node.fatal.wait_for(Option::is_some) => {}
@@ -192,11 +194,12 @@ impl Daemon {
         );
         self.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
-        // `prepare_handover` may have set the successor flag, but no successor follows a normal
-        // stop.
+        // Clear the successor flag that `prepare_handover` may have set: no new daemon takes over
+        // the sockets after a normal stop.
         self.servers.forget_successor();
         self.shutdown.servers.cancel();
-        // The servers apply the drain timeout themselves.
+        // `drained` needs no timeout here, because the servers enforce the drain timeout
+        // themselves.
         tokio::join!(
             self.servers.drained(),
             self.node.source_workers.wait(self.config.drain_timeout)
@@ -226,7 +229,8 @@ impl Daemon {
     async fn end(&mut self, instances: OnShutdown) {
         self.node.services.sessions.close().await;
         self.send(Message::Drain).await;
-        // A strict singleton must not run without a daemon that renews its lease.
+        // Stop strict singletons even if other instances keep running, because no daemon would
+        // renew their leases.
         let (done, stopped) = oneshot::channel();
         let only_strict = instances != OnShutdown::Stop;
         self.send(Message::StopAll { done, only_strict }).await;
@@ -241,7 +245,7 @@ impl Daemon {
                 async { tokio::join!(self.calls.end_remote(), self.node.peer_requests.wait()) };
             let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, ended).await;
         }
-        // Instances that keep running belong to the next daemon from now on.
+        // Detach from the instances that keep running, so that the next daemon can adopt them.
         self.node.services.runtime.detach();
         self.shutdown.tasks.cancel();
         self.end_api().await;
@@ -261,7 +265,8 @@ impl Daemon {
     }
 
     async fn send(&self, message: Message) {
-        // The node task runs until it receives `Message::Leave`.
+        // Ignore a send error, which only occurs once the node task has exited after
+        // `Message::Leave`.
         let _ = self.node.services.messages.send(message).await;
     }
 

@@ -46,7 +46,7 @@ use crate::base::wire::WireError;
 /// How often expired state is purged, rate limits are refilled and a down member is contacted.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Rate limit tokens per node and [`MAINTENANCE_INTERVAL`].
+/// Rate limit budget of each peer, in tokens per [`MAINTENANCE_INTERVAL`].
 const TOKENS_MAX: u32 = 64;
 
 /// Timer lateness that indicates a local stall, after which missing acks are no evidence of peer
@@ -211,7 +211,7 @@ pub struct Membership {
     tokens_spent: BTreeMap<NodeId, u32>,
     outputs: VecDeque<Output>,
     rng: Rng,
-    /// The time of the current or latest call.
+    /// The timestamp passed to the most recent method call.
     now: Mono,
     next_maintenance: Mono,
     discard_gossip_until: Mono,
@@ -450,7 +450,7 @@ impl Membership {
         }
     }
 
-    /// The sender named in a packet must be the authenticated one, and cannot be this node.
+    /// Checks that the sender named in a packet is the authenticated peer and is not this node.
     fn check_sender(&mut self, from: NodeId, sender: &Peer) -> Result<(), PacketError> {
         let claimed = sender.node;
         if claimed == from {
@@ -485,7 +485,7 @@ impl Membership {
         *spent <= TOKENS_MAX
     }
 
-    /// Records a member's state as foca has it, and emits the resulting events.
+    /// Copies a member's state from foca into the member list, and emits the resulting events.
     fn update_member(&mut self, peer: Peer, state: State) {
         let was_live = self.members.live(peer.node).is_some();
         let since = self.now;

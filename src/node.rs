@@ -97,7 +97,7 @@ pub enum Request {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum NodeResponse {
     Delta(DeltaAck),
-    /// Whether a delta will follow.
+    /// Response to a status refresh request: whether a status delta will follow.
     Refresh(bool),
     /// Lease votes. Piggybacks the voter's join state, since a joining node requests votes from all
     /// peers anyway.
@@ -137,7 +137,7 @@ pub enum Output {
     LeaseExtended(ComponentName, Mono),
     /// Start or stop a source worker, or update the worker count.
     Source(Assignment),
-    /// The first plan was made, so requests can be served.
+    /// The first placement plan has been computed, so the node can serve requests.
     Planned,
     /// This node stalled for the given time, and resynchronizes with peers before resuming event
     /// sources.
@@ -186,7 +186,7 @@ pub struct Node {
     /// Cached definition summaries for placement, because computing fingerprints dominates its
     /// cost.
     summaries: BTreeMap<ComponentName, SchedulingSpec>,
-    /// All nodes as placement sees them.
+    /// The placement scheduler's view of every node.
     nodes: BTreeMap<NodeId, PlacementNode>,
     scheduler: Scheduler,
     has_planned: bool,
@@ -202,7 +202,8 @@ pub struct Node {
     next_load_check: Option<Mono>,
     leases: SingletonLeases,
     bootstrap: Bootstrap,
-    /// `None` until this node has reached its cluster.
+    /// Assignment of event source partitions to nodes. `None` until this node has reached its
+    /// cluster.
     assignments: Option<Assignments>,
     sources: BTreeSet<SourceName>,
     /// Whether this node has synchronized with its peers, and whether its disk is healthy. A node
@@ -225,7 +226,8 @@ impl Node {
             endpoint_sets,
             mut rng,
         } = start;
-        // A node without peers can only have voted for itself.
+        // If no other voter is known, this node cannot have granted a lease vote to a peer before
+        // it restarted.
         let has_voted = known.voters.iter().any(|node| *node != me.node);
         let mut leases = SingletonLeases::new(me.node, me.start, has_voted, now.mono);
         let is_joining = is_newcomer || (known.is_joining && has_peers);
@@ -301,7 +303,7 @@ impl Node {
         }
     }
 
-    /// All nodes as placement sees them.
+    /// Returns the placement scheduler's view of every node.
     pub fn nodes(&self) -> &BTreeMap<NodeId, PlacementNode> {
         &self.nodes
     }
@@ -310,7 +312,7 @@ impl Node {
         &self.instances
     }
 
-    // ---- other nodes ----
+    // ---- Peers ----
 
     /// Handles a membership packet.
     ///
@@ -356,7 +358,8 @@ impl Node {
                 self.membership.ban(*node, now.mono);
             }
         }
-        // Banning a node that is already down emits no event, but it must still leave the quorum.
+        // Update explicitly: banning a node that is already down emits no membership event, but the
+        // node must still be removed from the quorum.
         self.update_members(now.mono);
     }
 
@@ -402,7 +405,8 @@ impl Node {
         };
         Some(match (request, peer) {
             (Request::StatusDelta(_), None) => return None,
-            // A delayed delta from an earlier process of that node.
+            // Ignore a delayed delta from an earlier process of the sender, and request a snapshot
+            // instead.
             (Request::StatusDelta(delta), Some(peer)) if delta.epoch < peer.start => {
                 NodeResponse::Delta(DeltaAck::NeedSnapshot)
             }
@@ -513,7 +517,7 @@ impl Node {
         });
     }
 
-    // ---- components ----
+    // ---- Components ----
 
     /// Handles changes to these components' definitions or settings.
     pub fn handle_changed(
@@ -563,7 +567,8 @@ impl Node {
         }
     }
 
-    /// Adopts instances started by an earlier process, each with its component's input event.
+    /// Adopts instances started by a previous daemon process. Each comes with the input event to
+    /// pass to its component's activation.
     pub fn adopt(&mut self, found: Vec<(InstanceId, ActivationInput)>, now: Now) {
         for (id, fact) in found {
             if self.instances.get(&id.component()).is_none() {
@@ -622,7 +627,7 @@ impl Node {
         self.scheduler.owner(name)
     }
 
-    // ---- event sources ----
+    // ---- Event sources ----
 
     /// Sets the event sources to run.
     pub fn handle_sources(&mut self, sources: BTreeSet<SourceName>) {
@@ -669,7 +674,7 @@ impl Node {
         });
     }
 
-    // ---- the status of this node and of the others ----
+    // ---- Node status ----
 
     /// Changes what this node reports about itself.
     pub fn update_info(&mut self, change: impl FnOnce(&mut NodeInfo)) {
@@ -695,7 +700,7 @@ impl Node {
     }
 
     fn publish(&mut self, kind: Kind, name: &str, row: Option<Row>) {
-        // The names of components and sources are valid keys.
+        // `Key::new` cannot fail, because component and source names are valid keys.
         if let Ok(key) = Key::new(kind, name) {
             self.status_sync.set(key, row);
         }
@@ -704,7 +709,8 @@ impl Node {
     /// Applies rows that another node has changed, or that were dropped.
     fn apply_status(&mut self, owner: NodeId, keys: &[Key]) {
         let mut events = Vec::new();
-        // One lock for all rows: readers must not see a load without its counters.
+        // Apply all rows under one lock, so that readers never see a load report without its
+        // counters.
         let mut view = self.view.status_mut();
         for key in keys {
             let row = self.status_sync.get(owner, key);

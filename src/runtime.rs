@@ -180,7 +180,8 @@ pub struct AdoptedInstance {
     pub frozen: bool,
 }
 
-/// State of a named volume on a node, ordered by strength of evidence of ownership.
+/// State of a named volume on a node. Later variants are stronger evidence that the volume belongs
+/// to Maelstrom.
 #[derive(
     Debug,
     Default,
@@ -293,7 +294,7 @@ pub enum RuntimeEvent {
     Reconnected,
 }
 
-/// The progress of a start.
+/// Progress of an instance start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Progress {
     /// Bytes of the image fetched so far, and the total if known.
@@ -302,7 +303,7 @@ pub enum Progress {
     Creating,
 }
 
-/// Receives the progress of a start. Must not block.
+/// Callback that receives the progress of an instance start. Must not block.
 pub type ProgressCallback = Arc<dyn Fn(Progress) + Send + Sync>;
 
 /// The digest that an image tag resolves to.
@@ -348,7 +349,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         ""
     }
 
-    /// Returns the per-instance files, including service mesh names.
+    /// Returns the manager of the files generated for each instance, including those for service
+    /// mesh name resolution.
     fn files(&self) -> Option<&InstanceFiles> {
         None
     }
@@ -374,8 +376,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
     }
 
-    /// The names of all images on this node, with their tags or digests. `None` if this runtime has
-    /// none.
+    /// Lists the images on this node by tag or digest. Returns `None` if the runtime does not
+    /// support images.
     fn images(&self) -> BoxFuture<'_, Option<Vec<String>>> {
         Box::pin(async { None })
     }
@@ -459,7 +461,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
     /// Like [`Runtime::stop`], but signals only the main process, which shuts down its children
-    /// gracefully. Equivalent for containers.
+    /// gracefully. For containers, the two methods are equivalent.
     fn stop_main_process<'a>(
         &'a self,
         id: &'a InstanceId,
@@ -482,7 +484,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Verifies that the instance owns the listener at `address`; the error names the actual owner.
-    /// Always holds in a private network namespace.
+    /// Always succeeds for an instance with a private network namespace.
     fn check_port<'a>(
         &'a self,
         id: &'a InstanceId,
@@ -519,9 +521,9 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(CheckError::Unsupported(self.name())) })
     }
 
-    /// Starts the supervisor of a command in an instance that is not frozen, as [`Runtime::run_in_instance`]
-    /// would run it. The supervisor speaks the frames of [`crate::model::session`], and ends the command when its
-    /// input is closed.
+    /// Starts an `exec` session in an unfrozen instance, with the same environment as
+    /// [`Runtime::run_in_instance`]. The session's supervisor uses the frame protocol of
+    /// [`crate::model::session`] and terminates the command when its input is closed.
     fn exec<'a>(
         &'a self,
         spec: &'a InstanceSpec,

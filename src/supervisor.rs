@@ -102,7 +102,8 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
             Kind::Check | Kind::Exec | Kind::Keeper => Ok(0),
         }
     });
-    // Jobs have already stored their exit code before responding.
+    // Persist the exit code. For a job that ran, this repeats the write made before its response
+    // was sent.
     settings.store_exit_code(*result.as_ref().unwrap_or(&FAULT));
     result
 }

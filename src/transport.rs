@@ -88,8 +88,8 @@ struct Inner {
     /// When this process started.
     began: tokio::time::Instant,
     events: mpsc::Sender<TransportEvent>,
-    /// Number of pending identity checks with peers. Until they complete, this node must not reject
-    /// another process with its ID as a duplicate.
+    /// Number of in-flight handshakes that check whether this node's ID is already in use. Until
+    /// they complete, this node must not reject another process with the same ID as a duplicate.
     asking: AtomicUsize,
     table: Mutex<PeerTable>,
     data_links: Mutex<Vec<DataLink>>,
@@ -175,13 +175,13 @@ impl Inner {
 }
 
 impl Transport {
-    /// Begins to accept connections on a UDP socket. Must be called inside the runtime. The receiver
-    /// must be read continuously: when it is full, datagrams are dropped and everything else waits.
-    /// `watch_path` is what a watch connection requests from the HTTP port of any node, which must
-    /// answer it by itself.
+    /// Starts accepting connections on a UDP socket. Must be called within a tokio runtime. The
+    /// returned receiver must be drained continuously: when it is full, datagrams are dropped and
+    /// other traffic is blocked. `watch_path` is the HTTP path that liveness watch connections
+    /// request, which every node must serve itself.
     ///
     /// # Errors
-    /// The socket cannot be used, or TLS cannot be set up.
+    /// The socket is unusable, or TLS setup fails.
     pub fn start(
         socket: UdpSocket,
         trust: TlsIdentity,
@@ -287,8 +287,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Sets the live members, with their incarnations and addresses. A process claiming one of
-    /// their IDs is admitted only if the incumbent does not respond.
+    /// Sets the live members, with their incarnations and addresses. A new process claiming a
+    /// member's ID is admitted only if the existing member does not respond.
     pub fn set_members(&self, members: BTreeMap<NodeId, (u64, SocketAddr)>) {
         self.0.table.lock().members = members;
     }
@@ -381,7 +381,7 @@ impl Transport {
             .unwrap_or(Err(CallError::Deadline))
     }
 
-    /// Bans a node and closes its connections with that reason.
+    /// Bans a node and closes its connections with the `Banned` close code.
     pub fn ban(&self, node: NodeId) {
         self.0.table.lock().banned.insert(node);
         self.close_banned(node);
@@ -434,8 +434,8 @@ impl Transport {
         self.close_data(node, CloseCode::Unused);
     }
 
-    /// Sets the nodes to keep watch connections to, which detect process exits immediately where
-    /// the network allows. Intended for a small set.
+    /// Sets the nodes to which idle TCP connections are held open, to detect their process exits
+    /// immediately where the network allows. Intended for a small set.
     pub fn watch(&self, nodes: &BTreeSet<NodeId>) {
         let mut watches = self.0.watches.lock();
         watches.retain(|node, task| {
@@ -522,14 +522,14 @@ impl Transport {
         self.0.joins_arrived.lock().await.recv().await
     }
 
-    /// The tasks that serve streams of peers. The transport adds those that relay a stream, so that a
-    /// node can finish them before it stops.
+    /// Returns the tracker of tasks serving inbound streams, including relayed streams, so that the
+    /// node can drain them at shutdown.
     #[must_use]
     pub fn peer_streams(&self) -> TaskTracker {
         self.0.peer_streams.clone()
     }
 
-    /// Flushes pending messages, notifies all peers of the shutdown, and waits for acknowledgement
+    /// Flushes pending messages, notifies all peers of the shutdown, and waits for acknowledgment
     /// or `deadline`. Nothing is sent afterwards.
     pub async fn goodbye(&self, deadline: Duration) {
         self.0.table.lock().stopping = true;
@@ -544,7 +544,8 @@ impl Transport {
         self.0
             .endpoint
             .close(CloseCode::Goodbye.number(), b"goodbye");
-        // Peers that miss the close rely on failure detection.
+        // Ignore a timeout: peers that miss the close frame notice the shutdown through failure
+        // detection.
         let _ = tokio::time::timeout(deadline, self.0.endpoint.wait_idle()).await;
     }
 
@@ -564,10 +565,11 @@ impl Transport {
         Ok(())
     }
 
-    /// Creates a new certificate, valid around `wall`, for later handshakes. Open connections stay.
+    /// Issues a new certificate, valid around `wall`, for future handshakes. Open connections are
+    /// unaffected.
     ///
     /// # Errors
-    /// It cannot be created. The old one stays in use.
+    /// Certificate generation fails. The previous certificate stays in use.
     pub fn renew(&self, wall: Wall) -> Result<(), TrustError> {
         let mut trust = self.0.trust.lock();
         trust.renew(wall)?;

@@ -1,4 +1,4 @@
-//! Checks the dependency tree against deny.toml (licences, bans, sources), that required crates are
+//! Checks the dependency tree against deny.toml (licenses, bans, sources), that required crates are
 //! used, and that the state machines and `maelctl` build without daemon dependencies. Needs only
 //! cargo. `cargo deny` in the public workflow also checks advisories.
 
@@ -15,8 +15,8 @@ use toml::Value as Toml;
 
 use rust_source::{File, closing, is, rust_files, spread, tokens};
 
-/// The crates that the project is required to build on, each with its central item. The crate name
-/// alone would also match a helper type, or one of our own `cron` modules.
+/// Crates that the project must use, each with a key item whose use proves it. Searching for the
+/// crate name alone would also match an incidental helper type, or one of our own `cron` modules.
 const REQUIRED: [(&str, &str); 10] = [
     ("aws-sdk-sqs", "Client"),
     ("bincode", "serde"),
@@ -215,7 +215,8 @@ fn production_paths(files: &[File]) -> BTreeSet<String> {
                 }
                 at = closing(&tokens, at);
             } else if starts(at, "::") {
-                // The next segment or group does not start a path.
+                // Skip the segment or brace group after `::`, which continues a path rather than
+                // starting one.
                 at = closing(&tokens, at + 1);
             } else if starts(at + 1, "::") {
                 spread(
@@ -237,7 +238,8 @@ fn production_paths(files: &[File]) -> BTreeSet<String> {
         .collect()
 }
 
-/// `OR` binds less tightly than `AND`; `/` is an old way to write `OR`.
+/// Evaluates an SPDX license expression against the allowed licenses. `AND` binds more tightly than
+/// `OR`, and `/` is legacy syntax for `OR`.
 fn licence_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let expression = expression
         .replace('/', " OR ")

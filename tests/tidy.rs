@@ -87,7 +87,8 @@ fn upward_and_sibling_imports_are_rejected() {
     assert_eq!(Vec::from_iter(allowed), [true, false, false, false]);
 }
 
-/// Follows the `mod` declarations without a `cfg`, which is the code that the simulator runs.
+/// Checks that modules declared without a `cfg` attribute, which are the code that the simulator
+/// runs, use no IO APIs.
 #[test]
 fn modules_without_a_feature_are_sans_io() {
     let mut pending = vec!["src/lib".to_owned()];
@@ -113,7 +114,8 @@ fn modules_without_a_feature_are_sans_io() {
     }
 }
 
-/// `scripts/test` runs the modules of `tests/it/main.rs`, and ignored tests only there.
+/// Checks that `scripts/test` reaches every test: it runs the modules declared in
+/// `tests/it/main.rs`, and runs ignored tests only in that binary.
 #[test]
 fn every_test_runs_in_some_tier() {
     let main = include_str!("it/main.rs");

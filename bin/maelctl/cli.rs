@@ -148,8 +148,8 @@ impl RmPrecondition {
     }
 }
 
-/// Removes the global options from the usage line of an error. clap includes those that were given
-/// as flag or variable, which looks as if they were required.
+/// Removes the global options from an error's usage line. clap lists any that were set by flag or
+/// environment variable, which makes them look required.
 pub(crate) fn without_global_options(mut error: clap::Error) -> clap::Error {
     if let Some(usage) = error.get(ContextKind::Usage) {
         let mut usage = usage.to_string();
@@ -168,7 +168,7 @@ pub(crate) fn without_global_options(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Checks a name before a request is sent.
+/// Value parser that validates a resource name on the client side.
 pub(crate) fn name(text: &str) -> Result<String, NameError> {
     check_name(text).map(|()| text.to_owned())
 }

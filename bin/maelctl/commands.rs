@@ -1,6 +1,6 @@
-//! The commands, one file each.
+//! Subcommand definitions and dispatch, with one module per command.
 //!
-//! A new command is a new file and one line in each of the lists here.
+//! To add a command, add its module, a `Command` variant and a match arm in `run`.
 
 use clap::Subcommand;
 use maelstrom::admin::client::{DIAL_COMMAND, serve_stdio};

@@ -15,7 +15,8 @@ use crate::contexts::ClientConfig;
 use crate::exit::{Exit, Failure};
 use crate::output::{Style, Table, age};
 
-/// Staleness above which a warning is printed. Nodes exchange status every second.
+/// Age of the node's cluster view above which lists print a staleness warning. Nodes normally
+/// exchange status every second.
 const STALE_MS: u64 = 10_000;
 
 pub(crate) struct Context {
@@ -81,7 +82,7 @@ impl Context {
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
             Ok(()) => Ok(()),
-            // The reader closed the pipe, as with `| head`.
+            // Exit successfully if the reader closed the pipe, as with `| head`.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Err(Failure::silent(Exit::Ok))
             }
@@ -99,11 +100,11 @@ impl Context {
 
     /// Prints a message to stderr.
     pub(crate) fn print_status(&self, text: &str) {
-        // An error here cannot be reported anywhere.
+        // Ignore errors writing to stderr: there is nowhere to report them.
         let _ = writeln!(io::stderr(), "{}", sanitized(text));
     }
 
-    /// Whether the session is interactive.
+    /// Whether both stdin and stdout are terminals.
     pub(crate) fn is_interactive(&self) -> bool {
         self.terminal && io::stdin().is_terminal()
     }
@@ -238,7 +239,7 @@ impl Context {
         }
     }
 
-    /// Prints the result of a put.
+    /// Prints the result of a create-or-update request, including its warnings and notes.
     pub(crate) fn put(
         &self,
         kind: &str,

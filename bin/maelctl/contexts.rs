@@ -44,7 +44,7 @@ impl ClientConfig {
         nodes: &[Target],
         token: Option<&str>,
     ) -> Result<Self, Failure> {
-        // CI systems expand an unset secret to an empty variable.
+        // Treat an empty token as absent: CI systems expand an unset secret to an empty string.
         let token = token.filter(|token| !token.is_empty()).map(str::to_owned);
         let mut nodes = nodes.to_vec();
         if let Some(token) = token.as_ref().filter(|_| nodes.is_empty()) {
@@ -77,8 +77,8 @@ pub(crate) struct Contexts {
     pub(crate) tokens: BTreeMap<String, String>,
 }
 
-/// Returns Maelstrom's directory under an XDG variable, falling back to `usual` in the home
-/// directory.
+/// Returns Maelstrom's subdirectory of the directory in the given XDG environment variable, or of
+/// the fallback under `$HOME` if the variable is unset.
 pub(crate) fn xdg_dir(variable: &str, usual: &str) -> Option<PathBuf> {
     let set = |name| {
         std::env::var_os(name)

@@ -72,7 +72,7 @@ impl PutFlags {
     }
 }
 
-/// A definition as JSON object.
+/// A resource definition as a JSON object.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Document(Map<String, Value>);
 
@@ -131,8 +131,8 @@ impl Document {
         Ok(Self(object))
     }
 
-    /// Sets the fields of a section for which there are flags. A flag is
-    /// serialized under the name of its field: `NAME`, or `GROUP.NAME`.
+    /// Copies every flag that was specified into `section`. Each flag must serialize under the name
+    /// of its target field: `NAME` or `GROUP.NAME`.
     pub(crate) fn set_all(&mut self, section: &str, flags: &impl Serialize) {
         for (name, value) in given(flags) {
             self.set(&format!("{section}.{name}"), value);
@@ -142,7 +142,8 @@ impl Document {
     /// Sets `field` or `field.part`. Pairs and keyed list elements are merged, replacing those with
     /// the same key.
     pub(crate) fn set(&mut self, path: &str, value: impl Into<Value>) {
-        // The file may use an alias, and the node rejects duplicate fields.
+        // Remove any alias of the field that the file used, because the node rejects duplicate
+        // fields.
         for (_, alias) in ALIASES.iter().filter(|(name, _)| *name == path) {
             self.remove(alias);
         }
@@ -228,7 +229,7 @@ fn add(list: &mut Value, items: Value, name: MergeKeyFn) {
     *list = kept.into_iter().chain(items).collect();
 }
 
-/// The flags that were given, by name.
+/// Returns the flags that were specified on the command line, keyed by name.
 pub(crate) fn given(flags: &impl Serialize) -> Map<String, Value> {
     let Ok(Value::Object(mut flags)) = serde_json::to_value(flags) else {
         return Map::new();
@@ -271,7 +272,7 @@ fn as_object<'a>(value: &'a mut Value, part: Option<&str>) -> &'a mut Map<String
     }
 }
 
-/// The first line, without the position that some errors add at the end.
+/// Returns the first line of a parser error, without the trailing source position.
 fn first_line(text: &str) -> String {
     let line = text.lines().next().unwrap_or_default();
     line.split(" at line ")

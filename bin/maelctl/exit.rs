@@ -126,7 +126,6 @@ impl Failure {
         self.program == Some(Self::INTERRUPTED)
     }
 
-    /// Returns the error message.
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
@@ -139,7 +138,7 @@ impl Failure {
             } else {
                 self.text()
             };
-            // An error here cannot be reported anywhere.
+            // Ignore errors writing to stderr: there is nowhere to report them.
             let _ = std::io::stderr().write_all(text.as_bytes());
         }
         self.program

@@ -14,8 +14,8 @@ use crate::exit::{Exit, Failure};
 /// Grace period for the in-flight response of a job that just exited.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
-/// Awaits `answer`, cancelling the job on Ctrl-C. `at_once` is the message shown if no job could be
-/// cancelled.
+/// Awaits a job's response, canceling the job on Ctrl-C. The given message is shown if no job could
+/// be canceled.
 pub(crate) async fn cancel_on_interrupt<T>(
     answer: impl Future<Output = T>,
     at_once: &str,
@@ -51,8 +51,8 @@ pub(crate) async fn cancel_on_interrupt<T>(
     }
 }
 
-/// Awaits an operation that continues server-side after Ctrl-C. `goes_on` is the message for that
-/// case.
+/// Awaits an operation that continues on the node after Ctrl-C. On Ctrl-C, fails with the given
+/// message.
 pub(crate) async fn detach_on_interrupt<T>(
     answer: impl Future<Output = Result<T, Failure>>,
     goes_on: &str,
@@ -69,7 +69,8 @@ fn interrupted(text: &str) -> Failure {
 
 async fn wait_for_ctrl_c() {
     if tokio::signal::ctrl_c().await.is_err() {
-        // Fall back to the default signal disposition.
+        // The handler could not be installed, so never resolve and leave SIGINT at its default
+        // disposition.
         std::future::pending().await
     }
 }

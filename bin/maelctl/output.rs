@@ -113,7 +113,7 @@ pub(crate) fn optional(value: Option<impl Display>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-/// Wraps a state name in its ANSI colour code.
+/// Wraps a state name in its ANSI color code.
 fn painted(state: &str) -> String {
     let code = match state {
         "ready" | "alive" | "enabled" => 32,

@@ -13,7 +13,7 @@ pub(crate) fn size() -> TerminalSize {
     TerminalSize { rows, columns }
 }
 
-/// Whether the terminal lacks colour and cursor control (`TERM=dumb`).
+/// Whether the terminal lacks color and cursor control (`TERM=dumb`).
 pub(crate) fn is_dumb() -> bool {
     std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }

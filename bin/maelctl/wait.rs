@@ -16,7 +16,7 @@ pub(crate) struct WaitOptions {
 }
 
 impl WaitOptions {
-    /// Polls `ask` until it returns a value. On timeout, fails with `problem` and `hint`.
+    /// Polls the closure until it returns a value. On timeout, fails with `problem` and `hint`.
     pub(crate) async fn until<T>(
         self,
         problem: &str,

@@ -18,12 +18,12 @@ use serde_json::json;
 
 use crate::cli::Demo;
 
-/// The idle times after which the sample component freezes and stops: short, so that users see
-/// both.
+/// Idle timeouts after which the sample component is frozen and then stopped. Both are short, so
+/// that users can observe them.
 const FREEZE: &str = "10s";
 const STOP: &str = "60s";
 
-/// The schedule of the demo: rare enough that the sample component stops in between.
+/// Cron schedule of the demo, infrequent enough that the sample component stops between runs.
 const SCHEDULE: &str = "@every 2m";
 
 /// Delay before restarting a killed node, so that users can watch the others react.
@@ -52,7 +52,8 @@ struct Node {
     api: SocketAddr,
     dir: PathBuf,
     child: Child,
-    /// Polls remaining until restart; `None` while running.
+    /// Poll intervals remaining until the exited node is restarted. `None` while the node is
+    /// running.
     away: Option<u128>,
 }
 
@@ -97,7 +98,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Starts the nodes, prints the tour, and restarts nodes that exit.
+/// Starts the nodes, prints example commands to try, and restarts any node that exits.
 async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
     let place = |base: SocketAddr, index: u16| {
         let port = base
@@ -201,14 +202,16 @@ fn start(
             "--peer",
             &api.to_string(),
         ])
-        // The sample is this binary, whose directory may be inaccessible to other users.
+        // Pass `--run-as root` because the sample component is this binary, whose directory may be
+        // inaccessible to other users.
         .args(["--log", &flags.log, "--run-as", "root"])
         .arg("--token-file")
         .arg(token)
         .arg("--data-dir")
         .arg(dir)
         .stdin(Stdio::null())
-        // Ctrl-C reaches only this process, which then stops the nodes gracefully.
+        // Use a separate process group, so that Ctrl-C reaches only the demo process, which then
+        // stops the nodes gracefully.
         .process_group(0);
     command
         .spawn()
@@ -252,8 +255,8 @@ async fn stop(nodes: &mut [Node], flags: &Demo, dir: &Path) -> anyhow::Result<()
     Ok(())
 }
 
-/// Puts the sample component and its event sources on the first node, with the API that `maelctl`
-/// uses, and waits until the last node has them.
+/// Creates the sample component and its event sources through the first node's admin API, and waits
+/// for replication to the last node.
 async fn set_up(nodes: &[Node], program: &Path) -> anyhow::Result<()> {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return Ok(());

@@ -1,7 +1,7 @@
-//! The sample component of the demo: a small blocking HTTP/1.1 server on `$PORT`, like any program
-//! of a user.
+//! The demo's sample component: a small blocking HTTP/1.1 server that listens on `$PORT`, as a
+//! user's application would.
 //!
-//! Uses only the standard library, and two environment variables of Maelstrom.
+//! Uses only the standard library and two environment variables set by Maelstrom.
 
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

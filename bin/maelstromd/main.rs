@@ -24,7 +24,8 @@ use maelstrom::supervisor;
 
 use cli::{Cli, Command};
 
-/// Exit code when the data directory is a clone. The systemd unit does not restart on it.
+/// Exit code used when the data directory is a clone of another node's. The systemd unit does not
+/// restart the daemon after this code.
 const EXIT_CLONED_DATA_DIR: u8 = 78;
 
 /// Environment variable through which a shell requests completions.
@@ -96,7 +97,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// An error and its causes in one line, without causes that the error already contains.
+/// Formats an error and its causes on one line, omitting causes whose text is already included.
 fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error
@@ -112,7 +113,7 @@ fn format_error_chain(error: &anyhow::Error) -> String {
     text
 }
 
-/// Runs the fencing watchdog of a strict singleton, which kills it when its lease expires.
+/// Runs the fencing watchdog, which kills a strict singleton instance when its lease expires.
 fn guard(flags: cli::WatchdogArgs) -> anyhow::Result<ExitCode> {
     let cli::WatchdogArgs {
         data_dir,

@@ -1,7 +1,7 @@
 //! Simulates partition assignment in 20 ms steps: each node's state machine, stale peer views,
 //! slow-stopping source workers and seeded faults.
 //!
-//! Membership is modelled by its guarantees: an unreachable node is declared down within
+//! Membership is modeled by its guarantees: an unreachable node is declared down within
 //! [`DETECTION_DELAY`], and status reaches all reachable nodes within [`PROPAGATION_DELAY`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,7 @@ pub struct Simulation {
     rng: Rng,
     now: Duration,
     up: BTreeMap<u64, Machine>,
-    /// Nodes that are down, and when they return.
+    /// Restart time of each node that is down.
     away: BTreeMap<u64, Duration>,
     parts_until: Option<Duration>,
     drained_until: BTreeMap<u64, Duration>,
@@ -160,10 +160,10 @@ impl Simulation {
     }
 
     /// Runs two minutes of random `faults`, then a fault-free phase that must converge. Source
-    /// workers take up to `slowest` to stop; `None` derives it from the seed.
+    /// workers take up to `slowest` to stop; `None` derives that bound from the seed.
     ///
     /// # Errors
-    /// The violated property and its time.
+    /// Returns the violated property and the time of the violation.
     pub fn run(
         seed: u64,
         faults: &[Fault],
@@ -286,7 +286,8 @@ impl Simulation {
             Fault::Crash | Fault::Leave | Fault::Partition | Fault::Drain | Fault::Join => return,
         }
         *self.seen.faults.entry(fault).or_default() += 1;
-        // The next elected node may also be down, still undetected.
+        // Restart the allowed ownership gap at each fault, because the next elected owner may also
+        // be down without having been detected yet.
         self.extend_grace(Duration::ZERO);
     }
 
@@ -351,8 +352,8 @@ impl Simulation {
         if self.in_transit.iter().all(|(at, ..)| *at > now) {
             return;
         }
-        // Status deltas are acknowledged and arrive in order. One that cannot arrive now is
-        // delivered when the two nodes reach each other again, and later ones wait for it.
+        // Status deltas are acknowledged and delivered in order. An undeliverable delta is held
+        // until the two nodes reconnect, and blocks later deltas on the same link.
         let mut waits = BTreeSet::new();
         for (at, by, to, source, claim) in std::mem::take(&mut self.in_transit) {
             if at > now || waits.contains(&(by, to)) || !self.reach(by, to) {
@@ -376,7 +377,8 @@ impl Simulation {
 
     fn send_claim(&mut self, by: u64, to: u64, source: &SourceName, claim: Option<PartitionClaim>) {
         let at = self.now + self.between(Duration::from_millis(1), PROPAGATION_DELAY);
-        // Keep the order, because a later delta includes the earlier ones.
+        // Never deliver a claim before earlier claims on the same link, because each status delta
+        // includes the preceding deltas.
         let last = self
             .in_transit
             .iter()
@@ -496,7 +498,8 @@ impl Simulation {
         }
     }
 
-    /// Returns the peers of which this node's view is stale. Hot path; almost always empty.
+    /// Returns the peers whose liveness is outdated in the view of node `id`. This is a hot path,
+    /// and the result is almost always empty.
     fn stale_views(&self, id: u64) -> Vec<u64> {
         let me = &self.up[&id];
         let is_right = |other: u64, belief: &LivenessView| {

@@ -18,10 +18,10 @@ use crate::net::{Host, LinkConditions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Failures of each kind sampled per row.
+/// Number of failures of each kind that are sampled per row of the results table.
 const SAMPLES: usize = 300;
 
-/// The steady-state time that is observed per row, summed over all nodes.
+/// Hours of steady-state operation simulated per row of the results table, summed over all nodes.
 const NODE_HOURS: u32 = 10;
 
 /// Measures clusters of this size and prints a Markdown table.
@@ -58,7 +58,8 @@ pub fn run(hosts: usize) {
     }
 }
 
-/// With `has_stalls`, about one node in fifty is paused at any time, for 0.2 to 3 s.
+/// Simulates a cluster without node failures. With `has_stalls`, about one node in fifty is paused
+/// at any time, for 0.2 to 3 s.
 fn steady_state(hosts: usize, weather: LinkConditions, has_stalls: bool) -> Simulation {
     let mut rng = Rng::from_seed(weather.loss);
     let mut world = Simulation::preloaded(rng.next_u64(), hosts, weather);

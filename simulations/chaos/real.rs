@@ -53,7 +53,7 @@ use nemesis::supported_faults;
 use plan::{FaultKind, FaultPlan};
 use testbed::Testbed;
 
-/// The time before the first fault.
+/// Warm-up period under load before the first fault is injected.
 const WARM_UP: Duration = Duration::from_secs(8);
 
 /// Recovery period after the last fault, still under load. Exceeds every recovery bound in
@@ -95,7 +95,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The options as text, so that the run can be repeated.
+    /// Formats the options as command-line flags that reproduce the run.
     fn again(&self, seed: u64) -> String {
         let Self {
             minutes,
@@ -120,7 +120,7 @@ impl Options {
     }
 }
 
-/// Returns true if no property was violated.
+/// Executes a chaos run and writes its report. Returns true if no property was violated.
 ///
 /// # Errors
 /// The run could not be executed.
@@ -154,7 +154,8 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         !supported_faults(&stage, &options.only).is_empty(),
         "none of the faults of --only can be made on this machine"
     );
-    // Shutdown order: writers, message sender, watcher.
+    // Stop flags for the registry writers, the queue message sender and the cluster watcher, in
+    // shutdown order.
     let (is_calm, is_over, is_seen) = (
         AtomicBool::new(false),
         AtomicBool::new(false),
@@ -266,7 +267,7 @@ fn inject_faults(options: &Options, stage: &Testbed, seed: u64) {
     }
 }
 
-/// Sets the flags when dropped, also after an error or a panic.
+/// Sets the background threads' stop flags when dropped, including after an error or a panic.
 struct ShutdownGuard<'a>([&'a AtomicBool; 3]);
 
 impl Drop for ShutdownGuard<'_> {

@@ -47,7 +47,8 @@ pub struct Report {
     pub heap_per_node: u64,
 }
 
-/// Runs a cluster for `seconds` while idle, and as long with `rate` requests per node and second.
+/// Measures a cluster for `seconds` while idle, then for `seconds` under `rate` requests per second
+/// per node.
 pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violation> {
     let mut world = boot(nodes);
     converge(&mut world)?;
@@ -209,7 +210,8 @@ fn advance(world: &mut Simulation, by: Duration) -> Result<(), Violation> {
     violation.map_or(Ok(()), Err)
 }
 
-/// The bytes that dropping the nodes frees. Unlike RSS, this excludes the simulator's own state.
+/// Measures the nodes' heap usage as the number of bytes freed by dropping them. Unlike RSS, this
+/// excludes the simulator's own state.
 fn heap(mut world: Simulation) -> u64 {
     let processes = world
         .machines

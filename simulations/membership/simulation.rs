@@ -26,13 +26,15 @@ pub enum Message {
 /// Socket buffer capacity of a paused process, in messages: 200 kB of small packets.
 const INBOX: usize = 1500;
 
-/// Acknowledgement timeout before the transport probes for a closed port.
+/// Acknowledgment timeout before the transport probes for a closed port.
 const PORT_CHECK: Duration = Duration::from_millis(51);
 
-/// Port probe delay after a watch connection closes.
+/// Delay until a peer's port is found closed after the connection that monitors the peer has
+/// closed.
 const WATCH_CHECK: Duration = Duration::from_millis(7);
 
-/// A start counter of realistic size, which matters for the size of packets.
+/// Start ID of preloaded members. Its magnitude is realistic because it affects the encoded packet
+/// size.
 const EPOCH: u64 = 1_800_000_000_000;
 
 /// Time after a pause, partition or start before a member counts as healthy, to allow for
@@ -76,11 +78,11 @@ pub struct Simulation {
     pub count: SimMetrics,
 }
 
-/// An odd factor that spreads the ids, because the ids of real nodes are random and decide which
-/// member watches which.
+/// Odd multiplier that maps host indexes to pseudo-random node IDs. Real IDs are random and
+/// determine which members monitor each other.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The inverse of [`SCATTER`]: their product is 1.
+/// The multiplicative inverse of [`SCATTER`] modulo 2^64, which maps node IDs back to host indexes.
 const GATHER: u64 = 0xf1de_83e1_9937_733d;
 
 pub fn node(host: Host) -> NodeId {
@@ -272,7 +274,8 @@ impl Simulation {
         self.host_states[host].is_powered_off = false;
     }
 
-    /// Like [`Self::kill`], and its neighbours notice through their watch connections.
+    /// Like [`Self::kill`], but the neighbors that monitor the process also detect the crash
+    /// through their closed connections.
     pub fn kill_watched(&mut self, host: Host) {
         self.kill(host);
         for by in 0..self.hosts() {
@@ -283,7 +286,8 @@ impl Simulation {
         }
     }
 
-    /// Not subject to packet loss: the transport repeats the check every 10 ms.
+    /// Notifies host `to` after `delay` that the port of host `of` is closed. Not subject to packet
+    /// loss, because the real transport repeats the check every 10 ms.
     fn report_closed_port(&mut self, of: Host, to: Host, delay: Duration) {
         if !self.net.is_cut(of, to) {
             self.net
@@ -312,7 +316,8 @@ impl Simulation {
         self.kill(host);
     }
 
-    /// Limits a host to this many datagrams per second, and keeps it busy for a moment.
+    /// Limits a host to processing `rate` datagrams per second, starting with a backlog that takes
+    /// `busy` to clear.
     pub fn throttle(&mut self, host: Host, rate: u32, busy: Duration) {
         let cost = Duration::from_secs(1) / rate;
         self.host_states[host].service = Some((cost, self.now().after(busy)));
@@ -345,7 +350,7 @@ impl Simulation {
             .for_each(|host_state| host_state.healthy_since = None);
     }
 
-    /// Puts all other hosts behind NAT, so that they reach only this one.
+    /// Puts all hosts except `public` behind NAT, so that they can reach only `public`.
     pub fn isolate_behind(&mut self, public: Host) {
         let private = (0..self.hosts()).filter(|host| *host != public);
         for from in private.clone() {
@@ -373,7 +378,8 @@ impl Simulation {
         self.run_until(end, |_| false);
     }
 
-    /// Runs until the condition holds, for at most this time. Returns whether it holds.
+    /// Runs the simulation until the condition holds or the timeout elapses. Returns whether the
+    /// condition holds.
     pub fn wait(&mut self, most: Duration, is_so: impl Fn(&Self) -> bool) -> bool {
         let end = self.now().after(most);
         while self.now() < end {
@@ -552,7 +558,7 @@ impl Simulation {
 
     // ---- observations ----
 
-    /// The state of `of` as `by` sees it.
+    /// Returns the membership state of host `of` in the view of host `by`.
     pub fn seen(&self, by: Host, of: Host) -> Option<State> {
         self.member(by)?.state(node(of))
     }

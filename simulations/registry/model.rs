@@ -44,7 +44,8 @@ pub fn edit(
         .into_iter()
         .map(|(key, row)| Write { key, row, expect });
     let receipt = |written: &WriteReceipt, replica: &Replica| {
-        // The runs of schedules change too often for the model, and have checks of their own.
+        // Exclude cron run history rows: they change too often for the reference model and are
+        // checked separately.
         let keys = written.changed.iter().map(|change| &change.key);
         let made = keys.filter(|key| key.kind() != Kind::RUNS).map(|key| {
             let value = &replica

@@ -79,7 +79,7 @@ pub struct Simulation {
     next_id: u64,
     may_wipe: bool,
     is_lossy: bool,
-    /// Whether faults and edits are over.
+    /// Whether the recovery phase has begun, in which no faults or edits occur.
     is_quiet: bool,
     seen: Coverage,
 }
@@ -319,7 +319,7 @@ impl Simulation {
         match event {
             NetEvent::Deliver { to, message, .. } => {
                 self.net.trace(hash64(&message.bytes));
-                // Sometimes truncate the message, as a fault of its own.
+                // Occasionally truncate the message to simulate corruption.
                 let mut bytes = message.bytes.to_vec();
                 if self.rng.below(200) == 0 && !bytes.is_empty() {
                     let cut = self.rng.below(bytes.len() as u64) as usize;
@@ -329,7 +329,7 @@ impl Simulation {
                 if let Some(writer) = machine.writer.as_mut().filter(|_| machine.id == message.to) {
                     writer.handle_frame(message.from, bytes.into());
                 }
-                // Sometimes an edit arrives at the same moment.
+                // Occasionally make a local edit concurrently with the incoming message.
                 if !self.is_quiet && self.rng.below(100) == 0 {
                     self.edit(to)?;
                 }
@@ -385,7 +385,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// One edit, or several that share a commit.
+    /// Makes one edit on a random host, or several edits that share a commit.
     fn write(&mut self) -> Result<(), String> {
         let host = self.any_host();
         for _ in 0..1 + self.rng.below(3) * self.rng.below(3) {
@@ -508,7 +508,8 @@ impl Simulation {
             registry.map(|registry| (registry.root(), registry.context().digest()))
         });
         let first = copies.next();
-        // A failed commit is retried after a second.
+        // Also require that no writer is blocked on a failed commit, which is retried after a
+        // second.
         let mut writers = self.machines.iter().flat_map(|machine| &machine.writer);
         copies.all(|copy| Some(copy) == first) && !writers.any(Writer::is_blocked)
     }

@@ -23,8 +23,8 @@ use crate::model::units::format_duration;
 use crate::model::volume_move::VolumeAccess;
 use crate::observe::metrics::Meter;
 
-/// Time from the first response until [`BakeStage::Counting`]. `LONG` is the equivalent for
-/// [`BakeStage::Long`].
+/// Warm-up period from a revision's first response until its bake enters [`BakeStage::Counting`].
+/// After `LONG`, the bake enters [`BakeStage::Long`].
 const WARM_UP: Duration = Duration::from_secs(20);
 const LONG: Duration = Duration::from_secs(300);
 
@@ -37,7 +37,7 @@ const STANDBY_FACTOR: u32 = 5;
 
 #[derive(Debug)]
 pub(super) struct BakeState {
-    /// The meter of the current revision.
+    /// Request metrics of the current revision.
     meter: Arc<Meter>,
     /// Fingerprint and error rate of the baseline revision.
     before: (String, ErrorBaseline),
@@ -89,8 +89,9 @@ impl Activation {
         })
     }
 
-    /// Time since the current revision's first response. `None` once the bake is over, or if no
-    /// instance is ready, because no timer would then refresh values derived from this age.
+    /// Time since the current revision's first response. `None` once the bake time is over. Also
+    /// `None` if no instance is ready, because no timer then runs to refresh values derived from
+    /// this duration.
     pub fn bake_age(&self, now: Mono) -> Option<Duration> {
         let first = self
             .trial
@@ -108,8 +109,8 @@ impl Activation {
         let is_in_doubt = last.stage != BakeStage::Over
             && is_error_rate_elevated(tally.failed, tally.responses(), usual.share());
         if is_in_doubt && !before.is_empty() {
-            // The outgoing revision is failing and unfit as baseline or standby, so keep its
-            // baseline and standby instead.
+            // The outgoing revision is failing, so it cannot serve as the error baseline or the
+            // standby. Carry over the baseline and standby that it was compared against.
             (self.trial.before, self.trial.may_keep) = ((before, usual), false);
             self.trial.standby.clone_from(&last.standby);
         } else {

@@ -42,7 +42,8 @@ pub(super) enum State {
     Stopping,
 }
 
-/// Window of memory samples, one per health check: half a minute.
+/// Number of memory samples retained. One is taken per health check, so they cover about 30
+/// seconds.
 const MEMORY_CHECKS: usize = 3;
 
 #[derive(Debug)]
@@ -56,7 +57,7 @@ pub(super) struct Instance {
     pub(super) started_at: Wall,
     pub(super) address: Option<SocketAddr>,
     pub(super) handle: String,
-    /// `Some` once the instance is ready.
+    /// The instance's data plane endpoint. `None` until the instance is ready.
     pub(super) endpoint: Option<Arc<Endpoint>>,
     /// The instance is running but unreachable.
     pub(super) is_unreachable: bool,
@@ -64,7 +65,7 @@ pub(super) struct Instance {
     pub(super) failures: u32,
     pub(super) checking: bool,
     pub(super) next_check: Mono,
-    /// Freezing failed once, so the instance stays warm.
+    /// Whether an attempt to freeze the instance failed. If so, it keeps running while idle.
     pub(super) unfreezable: bool,
     /// Whether a previous daemon process started the instance.
     pub(super) is_adopted: bool,
@@ -80,10 +81,10 @@ pub(super) struct Instance {
     pub(super) last_busy: Mono,
     /// When the instance was last thawed.
     pub(super) thawed: Mono,
-    /// Started outside the placement plan, for an event that could not reach the instances on other
-    /// nodes.
+    /// Whether the instance was started outside the placement plan, as a fallback for an event that
+    /// could not reach the instances on other nodes.
     pub(super) is_last_resort: bool,
-    /// Set once the decision to stop the instance is made.
+    /// The reason for stopping the instance. `None` until a stop is decided.
     pub(super) stop_reason: Option<StopReason>,
 }
 

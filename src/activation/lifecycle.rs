@@ -45,7 +45,8 @@ impl Activation {
         };
         instance.state = State::Starting(phase);
         match phase {
-            // A cached image has a pull time of zero.
+            // Record the end of the pull only if there was one, so a cached image has a pull time
+            // of zero.
             Phase::Start if before == Phase::Pull => instance.timings.pulled = now.mono,
             Phase::Start => {}
             Phase::Ready => instance.timings.started = now.mono,
@@ -151,7 +152,8 @@ impl Activation {
             return false;
         }
         if problem.phase == Phase::Ready {
-            // The instance is running. Queued events are rejected without waiting for it to stop.
+            // The instance is running, so stop it. Queued events are rejected without waiting for
+            // the stop.
             instance.state = State::Stopping;
             out.push(Effect::Stop(id, Arc::clone(&instance.component)));
         } else {
@@ -257,9 +259,10 @@ impl Activation {
         }
     }
 
-    /// A stopped instance that had been healthy resets the failure count.
+    /// Resets the consecutive start failure count if the stopped instance ran the current
+    /// definition successfully.
     fn reset_failures(&mut self, instance: &Instance, now: Mono) {
-        // Jobs are expected to be short-lived.
+        // Exempt jobs from the minimum uptime, because they are expected to be short-lived.
         let is_job = instance.component.kind == Kind::Job;
         let has_lasted = is_job || now.since(instance.timings.ready) >= MIN_UPTIME;
         let worked = instance.endpoint.is_some() && has_lasted;
@@ -363,13 +366,14 @@ impl Activation {
         }
         let known = instance.processor.replace((now, time));
         let (since, before) = known.unwrap_or((instance.timings.ready, Duration::ZERO));
-        // The previous daemon already accounted for an adopted instance's earlier CPU time.
+        // Skip the first sample of an adopted instance: the previous daemon already recorded that
+        // CPU time.
         if known.is_some() || !instance.is_adopted {
             let meter = self.endpoints.meter(&instance.fingerprint);
             meter.record_cpu_time(time.saturating_sub(before));
         }
         if self.component.kind == Kind::Worker {
-            // Workers are kept running by their minimum count, regardless of activity.
+            // Skip idle detection for workers, which their minimum instance count keeps running.
             return;
         }
         let unused = now.since(instance.last_request());
@@ -416,7 +420,7 @@ impl Activation {
             Err(reason) => {
                 instance.failures = instance.failures.saturating_add(1);
                 let (count, of) = (instance.failures, instance.component.health.failures);
-                // Past the threshold the instance is replaced, so further log lines are redundant.
+                // Log failures only up to the threshold, at which the instance is replaced.
                 if count <= of.get() {
                     let text = format!("health check failed, {count} of {of}: {reason}");
                     out.push(Effect::Log(Some(id), None, text));

@@ -7,11 +7,12 @@ use crate::model::units::round_bytes;
 /// Memory accounting state. All sizes are in bytes.
 #[derive(Debug, Default)]
 pub(super) struct MemoryAccounting {
-    /// Observed usage of one instance of the current definition.
+    /// Observed memory usage of one instance of the current definition, in bytes.
     used: u64,
-    /// Reservation of the next start, if it does not fit.
+    /// Memory reservation of the next instance in bytes, if it exceeds the node's unreserved
+    /// memory.
     missing_reserve: Option<u64>,
-    /// Expected usage of the next instance, if it does not fit.
+    /// Expected memory usage of the next instance in bytes, if it exceeds the node's unused memory.
     missing_size: Option<u64>,
     /// Error for events that time out while waiting for memory.
     no_room: Option<Failure>,
@@ -34,7 +35,7 @@ impl MemoryAccounting {
         !self.is_short()
     }
 
-    /// Clears the unmet requirements before the next start decision.
+    /// Clears the recorded memory shortfall before the next start decision.
     pub(super) fn forget_missing(&mut self) {
         (self.missing_reserve, self.missing_size) = (None, None);
     }

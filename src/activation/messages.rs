@@ -35,7 +35,7 @@ pub enum ActivationInput {
     Remove,
     /// An event requests a permit.
     Wait(Waiter),
-    /// A queued event was cancelled.
+    /// A queued event was canceled.
     Cancel(WaiterId),
     /// A permit was released.
     PermitReleased,
@@ -58,7 +58,8 @@ pub enum ActivationInput {
         /// Tail of the instance's output.
         log: Vec<String>,
     },
-    /// The runtime was unavailable, for the given reason. Does not count against the definition.
+    /// The start failed because the runtime was unavailable, for the given reason. Not counted as a
+    /// failure of the component's definition.
     NoRuntime(InstanceId, Phase, String),
     /// A starting instance is not ready yet, with a user-facing reason. It may still become ready.
     NotReady(InstanceId, String),
@@ -90,7 +91,7 @@ pub enum ActivationInput {
     /// An instance that was started before this daemon.
     Found {
         id: InstanceId,
-        /// The fingerprint of the definition that it was started with.
+        /// Fingerprint of the definition that the instance was started with.
         fingerprint: String,
         address: SocketAddr,
         /// The process or container id.
@@ -135,10 +136,10 @@ pub enum Effect {
     Watch(InstanceId, Arc<Component>, SocketAddr),
     /// Stop watching an instance that exited during startup.
     Abandon(InstanceId),
-    /// Freeze the instance, which is closed already.
+    /// Freeze the instance. Its endpoint is already closed to new events.
     Freeze(InstanceId),
     Thaw(InstanceId),
-    /// Stop the instance, which is closed already.
+    /// Stop the instance. Its endpoint is already closed to new events.
     Stop(InstanceId, Arc<Component>),
     /// Run one health check.
     Check(InstanceId, Arc<Component>, SocketAddr),
@@ -165,10 +166,10 @@ pub enum Effect {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceView {
     pub id: InstanceId,
-    /// The fingerprint of the definition that it was started with.
+    /// Fingerprint of the definition that the instance was started with.
     pub fingerprint: String,
     pub state: InstanceState,
-    /// Whether its health checks fail.
+    /// Whether the instance is failing its health checks.
     pub unhealthy: bool,
     pub address: Option<SocketAddr>,
     /// The process or container id.

@@ -29,7 +29,7 @@ pub struct Waiter {
     /// Arrival time.
     pub since: Mono,
     pub deadline: Mono,
-    /// Memory held while queued.
+    /// Bytes of memory that the event occupies while queued.
     pub bytes: u64,
     /// Set when the event has reached the forwarding hop limit.
     pub must_not_forward: bool,
@@ -69,7 +69,7 @@ pub struct Queue {
     deadlines: BTreeSet<(Mono, u64)>,
     /// The arrival numbers of the events that may be forwarded.
     movable: BTreeSet<u64>,
-    /// Events pinned to an instance.
+    /// The target instance of each event with session affinity, by arrival sequence number.
     bound: BTreeMap<u64, InstanceId>,
     /// Events that any instance may serve.
     unbound: BTreeSet<QueuePosition>,
@@ -182,7 +182,8 @@ impl Queue {
     pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
         // Each event is marked late at most once, so the loop takes amortized O(1) iterations.
         loop {
-            // Falls back to the other class if the preferred one is empty.
+            // Alternate between internal and client events, falling back to the same class if the
+            // other has none queued.
             let in_turn = QueuePosition::new(!self.was_internal, false, 0);
             let in_turn = self.unbound.range(in_turn..).next();
             let mut first = *in_turn.or_else(|| self.unbound.first())?;
@@ -215,7 +216,7 @@ impl Queue {
         self.take(arrival)
     }
 
-    /// Removes a cancelled event. Returns `None` if it is not queued.
+    /// Removes a canceled event. Returns `None` if it is not queued.
     pub fn cancel(&mut self, ticket: WaiterId) -> Option<Waiter> {
         let arrival = *self.arrivals.get(&ticket)?;
         self.take(arrival)

@@ -134,8 +134,8 @@ impl Activation {
         }
     }
 
-    /// The phase blocking queued events: that of the instance closest to ready, or `Queue` if they
-    /// wait for a permit.
+    /// Returns the phase that queued events are waiting on: the start phase of the instance closest
+    /// to ready, or `Queue` if the events only need a permit.
     fn waiting_phase(&self) -> Phase {
         if self
             .instances
@@ -228,7 +228,8 @@ impl Activation {
 
     /// Publishes the live instances and the queue length to the data plane.
     fn publish(&mut self) {
-        // A running job stays visible until it exits, so its result can be queried.
+        // Keep publishing a running job's endpoint until the job exits, so that its result can be
+        // queried.
         let is_shown = |one: &&Instance| {
             one.state == State::Ready
                 || one.is_terminating() && (one.accepts_sticky_sessions() || one.is_running_job())

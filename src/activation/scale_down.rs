@@ -26,8 +26,9 @@ const STUCK_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// without letting a hung one block termination.
 const OPERATOR_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Minimum lifetime of a last-resort instance that the plan places elsewhere. Prevents flapping,
-/// since the next event that cannot reach that node would restart it. Matches the demand window.
+/// Minimum lifetime of a fallback instance, started here because the planned node was unreachable.
+/// Prevents flapping, since the next event that cannot reach that node would restart the instance.
+/// Equal to the autoscaler's demand window.
 const LAST_RESORT_RETENTION: Duration = Duration::from_secs(30);
 
 /// Instance attributes passed to a drain selection predicate.
@@ -45,8 +46,8 @@ impl Activation {
         if self.is_rollout_held() {
             return;
         }
-        // Outdated instances that are frozen or starting serve no traffic, and new events should go
-        // to the new revision.
+        // Drain outdated instances immediately if they are frozen or starting: they serve no
+        // traffic, and new events should go to the new revision.
         self.drain_where(now, &StopReason::Replaced, out, |candidate| {
             candidate.old && (candidate.frozen || candidate.starting)
         });
@@ -86,7 +87,7 @@ impl Activation {
             });
         }
         if self.component.kind == Kind::Job {
-            // Jobs run to completion, regardless of placement changes.
+            // Never scale down jobs: they run to completion, regardless of placement changes.
             return 0;
         }
         // Surplus instances are kept until their idle timeout, in case they are needed again.
@@ -121,8 +122,8 @@ impl Activation {
         self.drain_some(spare, now, &why, out, |this, instance| {
             let stays = instance.is_last_resort
                 && now.since(instance.timings.ready) < LAST_RESORT_RETENTION;
-            // Spare instances with open connections unless the node is draining, because their
-            // clients would lose session state.
+            // Do not stop instances with open connections unless the node is draining, because
+            // their clients would lose session state.
             let is_free = instance.connections() == 0 || why == StopReason::NodeDrained;
             this.is_current(instance) && is_free && (!stays || why != StopReason::Rescheduled)
         });
@@ -324,7 +325,8 @@ impl Activation {
             };
             let what = match () {
                 () if why.is_move() => Some(EventKind::Moved),
-                // An idle instance stops immediately, which is logged separately.
+                // Emit no draining event for an idle instance: it stops immediately, and the stop
+                // is logged.
                 () if !instance.is_in_use() => None,
                 () => Some(EventKind::Draining),
             };

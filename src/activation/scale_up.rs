@@ -25,11 +25,12 @@ const MIN_START_TIMEOUT: Duration = Duration::from_secs(60);
 const AFFINITY_HINT: &str = "; if clients must always come back to the same instance, set affinity: \
                              cookie";
 
-/// Cooldown after an eviction, during which only queued events trigger starts. Otherwise stale
-/// demand in the plan would reclaim the freed memory.
+/// Cooldown after an eviction, during which only queued events trigger starts. Otherwise an
+/// outdated placement plan would restart the instance and consume the freed memory.
 pub(super) const EVICTION_COOLDOWN: Duration = Duration::from_secs(10);
 
-/// Start cooldown after an operator terminates an instance. Longer than the plan's demand window.
+/// Start cooldown after an operator terminates an instance. Longer than the autoscaler's demand
+/// window, so that past demand does not restart the instance.
 pub(super) const OPERATOR_STOP_COOLDOWN: Duration = Duration::from_secs(60);
 
 impl Activation {
@@ -94,8 +95,9 @@ impl Activation {
         }
     }
 
-    /// Starts instances up to this node's target. A queued event with no instance triggers a start
-    /// ahead of the plan, since it was routed to the node that the plan would choose.
+    /// Starts instances up to this node's target. If an event is queued and there is no instance,
+    /// starts one without waiting for the placement plan, since the event was routed to the node
+    /// that the plan would choose.
     fn start(&mut self, now: Now, mut room: Headroom, rng: &mut Rng, out: &mut Vec<Effect>) {
         let want = self.target_count();
         let mut present = self.present();
@@ -164,11 +166,12 @@ impl Activation {
         }
     }
 
-    /// Returns the number of start slots withheld from additional instances, and until when.
+    /// Returns the number of concurrent-start slots reserved for the first instance, and the time
+    /// the reservation ends.
     ///
-    /// On a cold start all events wait for the first instance, which may serve them before another
-    /// is up. One CPU is therefore reserved for it until it is ready, then all CPUs for a tenth of
-    /// its start time. Does not apply if other nodes are already serving.
+    /// On a cold start all events wait for the first instance, which may serve them before a second
+    /// is ready. One CPU is therefore reserved until the first instance is ready, then all CPUs for
+    /// a tenth of its startup duration. Nothing is reserved if other nodes are already serving.
     fn head_start(&self) -> (usize, Mono) {
         if self.target.serving_elsewhere > 0 {
             return (0, Mono(0));

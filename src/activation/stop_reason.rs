@@ -117,7 +117,8 @@ impl Activation {
         log: &[String],
         out: &mut Vec<Effect>,
     ) {
-        // On daemon shutdown, instances are stopped outside this state machine.
+        // Report an exit during daemon shutdown as a stop, not a crash: instances are then stopped
+        // outside this state machine.
         if self.draining || instance.is_terminating() {
             return self.report_stopped(instance, out);
         }

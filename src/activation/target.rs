@@ -45,7 +45,8 @@ impl Activation {
         }
     }
 
-    /// Whether this is a worker scaled to 0. The plan may lag behind.
+    /// Whether the component is a worker scaled to 0, even if the placement plan does not reflect
+    /// that yet.
     pub(super) fn is_unwanted_worker(&self) -> bool {
         self.component.kind == Kind::Worker && self.component.min_instances == 0
     }
@@ -73,7 +74,8 @@ impl Activation {
         } else {
             self.target.count
         };
-        // The placement plan may still include demand from completed events.
+        // Cap the count at the running and queued events, because the placement plan may still
+        // include demand from completed events.
         let needed = busy.saturating_add(self.queue.len());
         let wanted = planned.clamp(busy.saturating_add(1), needed);
         wanted.min(most).min(max_per_node.get()).max(busy)
@@ -115,7 +117,8 @@ impl Activation {
             serving_elsewhere,
             ..
         } = self.target;
-        // The plan may not reflect a lowered minimum yet.
+        // Cap the warm count at `min_instances`, because the placement plan may not reflect a
+        // lowered minimum yet.
         warm.min(self.component.min_instances).max(
             serving_elsewhere
                 .saturating_add(count)

@@ -212,7 +212,7 @@ impl Harness {
         self.handle_input(ActivationInput::Ready(id.clone()));
     }
 
-    /// A component with one ready, unused instance.
+    /// Creates a harness whose component has one ready, idle instance.
     fn warm(change: impl FnOnce(&mut Component)) -> (Self, InstanceId) {
         let mut world = Self::new(change);
         world.wait(0);

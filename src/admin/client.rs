@@ -381,7 +381,7 @@ impl Client {
         .await
     }
 
-    /// The last move of a volume.
+    /// Fetches the status of a volume's most recent move.
     pub async fn volume_move(&self, name: &str) -> Result<MoveView, ClientError> {
         self.get(&["volumes", name, "move"], &()).await
     }
@@ -400,7 +400,7 @@ impl Client {
         self.get(&["rates"], &()).await
     }
 
-    /// One node, by name or id.
+    /// Fetches a node by name or ID.
     pub async fn node(&self, name: &str) -> Result<NodeView, ClientError> {
         self.get(&["nodes", name], &()).await
     }
@@ -441,7 +441,7 @@ impl Client {
         self.get(&["version"], &()).await
     }
 
-    /// The log of a component.
+    /// Streams the log of a component.
     pub async fn logs(&self, component: &str, query: &LogQuery) -> Result<LogStream, ClientError> {
         self.stream(&["logs", component], query).await
     }
@@ -458,7 +458,7 @@ impl Client {
         Ok(BodyStream::new(self.target().clone(), response.into_body()))
     }
 
-    /// The event log of the cluster.
+    /// Streams the cluster's event log.
     pub async fn events(&self, query: &EventQuery) -> Result<EventStream, ClientError> {
         self.stream(&["events"], query).await
     }

@@ -38,7 +38,7 @@ const FILES: &[(&str, &str)] = files![
     "journal.js",
 ];
 
-/// A route for each file.
+/// Builds a router that serves each embedded dashboard asset.
 pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES.iter().fold(Router::new(), |router, &(path, text)| {
         let kind = match path.rsplit_once('.') {

@@ -71,8 +71,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Options for the admin API. Requests take milliseconds, so the short drain can only cut off
-    /// an `invoke`.
+    /// Options for the admin API. The drain timeout is short because requests take milliseconds;
+    /// only an `invoke` may be cut off.
     pub const fn admin(tls: Option<Arc<rustls::ServerConfig>>) -> Self {
         Self {
             limits: Limits {
@@ -86,15 +86,16 @@ impl Options {
         }
     }
 
-    /// Options for a network-facing API with long-running requests. Use only for APIs that can run
-    /// nothing but the components deployed for them.
+    /// Options for a network-facing API with long-running requests. Remote clients are allowed, so
+    /// use this only for APIs that can invoke no components other than those explicitly exposed
+    /// through them.
     #[must_use]
     pub const fn public(name: &'static str, drain: Duration) -> Self {
         Self {
             limits: Limits {
                 name,
                 connections: 256,
-                // Same linger time as for requests to components.
+                // Keep idle connections open during shutdown for as long as the HTTP proxy does.
                 linger: Duration::from_secs(1),
                 drain,
             },
@@ -126,7 +127,8 @@ pub fn serve(
     Server::spawn(connections, run(Arc::new(shared), tcp, unix))
 }
 
-/// Serves one connection with [`Options::public`]. It shuts down with `connections`.
+/// Serves one connection with [`Options::public`]. The connection closes when `connections` shuts
+/// down.
 pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Connections>) {
     let shared = Shared {
         options: Options::public("API", Duration::ZERO),
@@ -145,7 +147,8 @@ async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixLis
                 // Disable Nagle's algorithm: terminals send single keystrokes.
                 let _ = stream.set_nodelay(true);
                 let usage = Arc::<ConnectionActivity>::default();
-                // All local users share the loopback address, so treat it like a proxy.
+                // All local users share the loopback address, so treat it as a proxy address, whose
+                // active requests are never evicted.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
                 let slot = slots.take(peer.ip().into(), is_proxy, &usage);
                 let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&usage));
@@ -224,7 +227,8 @@ async fn connection<S>(
                 let headers = response.headers_mut();
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            // The closure keeps the request active until its body has ended.
+            // Capture the activity guard in this closure, so that the request counts as active
+            // until the response body is dropped.
             let keep = move |error| {
                 let _ = &active;
                 error

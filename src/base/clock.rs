@@ -5,7 +5,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use crate::base::time::{Mono, Now, Wall};
 
-/// The clocks of this process.
+/// Source of monotonic and wall-clock time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     start: Instant,

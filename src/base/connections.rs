@@ -47,7 +47,8 @@ pub struct Connections {
     stop: CancellationToken,
     /// Cancelled to close connections gracefully: after their next response, or when idle.
     closing: CancellationToken,
-    /// Connections accepted before `closing` was cancelled, and those accepted after.
+    /// `early` tracks the connections accepted before graceful shutdown began, and `late` those
+    /// accepted afterward.
     early: TaskTracker,
     late: TaskTracker,
     /// Cancelled to abort the connections remaining at the drain timeout.
@@ -56,8 +57,8 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Cancelling `stop` ends the accept loop and begins graceful shutdown, if it has not begun
-    /// already.
+    /// Creates the connection tracker of a server. Canceling `stop` ends the accept loop and begins
+    /// graceful shutdown, if it has not begun already.
     pub fn new(limits: Limits, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             limits,
@@ -79,7 +80,7 @@ impl Connections {
     {
         let room = Arc::new(Semaphore::new(self.limits.connections));
         loop {
-            // The semaphore is never closed.
+            // Acquiring a permit cannot fail, because the semaphore is never closed.
             let accepted = async { (Arc::clone(&room).acquire_owned().await, next().await) };
             match self.stop.run_until_cancelled(accepted).await {
                 Some((place, Ok(stream))) => {
@@ -113,7 +114,7 @@ impl Connections {
         telemetry::spawn("connection", tracker.track_future(served));
     }
 
-    /// Cancelled when graceful shutdown begins.
+    /// Returns the token that is canceled when graceful shutdown begins.
     pub fn closing(&self) -> &CancellationToken {
         &self.closing
     }
@@ -183,7 +184,8 @@ impl Server {
         self.connections.lingered().await;
     }
 
-    /// Clears the successor flag set by [`Self::close_connections`].
+    /// Records that no other process will take over the sockets after all, clearing the flag set by
+    /// [`Self::close_connections`].
     pub fn forget_successor(&self) {
         self.connections
             .has_successor

@@ -18,7 +18,7 @@ pub const NAME_MAX: usize = 60;
 pub enum NameError {
     #[error("is empty; a name matches [a-z0-9][a-z0-9_-]* and has 1 to {NAME_MAX} bytes")]
     Empty,
-    /// Longer than [`NAME_MAX`].
+    /// The name is longer than [`NAME_MAX`] bytes.
     #[error("is {0} bytes long; the limit is {NAME_MAX}")]
     TooLong(usize),
     /// A character that is not allowed at its position.

@@ -20,7 +20,8 @@ pub fn generate(mut command: Command, dir: &Path) -> io::Result<()> {
     for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
         generate(subcommand.clone(), dir)?;
     }
-    // clap_mangen drops `before_help` and reflows `after_help`, which hold the examples.
+    // Render `before_help` and `after_help`, which hold the examples, manually: clap_mangen drops
+    // the former and reflows the latter.
     let mut sections = Roff::new();
     let texts = [command.get_after_help(), command.get_before_help()];
     for text in texts.into_iter().flatten().map(ToString::to_string) {

@@ -9,7 +9,8 @@ use std::str::FromStr;
 /// Declares the mutants and their names.
 macro_rules! bugs {
     ($($(#[$doc:meta])+ $bug:ident = $name:literal;)+) => {
-        /// A mutant.
+        /// A deliberate bug that the simulator can activate to verify that it detects the resulting
+        /// violation.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Mutant {
             $($(#[$doc])+ $bug,)+
@@ -31,7 +32,7 @@ macro_rules! bugs {
 }
 
 bugs! {
-    // Durability
+    // Mutants that violate durability.
 
     /// A write is replicated before it is durable.
     ShownEarly = "shown-early";
@@ -44,7 +45,7 @@ bugs! {
     /// A queue message is deleted although its handler failed.
     DeletedAfterFailure = "deleted-after-failure";
 
-    // Convergence
+    // Mutants that violate registry convergence.
 
     /// Tombstones are collected regardless of their age and of the version vector.
     DeleteForgotten = "delete-forgotten";
@@ -57,18 +58,18 @@ bugs! {
     /// The hybrid clock is not restored after a restart.
     ClockForgotten = "clock-forgotten";
 
-    // At-most-once
+    // Mutants that violate at-most-once execution.
 
     /// A voter ignores which scheduled runs it has already granted.
     GrantedTwice = "granted-twice";
-    /// Half of the nodes are a quorum for a scheduled run.
+    /// Exactly half of the nodes, instead of a majority, count as a quorum for a scheduled run.
     HalfIsEnough = "half-is-enough";
     /// The quorum for a scheduled run counts only reachable nodes.
     MajorityOfReachable = "majority-of-reachable";
     /// An instance has one permit too many, so a job accepts a second event.
     JobReused = "job-reused";
 
-    // Singletons
+    // Mutants that violate mutual exclusion of singletons.
 
     /// A singleton lease lasts until its votes expire, which leaves no time to stop the instance.
     TermTooLong = "term-too-long";
@@ -79,7 +80,7 @@ bugs! {
     /// A node that left votes again before a majority has readmitted it.
     ReturnsAsVoter = "returns-as-voter";
 
-    // Volumes
+    // Mutants that violate volume consistency.
 
     /// A volume is copied before its instances have stopped.
     CopiedInUse = "copied-in-use";

@@ -36,7 +36,7 @@ impl Rng {
     }
 }
 
-/// Crates that need randomness take it through this trait, so that it comes from the same seed.
+/// Lets third-party crates draw from this seeded generator, so that they are deterministic too.
 impl TryRng for Rng {
     type Error = Infallible;
 

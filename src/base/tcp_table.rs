@@ -25,8 +25,9 @@ pub(crate) fn listeners(process: &str) -> io::Result<Vec<TcpNetEntry>> {
     Ok(all)
 }
 
-/// Reads only the header and the listeners, which come first. For the whole table the kernel walks every
-/// connection, which takes tens of milliseconds on a busy node.
+/// Parses a TCP table only up to the end of the listening sockets, which come first. Reading the
+/// whole table makes the kernel walk every connection, which takes tens of milliseconds on a busy
+/// node.
 fn read(path: &str) -> io::Result<Vec<TcpNetEntry>> {
     let lines = BufReader::new(File::open(path)?)
         .lines()

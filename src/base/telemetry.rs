@@ -39,9 +39,9 @@ pub enum TracingError {
     AlreadyInitialized,
 }
 
-/// Whether the log lines of a module at this level never contain secrets of users. bollard writes
-/// the body of every call into its DEBUG lines, including the environment variables of containers;
-/// no filter can enable those.
+/// Whether log records of this target and level are free of user secrets. At DEBUG level, bollard
+/// logs every request body, including container environment variables, so those records are dropped
+/// regardless of the log filter.
 fn is_free_of_secrets(target: &str, level: Level) -> bool {
     !target.starts_with("bollard") || level <= Level::INFO
 }
@@ -60,8 +60,8 @@ fn targets(filter: &str) -> Result<Targets, TracingError> {
         filter: filter.to_owned(),
         source,
     })?;
-    // The AWS credential chain logs verbose warnings for each provider. Callers already report
-    // missing credentials in one line.
+    // Suppress the AWS credential chain's verbose per-provider warnings by default. Callers already
+    // report missing credentials in one line.
     let search = "aws_config";
     let is_chosen = targets.iter().any(|(target, _)| target.starts_with(search));
     let is_usual =

@@ -23,8 +23,8 @@ pub(super) enum ServiceRole {
     Worker,
     /// Runs to completion during a release.
     Job,
-    /// A server or a worker, depending on whether the service opens a port at its first start.
-    /// `is_awaited` (it has dependents) selects the timeout.
+    /// A server or a worker, depending on whether the service opens a port at its first start. If
+    /// other services depend on it (`is_awaited`), it gets longer to open the port.
     Unknown {
         is_awaited: bool,
     },
@@ -36,7 +36,7 @@ pub(super) struct CallGraph<'a, 'n> {
 }
 
 impl Service<'_> {
-    /// The services in `depends_on` and `links`, each with its entry.
+    /// The names of the services listed in `depends_on` and `links`, each with its YAML node.
     pub(super) fn dependencies(&self) -> Vec<(String, Node)> {
         let links = self.node.list("links").iter();
         let links = links
@@ -266,8 +266,9 @@ impl<'n> CallGraph<'_, 'n> {
 
     /// Maps the host names that `caller` may use to their components.
     ///
-    /// Adding a name replaces the caller's instances, so the set is kept small: a database gets
-    /// only names it references, and a service gets its dependents' names only if it mentions them.
+    /// Adding a name restarts the caller's instances, so the map is kept small: a database can
+    /// resolve only the services that it references, and any service can resolve its dependents
+    /// only if its configuration mentions them.
     pub(super) fn uses(
         &self,
         caller: &Service<'n>,

@@ -128,7 +128,7 @@ fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>,
 }
 
 impl Docker {
-    /// `None` if this machine does not have the image, or has no Docker.
+    /// Inspects a local image. Returns `None` if the image is missing or Docker is unavailable.
     pub fn inspect(&self, image: &str) -> Option<LocalImage> {
         let output = run(&["image", "inspect", "--", image], |_| {}).ok()?;
         serde_json::from_slice::<Vec<LocalImage>>(&output)
@@ -160,7 +160,7 @@ impl Docker {
                     .flat_map(|platform| ["--platform", platform]),
             );
             command.args(&build.arguments).envs(&build.variables);
-            // Attestations would change the image ID on every build.
+            // Disable build attestations, which would change the image ID on every build.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
             if self.is_verbose {
                 command.stdout(io::stderr()).stderr(Stdio::inherit())

@@ -34,8 +34,8 @@ pub fn export(name: &str, spec: &ProjectSpec) -> Json {
                 service.extend(own.remove(field).map(|value| (key.to_owned(), value)));
             }
         }
-        // Under `environment`, a variable that looks like a secret would be turned into one on
-        // import.
+        // Export the variables under `x-maelstrom.env` if any looks like a secret, because under
+        // `environment` it would become a secret on import.
         let is_plain = |(name, value): (&String, &Json)| {
             !super::service::is_secret(name, value.as_str().unwrap_or_default())
         };

@@ -52,7 +52,7 @@ impl<'a> Mount<'a> {
             || text.split(|c: char| !c.is_alphanumeric()).any(is_data)
     }
 
-    /// Returns `None` for a tmpfs or an invalid mount.
+    /// Parses a mount in short or long syntax. Returns `None` for a tmpfs or an invalid mount.
     fn parse(node: &'a Node) -> Option<Self> {
         let (source, target, read_only) = match node
             .text()
@@ -172,7 +172,8 @@ fn content(
     }
 }
 
-/// Directories in which at least one service stores data. Read-only users mount the same volume.
+/// Returns the local directories in which at least one service stores data. Each becomes a volume,
+/// also for services that mount it read-only.
 pub(super) fn data_dirs(services: &[Service<'_>], files: &ComposeFiles) -> BTreeSet<PathBuf> {
     let of = |service: &Service<'_>| {
         let mounts = service.node.list("volumes").iter().filter_map(Mount::parse);
@@ -466,7 +467,8 @@ impl MountTranslator<'_> {
                 service.texts.push(text.to_owned());
                 Ok(text.into())
             }
-            // Refers to an existing setting created with `maelctl cfg put`.
+            // An `external` secret or config refers to an existing setting created with
+            // `maelctl cfg put`.
             _ if declared.get("external").is_some() => {
                 let name = declared.get_text("name").unwrap_or(source);
                 return service.push("cfg", item, json!({"name": name, "file": target}));

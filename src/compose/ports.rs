@@ -192,7 +192,8 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
             let kind = if position.is_some() { "http" } else { "tcp" };
             if position == Some(0) {
                 service.set("port", node, *target);
-                // Docker's published ports impose no body size limit.
+                // Lift the request body size limit, to match Docker's published ports, which have
+                // none.
                 service.set("max_body", node, "unlimited");
             }
             let (name, section) = match (position, port.published) {

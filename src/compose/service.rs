@@ -30,7 +30,7 @@ const PLAIN: [(&str, &str); 21] = [
     ("healthcheck.interval", "health.interval"),
     ("healthcheck.timeout", "health.timeout"),
     ("healthcheck.retries", "health.failures"),
-    // For these keys, 0 and -1 mean unlimited.
+    // For the PID and CPU limits below, 0 and -1 mean unlimited.
     ("pids_limit", "pids_limit"),
     ("deploy.resources.limits.pids", "pids_limit"),
     ("cpus", "cpu"),
@@ -82,7 +82,8 @@ pub(super) struct Service<'a> {
 }
 
 impl Service<'_> {
-    /// Sets `FIELD` or `GROUP.FIELD`.
+    /// Sets a definition field, given as `FIELD` or `GROUP.FIELD`, and records the YAML node it
+    /// came from.
     pub(super) fn set(&mut self, field: &str, from: &Node, value: impl Into<Json>) {
         *field
             .split('.')
@@ -90,7 +91,7 @@ impl Service<'_> {
         self.origins.insert(field.to_owned(), from.clone());
     }
 
-    /// Adds an item to a list.
+    /// Appends an item to a list field of the definition, and records the YAML node it came from.
     pub(super) fn push(&mut self, field: &str, from: &Node, value: impl Into<Json>) {
         let mut items = self.doc[field]
             .take()
@@ -161,7 +162,8 @@ impl Service<'_> {
             self.set("labels", labels, Json::from_iter(pairs));
         }
         if let Some((policy, text)) = node.get("pull_policy").zip(node.get_text("pull_policy")) {
-            // Tags are resolved and pinned at each release regardless of the policy.
+            // Warn about other pull policies, which have no effect: tags are resolved and pinned at
+            // each release.
             if !["always", "missing", "if_not_present", "never", "build"].contains(&text) {
                 self.notes.warn(
                     policy,

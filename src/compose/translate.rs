@@ -19,7 +19,8 @@ use crate::model::component::merge;
 use crate::model::source::Trigger;
 use crate::model::{Component, Source, ValidationErrors};
 
-/// `x-maelstrom` lists that are appended to the service's. Other values override.
+/// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
+/// keys override the translated value.
 const JOINED: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
 
 impl ComposeFiles {
@@ -465,7 +466,8 @@ impl Service<'_> {
         self.own_sources().into_iter().map(source).collect()
     }
 
-    /// Applies `x-maelstrom` and checks the definition. Returns the name of the component too.
+    /// Applies the `x-maelstrom` overrides and validates the definition. Returns the component's
+    /// name and spec.
     fn finish(mut self) -> (String, ComponentSpec) {
         let own = self.node.get("x-maelstrom").cloned();
         for (field, node) in own.iter().flat_map(Node::entries) {
@@ -501,7 +503,7 @@ impl Service<'_> {
                     .or_else(|| self.origins.get(path))
             };
             let place = place(&error.field).or_else(|| paths.find_map(place));
-            // A missing image has already been reported.
+            // Skip the error for a missing image, which has already been reported.
             if error.field != "image" || self.doc.get("image").is_some() {
                 self.notes
                     .error(place.unwrap_or(&self.node), error.to_string());

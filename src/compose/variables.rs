@@ -82,7 +82,8 @@ impl Variables {
         }
     }
 
-    /// [`Self::interpolated`] for a service. In its commands, a secret becomes `$(SETTING)` instead.
+    /// Interpolates a service like [`Self::interpolated`], except that a secret in a command
+    /// becomes a `$(SETTING)` reference instead of its value.
     pub(super) fn interpolated_service(&self, service: &Node, notes: &Diagnostics) -> Node {
         let mut filled = self.interpolated(service, notes);
         for path in COMMANDS {

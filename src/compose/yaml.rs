@@ -13,7 +13,8 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 
-/// Maximum file size in bytes. The largest of 98 sampled files (Sentry's) is 30 KiB.
+/// Maximum compose file size in bytes. For comparison, the largest of 98 real-world files sampled
+/// is 30 KiB.
 const FILE_MAX: u64 = 4 << 20;
 
 /// Maximum tree size in bytes after alias expansion, counting [`NODE_SIZE`] per value. Guards

@@ -53,11 +53,11 @@ impl fmt::Debug for Hlc {
     }
 }
 
-/// The clock of one node. Timestamps of other nodes advance it only when this node overwrites their
-/// rows; otherwise one wrong clock would drag all others along.
+/// A node's hybrid logical clock. Remote timestamps advance it only when this node overwrites the
+/// rows that carry them, so that one node's skewed clock does not spread to the whole cluster.
 ///
-/// Invariant: never goes back and never returns the same timestamp twice, also across restarts if
-/// it starts with the last timestamp that was made durable.
+/// Invariant: timestamps are strictly increasing, even across restarts if the clock is restored
+/// from the last persisted timestamp.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clock {
     last: Hlc,

@@ -64,7 +64,8 @@ impl Simulation {
     }
 
     fn step(&mut self) {
-        // Clocks that do not advance are the hard case: the counter must order the writes.
+        // Advance time by only 0 to 2 ms, so that the logical counter often has to order the
+        // writes.
         self.now += self.rng.below(3);
         match self.rng.below(10) {
             0..4 => self.write(),
@@ -146,8 +147,8 @@ impl Simulation {
         self.skew[node] = self.rng.below(400);
     }
 
-    /// Merges the registers of every node into all others, twice, so that each also arrives
-    /// indirectly.
+    /// Merges every node's registers into all other nodes. Runs two rounds, so that registers also
+    /// arrive via intermediate nodes.
     fn sync_all(&mut self) {
         for _ in 0..2 {
             for from in 0..NODES {

@@ -17,9 +17,10 @@ pub struct OwnedVersion {
     pub seq: u64,
 }
 
-/// An owned row; `row` is `None` if the owner removed it.
+/// A versioned single-writer row; `row` is `None` if the owner removed it.
 ///
-/// Ordered by version; the other field only matters if a faulty owner used one version twice.
+/// Ordered by version. The content breaks ties, which occur only if a faulty owner reuses a
+/// version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnedRow {
     pub version: OwnedVersion,
@@ -68,7 +69,7 @@ impl OwnedRows {
         self.0.remove(&owner);
     }
 
-    /// A row, unless its owner removed it.
+    /// Returns the owner's row for `key`, or `None` if it is absent or removed.
     pub fn get(&self, owner: NodeId, key: &Key) -> Option<&Row> {
         self.0.get(&owner)?.1.get(key)?.row.as_ref()
     }

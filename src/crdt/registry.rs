@@ -31,7 +31,7 @@ pub enum WritePrecondition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
     pub key: Key,
-    /// `None` deletes the row.
+    /// The new value, or `None` to delete the row.
     pub row: Option<Row>,
     pub expect: WritePrecondition,
 }
@@ -69,13 +69,14 @@ impl WriteReceipt {
 pub enum PutError {
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// [`WritePrecondition::Absent`], but the row exists.
+    /// The precondition was [`WritePrecondition::Absent`], but the row exists.
     #[error("{key} exists already, version {found}")]
     Exists { key: Key, found: Version },
-    /// [`WritePrecondition::Version`], but the row does not exist.
+    /// The precondition was [`WritePrecondition::Version`], but the row does not exist.
     #[error("{key} does not exist; expected was version {expected}")]
     Absent { key: Key, expected: Version },
-    /// [`WritePrecondition::Version`], but the row was changed since it was read.
+    /// The precondition was [`WritePrecondition::Version`], but the row has changed since it was
+    /// read.
     #[error(
         "{key} was changed in the meantime: it has version {found}, expected was {expected}; read \
          it again"
@@ -279,7 +280,8 @@ impl Registry {
         let mut changed = Vec::with_capacity(batch.len());
         let mut after = Vec::with_capacity(batch.len());
         if !batch.is_empty() {
-            // One timestamp for the whole batch: dots need to be unique per key only.
+            // Use one timestamp for the whole batch, since a write's dot (timestamp and node) only
+            // has to be unique per key.
             let seen = batch
                 .iter()
                 .filter_map(|write| self.register(&write.key))
@@ -316,9 +318,9 @@ impl Registry {
         })
     }
 
-    /// Reverts a write that could not be made durable and was not sent to anyone. If a peer's
-    /// register was merged into a key since, that key keeps the write: the two can no longer be
-    /// separated, and the merged register became durable.
+    /// Reverts a write that failed to persist and was not replicated. A key into which a peer's
+    /// register has since been merged is not reverted, because the merged register is already
+    /// durable and the write cannot be separated from it.
     pub fn undo(&mut self, written: WriteReceipt) {
         for (key, before, version) in written.undo {
             if self.register(&key).map(Register::version) == Some(version) {
@@ -390,7 +392,8 @@ impl Registry {
         MergeOutcome::Changed(Change { key, encoded })
     }
 
-    /// The register of an existing row, which is one whose winner is not a delete.
+    /// Returns a row's register, or `None` if the row does not exist or its winning value is a
+    /// tombstone.
     #[must_use]
     pub fn get(&self, kind: Kind, name: &str) -> Option<&Register> {
         let key = Key::new(kind, name).ok()?;
@@ -454,8 +457,8 @@ impl Registry {
         &self.tree
     }
 
-    /// The keys whose hashes lie in a range, both ends included, each with its hash, its register
-    /// and the register's digest.
+    /// Yields (key hash, key, register, register digest) for each key whose hash lies in
+    /// `from..=to`.
     pub fn range(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, &Key, &Register, u64)> {
         let start = self
             .rows
@@ -481,8 +484,8 @@ impl Registry {
         self.context.adopt(context)
     }
 
-    /// Advances the clock to a timestamp of this node that a peer has seen, so that no dot is used
-    /// twice after the disk was restored from an older state.
+    /// Advances the clock to a timestamp that a peer has already seen from this node, so that no
+    /// timestamp is reused after a restore from backup.
     pub(crate) fn recall(&mut self, moment: Hlc) {
         self.clock.restore(moment);
     }
@@ -523,8 +526,8 @@ impl Registry {
         self.clock.last()
     }
 
-    /// The only place that changes an entry, so that the tree stays correct. Returns the previous
-    /// register.
+    /// Replaces or removes an entry and returns the previous register. All mutations go through
+    /// here, to keep the hash tree in sync.
     fn set(&mut self, tree_key: TreeKey, register: Option<Register>) -> Option<Register> {
         let hash = tree_key.hash;
         let new = register.map(|register| Entry::new(&tree_key.key, register));

@@ -77,9 +77,9 @@ pub struct Stats {
     pub rows_sent: u64,
     /// Received rows that changed local state.
     pub rows_taken: u64,
-    /// Fetches that were completed.
+    /// Number of completed anti-entropy fetches.
     pub repairs: u64,
-    /// Fetches that were aborted.
+    /// Number of aborted anti-entropy fetches.
     pub stalled: u64,
     /// Rows and frames that could not be decoded or merged.
     pub refused: u64,
@@ -108,7 +108,8 @@ pub struct Replica {
     known: BTreeSet<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
     pull: Option<PullSession>,
-    /// Incremented whenever a fetch changes local state, so that earlier mismatches are rechecked.
+    /// Incremented whenever an anti-entropy fetch changes local state, so that root hash mismatches
+    /// found earlier are rechecked.
     generation: u64,
     recent: RecentPushes,
     out: VecDeque<(NodeId, Bytes)>,
@@ -237,7 +238,8 @@ impl Replica {
     fn forward(&mut self, origin: NodeId, id: u64, depth: u8, rows: Bytes) {
         let (flat, fan_out) = (self.options.flat, self.options.fan_out);
         let children = push::children(origin, self.node, &self.members(origin), flat, fan_out);
-        // Keep the rows: if a child fails, this node sends them to the child's children.
+        // Retain the rows, so that if a child in the broadcast tree fails, this node can resend
+        // them to that child's children.
         let keep_rows = self.alive.len() >= flat && !children.is_empty();
         self.recent
             .add(self.now.mono, id, origin, depth, &rows, keep_rows);

@@ -132,8 +132,10 @@ pub struct Key {
 }
 
 impl Key {
+    /// Creates a key.
+    ///
     /// # Errors
-    /// If the name is empty or too long.
+    /// The name is empty or too long.
     pub fn new(kind: Kind, name: &str) -> Result<Self, KeyError> {
         match name.len() {
             0 => Err(KeyError::Empty),
@@ -171,8 +173,10 @@ impl Key {
         bytes
     }
 
+    /// Decodes a key.
+    ///
     /// # Errors
-    /// If the bytes are not a valid key. Never panics.
+    /// The bytes are not a valid key. Never panics.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, KeyError> {
         let (kind, name) = bytes.split_first_chunk::<2>().ok_or(KeyError::Malformed)?;
         let name = std::str::from_utf8(name).map_err(|_| KeyError::Malformed)?;
@@ -211,19 +215,19 @@ impl fmt::Debug for Row {
 pub struct Dot {
     /// The time of the write, by the writer's clock.
     pub at: Hlc,
-    /// The writer.
+    /// The node that made the write.
     pub by: NodeId,
 }
 
-/// A current value of a key. There are several while concurrent writes are in conflict.
+/// One current value of a multi-value register. Concurrent writes produce several siblings.
 ///
-/// Ordered by dot; the other fields only matter if a faulty node used one dot twice.
+/// Ordered by dot. The other fields break ties, which occur only if a faulty node reuses a dot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sibling {
     pub dot: Dot,
     /// The write's causal context: the latest dot of each other node for this key, sorted by node.
     seen: Box<[Dot]>,
-    /// `None` if the write was a delete.
+    /// The written value, or `None` for a delete (tombstone).
     pub row: Option<Row>,
 }
 
@@ -240,9 +244,9 @@ impl Sibling {
     }
 }
 
-/// The state of a key as a client read it: the ETag of the API. Written as 12 hexadecimal digits.
+/// A hash of a register's vector clock, used as the API's ETag. Formatted as 12 hexadecimal digits.
 ///
-/// Two states of one key only have the same version if 48 bits of a hash collide.
+/// Different states of a key share a version only on a 48-bit hash collision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version(u64);
 
@@ -276,10 +280,10 @@ impl FromStr for Version {
     }
 }
 
-/// The replicated state of one key.
+/// The multi-value register that holds the replicated state of one key.
 ///
-/// Cheap to clone. Invariant: 1 to [`SIBLINGS_MAX`] siblings, greatest dot first; the writer of a
-/// sibling had seen none of the others.
+/// Cheap to clone. Invariant: it has 1 to [`SIBLINGS_MAX`] mutually concurrent siblings, greatest
+/// dot first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Register(Arc<[Sibling]>);
 

@@ -19,8 +19,8 @@ use crate::crdt::owned::{OwnedRow, OwnedRows, OwnedVersion};
 use crate::crdt::row::{Key, ROW_MAX, Row};
 
 /// Maximum tombstones retained for deltas; a peer that is further behind gets a snapshot. A
-/// component leaves one when its last instance stops, so this far exceeds the churn between two
-/// deltas.
+/// tombstone is created when a component's last instance stops, so this limit far exceeds the churn
+/// between two deltas.
 const TOMBSTONES_MAX: usize = 1024;
 
 /// Maximum bytes of rows per delta; well below the transport's 2 MiB message limit.
@@ -35,7 +35,7 @@ pub struct StatusRow {
     row: Option<Row>,
 }
 
-/// The rows that their owner wrote after `from`, up to `upto`.
+/// The changes to one node's status with sequence numbers after `from`, up to and including `upto`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusDelta {
     /// The owner's epoch, which increases on every start.
@@ -179,9 +179,10 @@ impl StatusReplica {
         self.floor = self.floor.max(seq);
     }
 
-    /// Raises the epoch if peers have seen a later `start` of this node, which happens after a
-    /// restore from backup resets its start counter. They would otherwise ignore its status as
-    /// stale. `incarnation` increases on each occurrence. Returns whether the epoch changed.
+    /// Raises the epoch if peers have seen a higher start counter (`start`) for this node, as after
+    /// a restore from backup. They would otherwise ignore this node's status as stale. Adding
+    /// `incarnation`, which increases each time this happens, keeps the new epoch unique. Returns
+    /// whether the epoch changed.
     pub fn raise_epoch(&mut self, start: u64, incarnation: u64) -> bool {
         let is_behind = start > self.epoch;
         if is_behind {
@@ -225,8 +226,8 @@ impl StatusReplica {
             }
             bytes += key.name().len() + row.as_ref().map_or(0, |row| row.bytes.len()) + 32;
             if bytes > DELTA_MAX && !delta.rows.is_empty() {
-                // The delta is full, so the next one starts at this row. The peer does not need the
-                // rows skipped before it.
+                // The delta is full. End its range just before this row, which also covers the
+                // preceding rows that were skipped as irrelevant to the peer.
                 delta.upto = seq - 1;
                 break;
             }

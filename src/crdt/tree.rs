@@ -6,8 +6,9 @@
 use crate::base::hash::Hash64;
 use crate::crdt::row::{Key, Kind};
 
-/// The number of groups, and of buckets in each. At 100,000 rows each of the 4,096 buckets holds 24
-/// keys: to find one difference costs two lists of 64 sums and a list of 24 keys, about 1.5 KB.
+/// Fan-out of the hash tree: the number of groups, and of buckets per group. At 100,000 rows each
+/// of the 4,096 buckets holds 24 keys, so locating one difference transfers two lists of 64 sums
+/// and 24 keys, about 1.5 KB.
 pub const FAN: usize = 64;
 
 /// Right shift that maps a hash to its bucket.
@@ -30,7 +31,7 @@ impl From<Key> for TreeKey {
 }
 
 impl TreeKey {
-    /// Sorts before every key with this hash.
+    /// Returns a lower bound that sorts before every key with this hash.
     pub(crate) fn first(hash: u64) -> Self {
         Self {
             hash,
@@ -39,7 +40,7 @@ impl TreeKey {
     }
 }
 
-/// The hash that decides the position of a key.
+/// Hashes a key to its position in the hash tree.
 #[must_use]
 pub fn key_hash(kind: Kind, name: &str) -> u64 {
     let mut hash = Hash64::default();
@@ -55,10 +56,10 @@ pub fn bucket_range(bucket: usize) -> (u64, u64) {
     (first, first | ((1 << BUCKET_SHIFT) - 1))
 }
 
-/// The sums at all levels.
+/// A hash tree of register digests, with root, group and bucket levels.
 ///
-/// Invariant: each sum is that of the digests below it; the root is the sum of all. A sum does not
-/// depend on the order, and unlike with xor two equal terms do not cancel out.
+/// Invariant: each tree node is the wrapping sum of the digests below it. Addition is
+/// order-independent and, unlike XOR, does not cancel out equal terms.
 #[derive(Debug, Clone)]
 pub struct HashTree {
     root: u64,

@@ -87,8 +87,8 @@ impl<R> Commit<R> {
         self.edits.iter().map(|(receipt, _)| receipt)
     }
 
-    /// The keys of all changed rows. Includes purged rows, which may have been live until a peer
-    /// proved them deleted.
+    /// The keys of all rows that this commit changes or removes. Removed keys are included because
+    /// they may have been visible until anti-entropy revealed their deletion.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let changed = self.changes.iter().map(|change| &change.key);
         changed.chain(&self.forgotten)
@@ -181,7 +181,8 @@ impl<R> Writer<R> {
         Ok(keys)
     }
 
-    /// A frame from a peer. An invalid frame is counted in [`replica::Stats`] and ignored.
+    /// Queues a frame received from a peer. An invalid frame is counted in [`replica::Stats`] and
+    /// ignored.
     pub fn handle_frame(&mut self, from: NodeId, frame: Bytes) {
         self.inputs.push(Input::Frame(from, frame));
     }
@@ -190,7 +191,7 @@ impl<R> Writer<R> {
         self.inputs.push(Input::Peer(change));
     }
 
-    /// The result of [`Output::Commit`].
+    /// Handles the result of an [`Output::Commit`].
     pub fn handle_commit(&mut self, commit: Commit<R>, is_durable: bool, now: Now) {
         self.is_committing = false;
         self.handle_test(is_durable, now.mono);
@@ -216,7 +217,7 @@ impl<R> Writer<R> {
         }
     }
 
-    /// The result of [`Output::TestDisk`].
+    /// Handles the result of an [`Output::TestDisk`] probe.
     pub fn handle_test(&mut self, is_durable: bool, now: Mono) {
         self.retry_at = (!is_durable).then(|| now.after(DISK_RETRY));
     }
@@ -231,7 +232,8 @@ impl<R> Writer<R> {
     /// Returns the next action. Call until it returns `None`.
     pub fn poll_output(&mut self, now: Now) -> Option<Output<R>> {
         if self.result.is_some() {
-            // Frames go first, so that peers commit while this node applies the change.
+            // Emit frames before the commit result, so that peers commit while this node applies
+            // the change.
             let frame = self.replica.poll_frame();
             let send = frame.map(|(to, frame)| Output::Send { to, frame });
             return send.or_else(|| self.result.take());
@@ -276,7 +278,8 @@ impl<R> Writer<R> {
     fn apply(&mut self, input: Input, now: Now) {
         let replica = &mut self.replica;
         match input {
-            // Drop the frame; anti-entropy repairs the loss.
+            // Drop incoming frames while a failed commit awaits retry; anti-entropy repairs the
+            // loss.
             Input::Frame(..) if self.refused.is_some() => {}
             Input::Frame(from, bytes) => _ = replica.handle_frame(from, &bytes, now),
             Input::Peer(PeerChange::Members { alive, known }) => {

@@ -66,8 +66,8 @@ struct ApiContext {
     services: Arc<Services>,
     node: NodeId,
     name: NodeName,
-    /// Access to this path, `socket` or `engine` (the container engine's socket, if set)
-    /// compromises the cluster.
+    /// The node's data directory. Mounting this path, `socket` or `engine` (the container engine's
+    /// socket) into a container would compromise the cluster.
     data_dir: PathBuf,
     socket: PathBuf,
     engine: Option<PathBuf>,
@@ -85,7 +85,7 @@ impl Deref for ApiContext {
     }
 }
 
-/// The routers to be served.
+/// The admin API router and its TLS configuration.
 pub(crate) struct Routers {
     pub(crate) admin: Router,
     /// TLS configuration of the admin API's TCP port; `None` on loopback.
@@ -244,7 +244,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(port_forward::connect_to_component))
 }
 
-/// The admin API of this node.
+/// Builds the admin API router, including the dashboard and the authorization middleware.
 fn router(context: Arc<ApiContext>) -> Router {
     let (router, document) = routes().split_for_parts();
     let paths: Arc<[String]> = document.paths.paths.into_keys().collect();
@@ -401,7 +401,8 @@ mod tests {
             }
         }
         never_null(&mut document);
-        // Unlike the other types, definitions do contain nulls.
+        // Add the definition schemas after stripping nulls, because definitions, unlike other
+        // types, may contain nulls.
         let schemas = &mut document["components"]["schemas"];
         schemas["ComponentDefinition"] = crate::model::Component::json_schema();
         schemas["SourceDefinition"] = crate::model::Source::json_schema();

@@ -55,7 +55,8 @@ pub enum OnShutdown {
 type AddressOrNone = Option<SocketAddr>;
 type PortOrNone = Option<u16>;
 
-/// Aliased because clap treats a literal `Vec` as a repeatable flag.
+/// Trusted root certificates. A type alias, because clap treats a literal `Vec` as a repeatable
+/// flag.
 type RootCertificates = Vec<CertificateDer<'static>>;
 
 /// Configuration of the ACME certificate authority.
@@ -152,7 +153,7 @@ pub struct Config {
     #[arg(hide_env_values = true)]
     token: Option<AnyToken>,
     /// File that contains the join token
-    // Ignored if `token` is set.
+    // The token file is ignored if `token` is set.
     #[arg(long, env = "MAEL_TOKEN_FILE", value_name = "FILE")]
     #[arg(default_value_if("token", ArgPredicate::IsPresent, None), value_parser = read_token)]
     token_file: Option<AnyToken>,
@@ -289,7 +290,8 @@ impl Args for RawConfig {
 
 impl FromArgMatches for RawConfig {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        // clap's `conflicts_with` would treat an environment variable as a flag, even an empty one.
+        // Check the conflict manually, because clap's `conflicts_with` would also trigger on an
+        // environment variable, even an empty one.
         let is_flag = |key| matches.value_source(key) == Some(ValueSource::CommandLine);
         if is_flag("token") && is_flag("token_file") {
             let problem = "--token cannot be used with --token-file";
@@ -456,7 +458,7 @@ pub fn host_port(text: &str) -> Result<String, ValueError> {
 }
 
 fn memory(text: &str) -> Result<u64, ValueError> {
-    // Less than 1 MiB suggests a missing unit.
+    // Reject values below 1 MiB, which suggest a missing unit.
     match units::parse_bytes(text)? {
         bytes if bytes >= 1 << 20 => Ok(bytes),
         _ => Err(ValueError::new(
@@ -467,7 +469,7 @@ fn memory(text: &str) -> Result<u64, ValueError> {
 }
 
 fn log_retention(text: &str) -> Result<Duration, ValueError> {
-    // Less than a minute suggests a missing unit.
+    // Reject values below one minute, which suggest a missing unit.
     match units::parse_duration(text)? {
         age if age >= Duration::from_secs(60) => Ok(age),
         _ => Err(ValueError::new("is too short", "1m or more, such as 30d")),

@@ -70,7 +70,7 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
     runner.spawn(gc::orphans::OrphanController::new(services));
 }
 
-/// The runner only displays errors, so their type is erased.
+/// A type-erased controller error. The runner only displays errors, so it needs no concrete type.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A level-triggered control loop. Each pass lists the keys, sequentially reconciles those that are
@@ -80,7 +80,7 @@ trait Controller: Send + 'static {
     const NAME: &str;
     const BACKOFF: Backoff = DEFAULT_BACKOFF;
 
-    /// The unit of election and backoff.
+    /// Identifies one resource to reconcile. Leader election and retry backoff apply per key.
     type Key: Ord + Clone + fmt::Display + Send + Sync;
     /// In-memory state per key, dropped when the key disappears or moves to another node.
     type State: Default + Send;
@@ -93,7 +93,7 @@ trait Controller: Send + 'static {
         Scope::Local
     }
 
-    /// Whether a live node can be elected.
+    /// Whether a live node may be elected to run this controller.
     fn is_eligible(_node: &NodeInfo) -> bool {
         true
     }

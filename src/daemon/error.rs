@@ -53,7 +53,8 @@ pub enum DaemonError {
         /// Address of the peer that rejected this node.
         by: SocketAddr,
     },
-    /// An `--alone` node must not run on the same host as the original.
+    /// A standalone (`--alone`) node was started on a host that runs the listed containers of the
+    /// original cluster.
     #[error(
         "--alone: containers of this cluster run on this machine ({0}). A second node would write to \
          the same volumes; look at the data on another machine"

@@ -251,7 +251,8 @@ impl Monitor {
         }
     }
 
-    /// The queues that this node reads, by their names. A queue may have several pollers here.
+    /// Returns the name and summary of each queue that this node polls. A queue appears once per
+    /// local poller.
     fn own_queues(&self) -> Vec<(String, QueueSummary)> {
         let definitions = self.catalog.read();
         let queues = self

@@ -45,6 +45,8 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
+    /// Opens the listening sockets of all client-facing servers.
+    ///
     /// # Errors
     /// An address is in use, or permission to bind it was denied.
     pub(crate) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {

@@ -18,8 +18,8 @@ use crate::model::component::Rollout;
 /// Number of failures among the old revision's recent responses that indicates an outage.
 const OUTAGE_THRESHOLD: u64 = 3;
 
-/// Number of requests served only by the old revision that proves the new one faulty, regardless of
-/// client count.
+/// Number of requests that fail on the new revision but succeed on the standby before the new
+/// revision counts as faulty, regardless of client count.
 const STANDBY_SUCCESS_THRESHOLD: u64 = 5;
 
 /// How long a deploy waits for the verdict on a revision that fails some requests.
@@ -34,7 +34,8 @@ const OUTAGE_VERDICT_TIMEOUT: Duration = Duration::from_secs(330);
 pub struct BakeAnalysis {
     /// All responses, including those during warm-up.
     pub all: ResponseCounts,
-    /// Responses used for the verdict.
+    /// Responses that count toward the rollback decision. Excludes nodes that are still warming up,
+    /// unless no request has succeeded.
     counted: ResponseCounts,
     /// Baseline error ratio: the fraction that the old revision would have failed.
     baseline_ratio: f64,
@@ -69,14 +70,16 @@ impl BakeAnalysis {
                 0.0
             }
         };
-        // Standby results indicate an ongoing outage better than pre-release responses do.
+        // Infer an outage from the old revision's last responses only while there are few standby
+        // retries, which are the better indicator.
         let is_outage =
             usual.last_failed >= OUTAGE_THRESHOLD && this.all.asked < STANDBY_SUCCESS_THRESHOLD;
         let before = share(usual.last_failed, RECENT_RESPONSES, is_outage);
         let now = share(this.all.failed_too, this.all.asked, this.all.asked > 0);
         this.baseline_ratio = usual.share().max(before).max(now);
         if usual.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
-            // No baseline, e.g. after a restart. The old revision may have failed just as often.
+            // Without a baseline (e.g. after a restart), tolerate any error rate: the old revision
+            // may have failed just as often.
             this.baseline_ratio = 1.0;
         }
         this
@@ -157,8 +160,9 @@ impl BakeAnalysis {
                 ", and the old revision answered {rescued} of {asked} of them"
             ));
         }
-        // Prefer revisions with good responses: jobs and short-lived revisions are never marked
-        // healthy, and a healthy one may still have failed its requests.
+        // As the rollback target, prefer a revision whose responses mostly succeeded over one
+        // marked healthy. Jobs and short-lived revisions are never marked healthy, and a healthy
+        // revision may still have failed its requests.
         let mut good = all
             .newest_before(number, &self.worked)
             .or_else(|| all.good_before(number, &BTreeSet::new()))

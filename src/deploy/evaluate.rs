@@ -62,7 +62,8 @@ pub fn decide(
             } => {
                 let is_setting = match back_to.and_then(|to| all.get(to)) {
                     Some(good) => !is_other(good),
-                    // This is the only revision, and older instances of it are serving.
+                    // A settings change must be the cause if there is only one revision and
+                    // instances started earlier are still serving.
                     None => all.iter().count() == 1 && !observed.serving.is_empty(),
                 };
                 if is_setting {
@@ -76,7 +77,7 @@ pub fn decide(
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
-    /// The outcome is known already.
+    /// The revision's outcome has already been recorded.
     Settled,
     /// The outcome is still pending.
     Pending,

@@ -85,7 +85,7 @@ pub struct Release {
     /// Incremented whenever the release writes another row. The registry drops a write of an
     /// unchanged value, which would hide a repeated step from [`Project::merge`].
     pub generation: u64,
-    /// Components changed so far.
+    /// Components that this release has changed so far.
     pub put: BTreeSet<ComponentName>,
     /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
@@ -165,9 +165,9 @@ pub enum ReleaseAction {
     Run(ComponentName),
     /// Add the job to [`Release::ran`].
     Ran(ComponentName),
-    /// Write the event sources, remove what is pruned, and enter [`Stage::Done`].
+    /// Write the event sources, remove pruned resources, and enter [`Stage::Done`].
     Finish,
-    /// Enter [`Stage::GoingBack`].
+    /// Start the rollback by entering [`Stage::GoingBack`].
     Abort(ReleaseFailure),
     /// Restore these components' previous definitions, and enter [`Stage::Failed`].
     Restore(BTreeSet<ComponentName>, ReleaseFailure),
@@ -210,8 +210,9 @@ impl Release {
         }
     }
 
-    /// Whether a failed rollout rolls the release back even if it is done. Rolling back a first release
-    /// would remove the project, and rolling back an undo would redeploy what the operator rejected.
+    /// Whether the release is within its bake time, during which a failed rollout rolls it back
+    /// even after completion. First releases and undos never bake: a rollback would remove the
+    /// project, or redeploy what the operator rejected.
     pub fn is_baking(&self, now: Wall) -> bool {
         self.parent.is_some() && self.undo_to.is_none() && now.since(self.began) < BAKE_TIME_MAX
     }
@@ -331,7 +332,8 @@ impl Project {
     /// The project after `release` has begun.
     pub fn begin(previous: Option<&Self>, release: Release, members: ProjectResources) -> Self {
         let mut history = Vec::from_iter(previous.into_iter().flat_map(Self::releases).cloned());
-        // A series of failures must not evict the release that is still running.
+        // Evict the oldest release other than the currently deployed one, which must survive a
+        // series of failed releases.
         if history.len() > HISTORY_MAX
             && let Some(oldest) = history
                 .iter()
@@ -339,7 +341,8 @@ impl Project {
         {
             history.remove(oldest);
         }
-        // Keeps the row small: it is rewritten at every step.
+        // Drop the fingerprints of old releases to keep the row small, since it is rewritten at
+        // every release step.
         for old in &mut history {
             old.revisions.clear();
         }
@@ -375,7 +378,8 @@ impl Project {
         Some(origin)
     }
 
-    /// The open release that has priority for any of these components.
+    /// Returns the project whose in-progress release holds the lock on any of `components`. A
+    /// confirmed lock wins, then the lowest release ID.
     pub fn lock_holder<'a, K>(
         all: impl IntoIterator<Item = (K, &'a Self)>,
         components: &BTreeSet<ComponentName>,
@@ -399,15 +403,16 @@ impl Project {
             let is_given_up = matches!(one.release.stage, Stage::GoingBack(_) | Stage::Failed(_));
             (number, id, is_given_up, serde_json::to_vec(one).ok())
         });
-        // The registry treats equal siblings as no conflict, so rewriting the same value would
-        // never resolve them.
+        // Deduplicate, so that equal siblings do not reopen the release. The registry does not
+        // treat them as a conflict, so rewriting the value would never resolve them.
         copies.dedup();
         let mut merged = copies.pop()?;
         let release = &mut merged.release;
         let is_reopened = !copies.is_empty();
         for other in copies {
             merged.members.extend(other.members);
-            // The other side may have rolled back or finished earlier releases too.
+            // Also reconcile components changed by earlier releases that only the other sibling
+            // finished or rolled back.
             let unseen = other
                 .history
                 .iter()

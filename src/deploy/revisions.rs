@@ -25,14 +25,14 @@ pub enum ChangeReason {
     Put,
     /// A user restored an earlier revision.
     Undo {
-        /// The revision that had this definition before.
+        /// Number of the revision whose definition was restored.
         to: u32,
     },
     /// Automatic rollback after the previous revision failed.
     Rollback {
         /// The revision that failed.
         of: u32,
-        /// The revision that had this definition before.
+        /// Number of the revision whose definition was restored.
         to: u32,
         /// The failure message.
         problem: String,
@@ -59,9 +59,9 @@ pub enum Outcome {
     Failed { problem: String },
     /// An instance of the revision has served long enough to count as healthy.
     Healthy,
-    /// Passed its bake: the error rate is no worse than the previous revision's.
+    /// The revision passed its bake time: its error rate is no worse than the previous revision's.
     Proven,
-    /// Failed its bake.
+    /// The revision returned too many errors during its bake time.
     Errors { problem: String },
 }
 
@@ -88,7 +88,7 @@ pub struct Revision {
     /// `None` until the outcome is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
-    /// The whole definition; `None` if only the component's own row has it.
+    /// The full definition, or `None` if it is stored only in the component's registry row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doc: Option<Value>,
 }
@@ -124,7 +124,8 @@ pub struct Revisions {
 }
 
 impl Revisions {
-    /// The history of a component that has had only one definition, which is in its own row.
+    /// Creates the history of a component that has had only one definition. The document itself
+    /// stays in the component's registry row.
     pub fn first(fingerprint: String, at: Wall) -> Self {
         Self::default().with(fingerprint, at)
     }
@@ -175,7 +176,8 @@ impl Revisions {
                 });
             if let Some((_, known)) = same {
                 known.outcome = known.outcome.take().max(revision.outcome);
-                // Any deterministic tie-break will do.
+                // If the documents differ, keep the lexicographically greater one, so that all
+                // nodes choose the same.
                 let text = |doc: &Option<Value>| doc.as_ref().map(Value::to_string);
                 if text(&known.doc) < text(&revision.doc) {
                     known.doc = revision.doc;
@@ -237,7 +239,8 @@ impl Revisions {
         number
     }
 
-    /// Stores the document of the current revision. Earlier ones with the same fingerprint keep theirs.
+    /// Stores the definition document of the current revision. Earlier revisions with the same
+    /// fingerprint are unchanged.
     pub fn record(&mut self, fingerprint: &str, doc: Value) {
         if let Some(current) = self
             .revisions

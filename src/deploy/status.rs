@@ -199,7 +199,8 @@ mod tests {
             &[instance(1, "new", Ready), instance(2, "old", Ready)],
             &[],
         );
-        // Draining may take long, e.g. for an hour-long upload.
+        // Draining instances do not block the rollout, because draining can take long, e.g. for an
+        // hour-long upload.
         check(
             State::Done,
             new,

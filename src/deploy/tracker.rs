@@ -99,7 +99,8 @@ impl RolloutTracker {
         trial.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
         let passed = now.since(std::mem::replace(&mut trial.at, now));
         if trial.ready.is_some() {
-            // Job instances are short-lived, and none serves long enough to settle the rollout.
+            // Reset the deadline whenever an instance is ready, because job instances never run
+            // long enough to mark the revision healthy.
             trial.tried = Duration::ZERO;
         } else if !is_fetched {
             trial.tried += passed;

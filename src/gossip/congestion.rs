@@ -38,7 +38,8 @@ impl Congestion {
         }
     }
 
-    /// The time to add to each interval of the protocol: twice the delay, to cover its variance.
+    /// Returns the delay to add to each protocol interval: twice the median queueing delay, to
+    /// allow for variance.
     pub(super) fn backoff(&self) -> Duration {
         let answered = self.probes.iter().filter_map(|(.., delay)| *delay);
         let mut delays: Vec<Duration> = answered.take(WINDOW).collect();

@@ -38,7 +38,8 @@ const PORT_CLOSED_ROUNDS: u32 = 2;
 /// Suspicion timeout in rounds while local connectivity is in doubt. Six is Lifeguard's multiplier.
 const ISOLATED_ROUNDS: u32 = 6 * SUSPICION_ROUNDS;
 
-/// An isolated node has many suspects, so it notifies each only once in this many rounds.
+/// Number of rounds between notifications to a suspect while this node is isolated. Limits traffic,
+/// because an isolated node suspects many members.
 const ISOLATED_NOTICE_ROUNDS: u32 = 8;
 
 /// The consecutive failed probes after which this node considers itself isolated. One dead member
@@ -69,7 +70,7 @@ struct Probe {
 
 #[derive(Debug)]
 struct Suspicion {
-    /// The suspicion stands as long as foca has exactly this entry.
+    /// The suspect's entry in foca's member list. The suspicion ends when that entry changes.
     entry: Entry,
     cause: SuspicionCause,
     rounds: u32,
@@ -98,7 +99,8 @@ impl Detector {
         suspicions.chain(probe.or(self.next_probe)).min()
     }
 
-    /// Restarts all timeouts, because the silence so far was this node's fault.
+    /// Restarts all probe and suspicion timeouts. Called when missing acks were caused by a local
+    /// stall or isolation.
     pub(super) fn restart(&mut self) {
         if let Some(probe) = &mut self.probe {
             probe.retries = 0;
@@ -162,7 +164,8 @@ impl Membership {
         });
     }
 
-    /// Only timely acks prove local health: a node that cannot send still receives other packets.
+    /// Handles a probe ack. Only timely acks count as proof of local connectivity, because a node
+    /// that cannot send still receives other packets.
     pub(super) fn handle_ack(&mut self, number: ProbeNumber) {
         let detector = &mut self.detector;
         if detector.is_isolated() {
@@ -173,7 +176,8 @@ impl Membership {
             for suspicion in detector.suspicions.values_mut() {
                 suspicion.has_connectivity = true;
             }
-            // Sends nothing now, but foca requires this timer in every probe cycle.
+            // Fire the indirect probe timer, which foca requires in every probe cycle. It sends
+            // nothing after an ack.
             self.probe_indirectly(probe.target);
         }
     }
@@ -187,8 +191,8 @@ impl Membership {
         if detector.probe.is_none() && detector.next_probe.take_if(|due| *due <= now).is_some() {
             self.fire(Timer::ProbeRandomMember(self.detector.token));
             if self.detector.is_isolated() {
-                // An isolated node's suspicions are probably false, and gossiping them would add to
-                // any congestion.
+                // Discard pending gossip: an isolated node's suspicions are probably false, and
+                // spreading them would add to any congestion.
                 self.swim.discard_updates();
             }
         }
@@ -243,7 +247,8 @@ impl Membership {
             && current.entry == known
         {
             if cause == SuspicionCause::PortClosed && current.cause != cause {
-                // A stateless reset may come from a live process, which needs time to reconnect.
+                // Restart the suspicion timeout, because a stateless reset may come from a live
+                // process that needs time to reconnect.
                 current.rounds = 0;
             }
             current.cause = current.cause.max(cause);
@@ -272,7 +277,8 @@ impl Membership {
         }
         let (rounds, scope) = self.suspicion_timeout(&suspicion);
         if suspicion.rounds < rounds {
-            // Lifeguard's buddy system: the suspect need not wait for gossip to refute.
+            // Notify the suspect directly, so that it can refute without waiting for gossip
+            // (Lifeguard's buddy system).
             let packet = self.sync_packet(SyncKind::Push, vec![suspicion.entry.clone()]);
             if suspicion.rounds < SUSPICION_ROUNDS && !self.detector.is_isolated() {
                 self.retransmit(peer, &packet, suspicion.rounds);

@@ -12,7 +12,7 @@ use crate::base::time::Mono;
 /// suspicion.
 const FREEZE_WINDOW: Duration = Duration::from_secs(5);
 
-/// After this time a mass failure is accepted as real.
+/// Maximum time for which placement is paused, after which a mass failure is accepted as real.
 const FREEZE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

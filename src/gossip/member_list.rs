@@ -15,7 +15,7 @@ const RETENTION: Duration = Duration::from_hours(24);
 /// Maximum number of departed members retained; the oldest expire first.
 pub(super) const DEPARTED_MAX: usize = 4096;
 
-/// Invariant: contains neither this node nor a banned one.
+/// Cluster members, indexed by node ID. Never contains the local node or a banned node.
 #[derive(Debug, Default)]
 pub(super) struct MemberList {
     members: BTreeMap<NodeId, Member>,

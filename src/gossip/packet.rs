@@ -55,7 +55,7 @@ pub(super) enum SyncKind {
 
 impl Packet {
     pub(super) fn encode(&self) -> Bytes {
-        // Integers, addresses and bytes always encode.
+        // Encoding cannot fail, because a packet contains only integers, addresses and bytes.
         wire::encode_sized(self, 96).unwrap_or_default().into()
     }
 

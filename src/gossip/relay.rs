@@ -88,8 +88,8 @@ impl Membership {
         let packet = Packet::decode(bytes)?;
         self.routes.relays.insert(origin, relay);
         let result = self.handle_packet(origin, packet);
-        // If the direct copy arrived too, only the reply is relayed. Otherwise both ends would keep
-        // each other relaying for ever after one lost packet.
+        // If the origin also reached us directly, drop its relay route now that the reply is sent.
+        // Otherwise one lost packet would keep both nodes relaying forever.
         if self.routes.recent().any(|node| node == origin) {
             self.routes.relays.remove(&origin);
         }
@@ -108,7 +108,7 @@ impl Membership {
         self.send_via(to, packet, None);
     }
 
-    /// Like [`Self::send`], and tries a different relay on each attempt.
+    /// Sends a packet like [`Self::send`], additionally trying a different relay on each attempt.
     pub(super) fn retransmit(&mut self, to: Peer, packet: &Packet, attempt: u32) {
         let candidate = self
             .routes

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::base::id::NodeId;
 
-/// TTL of a relay search result. The relay may have lost its connection, or a closer one may exist.
+/// TTL of a cached relay search result. It expires because the relay may have lost its connection,
+/// or a closer relay may have appeared.
 const RELAY_TTL: Duration = Duration::from_secs(5);
 
 /// Time without a search after which the next failure counts as a new outage.

@@ -94,13 +94,15 @@ impl Swim {
     }
 }
 
-/// The ack and suspicion timeouts are not set here, because the detector times them per member.
+/// Builds the foca configuration for a cluster size. Ack and suspicion timeouts are not set here,
+/// because the failure detector tracks them per member.
 fn config(members: usize) -> foca::Config {
     foca::Config {
         probe_period: PROBE_INTERVAL,
         max_transmissions: NonZeroU8::MIN.saturating_add(8 + (members + 1).ilog2() as u8),
         max_packet_size: NonZeroUsize::MIN.saturating_add(MESSAGE_MAX - 1),
-        // Only enables the timer: the member list decides when an entry expires.
+        // Set only so that foca emits `RemoveDown` timers. `MemberList` decides when an entry
+        // actually expires.
         remove_down_after: Some(Duration::MAX),
         notify_down_members: true,
         ..foca::Config::simple()
@@ -116,7 +118,8 @@ impl Membership {
     ) -> Result<(), PacketError> {
         let header = Codec.decode_header(message)?;
         self.check_sender(from, &header.src)?;
-        // foca does not correct a sender that uses an outdated identity for itself or for us.
+        // Send a correction if the sender uses an outdated identity for itself or for this node,
+        // because foca does not.
         let is_superseded = |known: &Member| known.peer.wins_over(&header.src);
         if header.dst != *self.me() || self.members.get(from).is_some_and(is_superseded) {
             self.send_correction(header.src);
@@ -159,7 +162,8 @@ impl Membership {
                 (0..BURST_ROUNDS).for_each(|_| self.gossip());
             }
         }
-        // Unlike foca's periodic gossip, this does not wake an idle node.
+        // Schedule gossip only while updates are pending. foca's periodic gossip would also wake an
+        // idle node.
         if self.swim.has_updates() && self.swim.next_gossip.is_none() {
             let interval = GOSSIP_INTERVAL + 2 * self.detector.congestion.backoff();
             self.swim.next_gossip = Some(self.now.after(interval));
@@ -197,7 +201,8 @@ impl Membership {
         let mut runtime = Runtime::new();
         let result = call(&mut self.swim.foca, &mut runtime);
         if *self.me() != me {
-            // After a change of identity, foca resumes probing only on the next update.
+            // Apply an empty update, because after an identity change foca resumes probing only on
+            // the next update.
             let foca = &mut self.swim.foca;
             foca.apply_many(std::iter::empty(), false, &mut runtime)?;
             self.swim.incarnation = 0;

@@ -42,7 +42,7 @@ const LIST_COST: u32 = TOKENS_MAX / 4;
 /// Maximum number of recently departed members included in a list.
 const LISTED_DEPARTED_MAX: usize = 256;
 
-/// Attempts per second of the whole cluster to reach one down member.
+/// Cluster-wide rate of reconnection attempts to one down member, per second.
 const RECONNECT_RATE: u64 = 10;
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(super) struct AntiEntropy {
     /// Time of the last sync or matching digest.
     last_sync: Mono,
     joins: BTreeMap<NodeId, PendingJoin>,
-    /// The duplicate of this node that was last reported.
+    /// The most recently reported peer that uses this node's ID, kept to avoid repeated reports.
     duplicate: Option<Peer>,
 }
 
@@ -118,8 +118,8 @@ impl Membership {
         };
     }
 
-    /// Announces this node to a down member, so that partitions heal. foca's timer for this stops
-    /// when no member is left.
+    /// Announces this node to a random down member, so that partitions heal. Replaces foca's own
+    /// announce timer, which stops when no live member remains.
     pub(super) fn reconnect(&mut self) {
         let departed = self.members.departed();
         let down = departed.filter(|member| member.state == State::Down);
@@ -205,7 +205,8 @@ impl Membership {
             return false;
         }
         if claimed.wins_over(&me) {
-            // Our start counter went backwards, for example with a restored data directory.
+            // Adopt an identity that supersedes the claimed one. This node's start epoch went
+            // backward, for example because its data directory was restored.
             let address = me.address;
             if let Some(renewed) = (Peer { address, ..claimed }).renew() {
                 self.drive(|foca, runtime| foca.change_identity(renewed, runtime));

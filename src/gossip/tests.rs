@@ -105,7 +105,7 @@ impl Cluster {
         self.nodes[0].handle_datagram(NodeId(from), &packet.encode(), ms(self.now))
     }
 
-    /// Has node 1 gossip updates to node 0.
+    /// Delivers a gossip packet with `updates` from node 1 to node 0.
     fn gossip(&mut self, updates: &[Entry]) {
         let packet = swim(peer(1), peer(0), Message::Gossip, updates);
         self.inject(1, &packet).expect("a valid packet");
@@ -143,7 +143,8 @@ fn a_refuted_suspicion_does_not_make_the_member_change_its_identity() {
     assert_eq!(*cluster.nodes[2].me(), peer(2));
 }
 
-/// If this fails, foca was fixed and the workaround in `run_suspicion` is no longer essential.
+/// Documents the foca bug that `run_suspicion` works around. If this test fails, the bug was fixed
+/// upstream.
 #[test]
 fn foca_evicts_a_member_on_a_stale_suspicion_timer() {
     let mut cluster = Cluster::new(3);

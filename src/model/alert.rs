@@ -69,7 +69,7 @@ pub enum AlertFormat {
     Webhook,
     /// Email through the node's `sendmail`.
     Mail,
-    /// A GET each minute while no problem is open.
+    /// A dead man's switch: sends a GET request every minute as long as no problem is open.
     Heartbeat,
 }
 
@@ -101,7 +101,7 @@ pub struct Alert {
 }
 
 impl Alert {
-    /// An alert with the defaults.
+    /// Creates an alert with the default problem kinds and timings.
     pub fn with_defaults(format: AlertFormat) -> Self {
         let kinds = ProblemKind::VARIANTS.iter().copied();
         Self {

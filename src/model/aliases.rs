@@ -20,8 +20,8 @@ pub const ALIASES: &[(&str, &str)] = &[
     ("credentials.password", "image.password"),
 ];
 
-/// Maps a field name from Compose or the original Maelstrom to ours, where edit distance would not
-/// find it.
+/// Maps a field name from Compose or the original Maelstrom to its equivalent here, for suggestions
+/// that edit distance would not find.
 pub(in crate::model) fn foreign_name<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
     let ours = match name {
         "environment" | "environment_variables" => "env",

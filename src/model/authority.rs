@@ -13,7 +13,8 @@ pub const API_DOMAIN: &str = "api.maelstrom";
 pub struct CaPublicKey(pub [u8; 32]);
 
 impl CaPublicKey {
-    /// The content of the DER sequence `SubjectPublicKeyInfo` (RFC 8410), as a trust anchor has it.
+    /// Returns the contents of the DER `SubjectPublicKeyInfo` sequence (RFC 8410), in the form that
+    /// a trust anchor requires.
     pub fn public_key_info(&self) -> Vec<u8> {
         [&[0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 33, 0], &self.0[..]].concat()
     }

@@ -22,7 +22,8 @@ pub const CLIENTS: usize = 3;
 /// Window of recent responses in which three failures indicate an outage that predates the release.
 pub const RECENT_RESPONSES: u64 = 20;
 
-/// Number of responses that a bake with failures collects, unless [`BAKE_TIME_MAX`] expires first.
+/// Number of responses to collect before ending a bake time that has seen failures, unless
+/// [`BAKE_TIME_MAX`] expires first.
 pub const BAKE_RESPONSES: u64 = 100;
 pub const BAKE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 

@@ -32,7 +32,7 @@ impl Digest {
     /// Parses the result of [`Self::hex`].
     pub fn from_hex(digits: &str) -> Option<Self> {
         let digest = Self(hex::FromHex::from_hex(digits).ok()?);
-        // Only lowercase is canonical.
+        // Reject uppercase hex digits, because only lowercase is canonical.
         (digest.hex() == digits).then_some(digest)
     }
 }

@@ -172,13 +172,14 @@ impl InjectionMode {
 /// A component's reference to a setting, with its delivery method.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SettingRef {
-    /// The component's own setting of this name, or else the global one.
+    /// Name of the setting. Resolves to the component-scoped setting if there is one, otherwise to
+    /// the global setting.
     pub name: CfgName,
     pub to: InjectionMode,
 }
 
 impl SettingRef {
-    /// The setting as a variable of the same name.
+    /// Creates a reference that exposes the setting as an environment variable of the same name.
     pub fn plain(name: CfgName) -> Self {
         let to = InjectionMode::Variable(name.to_string());
         Self { name, to }

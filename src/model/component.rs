@@ -111,13 +111,13 @@ pub struct Component {
     /// Maximum WebSockets and event streams per instance, in addition to requests.
     pub connections: NonZeroU32,
     pub affinity: Affinity,
-    /// The format of the access log; `None` if there is none.
+    /// The access log format, or `None` if access logging is disabled.
     pub access_log: Option<AccessLogFormat>,
     /// Whether the node buffers bodies, so that slow clients do not tie up instances.
     pub buffer: bool,
     /// Whether every eligible node runs one instance, or one run in the case of a job.
     pub is_global: bool,
-    /// Instances that are kept even when idle.
+    /// Minimum number of instances, which keep running even when idle.
     pub min_instances: u32,
     /// The maximum number of instances in the cluster; never below `min_instances`.
     pub max_instances: NonZeroU32,
@@ -309,7 +309,7 @@ pub enum PullPolicy {
     /// Pull if the image is not present on the node.
     #[default]
     Missing,
-    /// Never; a missing image fails the start.
+    /// Never pull. The instance fails to start if the image is missing.
     Never,
     /// Load from the cluster's blob store if not present. `pinned` is the manifest digest.
     Cluster,
@@ -439,7 +439,7 @@ pub enum RolloutOrder {
     SeriesFirst,
 }
 
-/// A mount.
+/// A file system mount of a container: a bind mount, named volume, tmpfs or uploaded files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
     pub kind: VolumeKind,
@@ -474,7 +474,7 @@ pub enum VolumeKind {
 pub struct LogOptions {
     /// The log driver; `None` for the runtime's default.
     pub driver: Option<String>,
-    /// Passed on to the driver unchanged.
+    /// Driver-specific options, passed to the log driver unchanged.
     pub options: BTreeMap<String, String>,
 }
 

@@ -96,7 +96,8 @@ macro_rules! fields {
                 doc: &mut serde_json::Map<String, serde_json::Value>,
             ) {
                 let Self { $($($given,)+)? $($member,)+ $($inner,)* .. } = self.clone();
-                // These members are not serialized, but defaults may depend on them.
+                // Suppress unused variable warnings: these members are not serialized, and are
+                // bound only because defaults may depend on them.
                 $($(let _ = &$given;)+)?
                 $(
                     if part.has(fields!(@live $($live)?), &$member, &fields!(@default $($default)?)) {
@@ -172,13 +173,14 @@ pub(in crate::model) trait NamedEnum:
 pub(in crate::model) trait ToDocValue {
     fn written(&self) -> Value;
 
-    /// Used for fields whose reader does not imply a type: `choice` and `with`.
+    /// Returns the schema type, for fields parsed with `choice` or `with`, whose parser does not
+    /// imply a type.
     fn field_type() -> FieldType {
         FieldType::Scalar
     }
 }
 
-/// A value without a name is written as `null`.
+/// Serializes an enum variant as its name, or as `null` for the implicit variant.
 impl<T: NamedEnum> ToDocValue for T {
     fn written(&self) -> Value {
         json!(self.name())
@@ -189,7 +191,7 @@ impl<T: NamedEnum> ToDocValue for T {
     }
 }
 
-/// A port.
+/// Every `NonZeroU16` field is a port number.
 impl ToDocValue for NonZeroU16 {
     fn written(&self) -> Value {
         json!(self)

@@ -25,8 +25,8 @@ pub struct ImageRef {
     pub registry: Option<String>,
     /// Name in the registry, such as `team/api`.
     pub name: String,
-    /// `latest` if neither a tag nor a digest is given, so that one image is pulled and never all
-    /// tags.
+    /// The image tag. Defaults to `latest` if there is no digest, because pulling without a tag
+    /// would fetch all tags.
     pub tag: Option<String>,
     /// Content digest, such as `sha256:...`.
     pub digest: Option<String>,
@@ -177,8 +177,8 @@ fn is_port(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_digit()) && text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// One part of a name: lower-case letters and digits, joined by `.`, `_`, `__` or any number of
-/// `-`.
+/// Whether `text` is a valid path component of an image name: lowercase letters and digits, joined
+/// by `.`, `_`, `__` or any number of `-`.
 fn is_component(text: &str) -> bool {
     let outer = |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     let bytes = text.as_bytes();

@@ -12,7 +12,7 @@ pub enum NodeMode {
     /// Accepts all work.
     #[default]
     Active,
-    /// Keeps its instances, and gets no new ones.
+    /// The node keeps its running instances, but no new instances are placed on it.
     Cordoned,
     /// Accepts no new work and migrates existing work to other nodes.
     Draining,

@@ -18,10 +18,11 @@ pub struct NodeTarget {
     pub held_elsewhere: u32,
     /// The observed memory usage of an instance on another node, in bytes.
     pub used_memory: u64,
-    /// Limit on concurrently forwarded events: the permits on peers with empty queues. 0 unless
-    /// events are queued here.
+    /// Maximum number of events to forward concurrently: the total permits of peers whose queues
+    /// are empty. Zero unless events are queued on this node.
     pub permits_elsewhere: u32,
-    /// Peers already run the maximum number of instances, so an event alone starts none here.
+    /// Whether peers already run the component's maximum number of instances, in which case an
+    /// incoming event does not start one on this node.
     pub full_elsewhere: bool,
     /// The rollout has not reached this node yet, so it keeps its old instances and starts no
     /// replacements.
@@ -31,8 +32,8 @@ pub struct NodeTarget {
     pub fingerprint_hash: u64,
     /// A strict singleton cannot run here, because this node does not see a majority of the nodes.
     pub lacks_majority: bool,
-    /// Events wait on other nodes for the instance that is planned here: their own instances are full, or the
-    /// component is a strict singleton.
+    /// Whether events are queued on other nodes for the instance planned on this node, because
+    /// those nodes' instances are saturated or the component is a strict singleton.
     pub is_awaited: bool,
     /// The node is draining: idle instances stop without waiting for their idle timeout.
     pub draining: bool,

@@ -27,7 +27,7 @@ impl OperatorOverrides {
     /// concurrent start.
     pub fn read<'a>(copies: impl IntoIterator<Item = Option<&'a [u8]>>) -> Option<Self> {
         let mut copies = copies.into_iter();
-        // An undecodable sibling comes from a newer version.
+        // Treat an undecodable sibling, which a newer version wrote, as having no overrides.
         let parse = |bytes: &[u8]| serde_json::from_slice::<Self>(bytes).unwrap_or_default();
         let latest = parse(copies.next()??);
         let others = copies.flatten().map(parse);

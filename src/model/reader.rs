@@ -34,7 +34,7 @@ pub(in crate::model) struct Errors {
 }
 
 impl Errors {
-    /// Adds an error. `value` is what the user is shown.
+    /// Records a validation error. `value` is the offending value as displayed to the user.
     pub(in crate::model) fn add(&mut self, field: &str, value: String, refusal: ValueError) {
         if self.list.len() < ERRORS_MAX {
             let ValueError { problem, allowed } = refusal;
@@ -120,7 +120,8 @@ impl<'a> Object<'a> {
             },
         };
         Field {
-            // Most fields of most documents are missing, so the usual case allocates nothing.
+            // Borrow the path of top-level fields, so that the common lookup of an absent field
+            // does not allocate.
             path: match self.path {
                 "" => path.into(),
                 group => join(group, path).into(),
@@ -264,7 +265,7 @@ impl<'a> Field<'a> {
         let parsed = read(&object, e);
         let end = e.list.len();
         object.check_names(e);
-        // A misspelt name comes first, because it may explain the other errors.
+        // Report unknown field names first, because a typo may explain the other errors.
         let found = e.list.len() - end;
         e.list[first..].rotate_right(found);
         parsed
@@ -279,7 +280,7 @@ impl<'a> Field<'a> {
         self.is_given().then(|| read(self, e))
     }
 
-    /// The elements of a list.
+    /// Returns the elements of a list field, or records an error if the value is not a list.
     pub(in crate::model) fn items(&self, e: &mut Errors, form: &str) -> Vec<Self> {
         let Some(value) = self.value else {
             return Vec::new();
@@ -296,7 +297,8 @@ impl<'a> Field<'a> {
         list.iter().enumerate().map(to_field).collect()
     }
 
-    /// Reads a string, number or boolean as a string, since YAML types unquoted `10` and `yes`.
+    /// Reads a string, number or boolean as a string, because YAML parses unquoted values such as
+    /// `10` and `yes` as non-strings.
     pub(in crate::model) fn scalar(&self, e: &mut Errors) -> Option<Cow<'a, str>> {
         let value = self.value?;
         let text = match (value.as_str(), value.is_number() || value.is_boolean()) {

@@ -15,7 +15,7 @@ use crate::model::fields::ToDocValue;
 /// One field of a definition.
 #[derive(Debug)]
 pub struct FieldSpec {
-    /// `NAME` or `GROUP.NAME`.
+    /// The field's path in the document: `NAME` or `GROUP.NAME`.
     pub path: &'static str,
     /// Help text; empty if the field has no description.
     pub help: &'static str,
@@ -125,7 +125,8 @@ impl FieldType {
         T::field_type()
     }
 
-    /// Everything is nullable: `null` selects the default, and removes a value in a merge patch.
+    /// Returns the JSON Schema for this type. Fields are nullable, because `null` selects the
+    /// default, or removes a value in a merge patch.
     fn schema(&self) -> Value {
         match self {
             Self::Scalar | Self::Duration(_) | Self::Size(_) => {

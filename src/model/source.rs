@@ -142,7 +142,7 @@ impl Source {
 
 /// The document section for one kind of trigger.
 trait TriggerSection {
-    /// The name of the kind, and of the field that holds it.
+    /// The name of this trigger kind, which is also the key of its section in the document.
     const NAME: &'static str;
 
     /// Adds an error for each cross-field conflict.
@@ -179,8 +179,8 @@ macro_rules! triggers {
                 }
             }
 
-            /// Reads the section that is given. If there is more than one, all are read, to report
-            /// all errors at once.
+            /// Parses the trigger section of a document. If there are several, all are parsed so
+            /// that every error is reported at once.
             fn read(top: &Object<'_>, e: &mut Errors) -> Option<Self> {
                 let mut read = None;
                 $(
@@ -202,9 +202,9 @@ triggers! {
     Http,
     /// Connections to a port.
     Tcp,
-    /// A schedule.
+    /// Runs on a cron schedule.
     Cron,
-    /// A queue.
+    /// Messages from an SQS queue.
     Sqs,
     /// One event at a given time.
     Once,

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-/// Removes colours, and escapes characters that could move the cursor or reorder text on a terminal
-/// (`\u{1b}`). Tabs stay.
+/// Removes ANSI colors, and escapes characters that could move the cursor or reorder text on a
+/// terminal (`\u{1b}`). Tabs are preserved.
 pub fn sanitized(text: &str) -> Cow<'_, str> {
     // Bidirectional control characters can be used to spoof text.
     let bad = |c: char| {

@@ -9,8 +9,8 @@ pub const DURATION_FORM: &str = "a number with unit ms, s, m, h or d, such as 10
 /// Byte size syntax, for error messages.
 pub const BYTES_FORM: &str = "a number with unit B, KiB, MiB, GiB, TiB (powers of 1024) or KB, MB, GB, TB (powers of 1000), such as 128MiB";
 
-/// Milliseconds of each unit, largest first: the order in which they must be written. A day is 24
-/// hours, and is written back as hours.
+/// Duration units and their length in milliseconds, in the order in which they must appear (largest
+/// first). Days are 24 hours long and are formatted as hours.
 const DURATION_UNITS: [(&str, u64); 5] = [
     ("d", 86_400_000),
     ("h", 3_600_000),
@@ -19,7 +19,8 @@ const DURATION_UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Bytes of each unit. If two units divide an amount equally well, the first is used.
+/// Size units and their value in bytes. When formatting, the first of two equally suitable units is
+/// used.
 const BYTE_UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),

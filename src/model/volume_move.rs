@@ -145,8 +145,8 @@ impl VolumeMove {
         self.is_in_progress() && self.from == node
     }
 
-    /// Whether `node` must take over a binding that points to the stale node `home`, written by a
-    /// put that had not seen the move.
+    /// Whether `node` must correct a node binding that points to a node with a stale copy. Such a
+    /// binding comes from a write that had not yet seen this move.
     pub fn corrects(&self, node: NodeId, home: NodeId) -> bool {
         !self.is_in_progress() && self.holder() == node && self.stale.contains(&home)
     }
@@ -170,7 +170,7 @@ impl VolumeMove {
         self.stage == Stage::Copying && instances == 0
     }
 
-    /// Whether `node` may write the data of the move with this number to its copy.
+    /// Whether `node` may write incoming data for move `number` into its local copy of the volume.
     pub fn may_write(&self, node: NodeId, number: u64) -> bool {
         (self.stage, self.to, self.number) == (Stage::Copying, node, number)
     }

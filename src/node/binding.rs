@@ -31,7 +31,8 @@ impl NodeDirectory<'_> {
         if component.home.is_some() || component.named_node().is_some() {
             return self.initial_binding(component);
         }
-        // Existing volumes matter only before the first start, which creates the volume itself.
+        // Bind to the node that serves the component. Existing volumes indicate the right node only
+        // before the first start, because starting an instance creates them.
         let serving = self.serving(component).next();
         let serving = serving.filter(|_| !component.kept_volumes().is_empty());
         serving.map(|node| self.binding_for(component, node))
@@ -161,7 +162,7 @@ pub fn infer_former_ids<'a>(
     homes.map(|home| home.node).collect()
 }
 
-/// The item, if there is exactly one.
+/// Returns the iterator's only item, or `None` if it has none or several.
 fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
     let first = items.next();
     first.filter(|_| items.next().is_none())
@@ -353,7 +354,7 @@ mod tests {
                 &before,
             ),
         ] {
-            // Node 3 has the same volume name and node name.
+            // Node 3 has the same node name and volume name as node 1, which is down.
             let nodes = [("n1", "", false), ("n2", "", true), ("n1", "data", true)];
             assert_eq!(TestCluster::new(&nodes).binding_for(&database), None);
             assert_eq!(

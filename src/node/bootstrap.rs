@@ -1,8 +1,9 @@
-//! Decides when empty nodes create a cluster instead of waiting for an existing one.
+//! Decides when uninitialized nodes bootstrap a new cluster instead of waiting for an existing one.
 //!
-//! Any silent node may be a member of an existing cluster, so the decision is unanimous and has no
-//! timeout: every known node, and every seed of those nodes, must report that it is empty. Then the
-//! seed with the lowest ID creates the cluster, and the others join it as usual.
+//! An unresponsive node may be a member of an existing cluster, so the decision is unanimous and
+//! has no timeout: every known node, and every seed of those nodes, must report that it belongs to
+//! no cluster. Then the seed with the lowest ID creates the cluster, and the others join it as
+//! usual.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +14,11 @@ use crate::base::id::NodeId;
 /// A node's progress towards cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinState {
-    /// Empty, and has no seeds or cannot reach all of them.
+    /// The node belongs to no cluster yet, and has no seed nodes or cannot reach all of them.
     Searching,
-    /// Empty, and has reached all its seeds, listed here.
+    /// The node belongs to no cluster yet, and has reached all of these seed nodes.
     SeedsReached(BTreeSet<NodeId>),
-    /// Created the cluster or contacted a member.
+    /// The node has created the cluster or contacted one of its members.
     Member,
 }
 
@@ -58,7 +59,8 @@ mod tests {
         JoinState::SeedsReached(seeds.iter().copied().map(NodeId).collect())
     }
 
-    /// The founder among the nodes 1 to 3, of which the first two have each other as seeds.
+    /// Returns which of nodes 1 to 3 bootstraps the cluster, given the join state of node 3. Nodes
+    /// 1 and 2 have each other as seeds.
     fn founder(third: Option<JoinState>) -> Option<NodeId> {
         let states = [reached(&[2]), reached(&[1])].into_iter().chain(third);
         Bootstrap((1..).map(NodeId).zip(states).collect()).founder(&[1, 2, 3].map(NodeId).into())

@@ -155,8 +155,8 @@ impl Instances {
         self.handle_timeout(now);
     }
 
-    /// Adopts an instance from a previous process, passing `fact` to its component. Call before any
-    /// other input, followed by [`Self::settle_all`].
+    /// Adopts an instance from a previous daemon process, passing the input event to its
+    /// component's activation. Call before any other input, followed by [`Self::settle_all`].
     pub fn adopt(&mut self, id: InstanceId, fact: ActivationInput, now: Now) {
         let name = id.component();
         match self.activations.get_mut(&name) {

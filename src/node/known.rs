@@ -29,8 +29,8 @@ pub struct KnownNodes {
     pub voters: BTreeSet<NodeId>,
     /// Whether peers do not count this node as a voter yet, because it is new or has just rejoined.
     pub is_newcomer: bool,
-    /// This node has neither bootstrapped the cluster nor been in contact with a member. Other
-    /// empty nodes do not count.
+    /// Whether this node has neither bootstrapped the cluster nor contacted a member. Nodes that
+    /// are themselves still joining do not count as members.
     pub is_joining: bool,
     /// Nodes that were alive at the same time as this node, including nodes removed since. They
     /// cannot be former IDs of this machine, even if their volume names match.
@@ -43,7 +43,8 @@ pub struct KnownNodes {
 impl KnownNodes {
     /// Whether this node may grant the at-most-once run scheduled at `planned`.
     pub fn may_grant(&self, planned: Wall, now: Wall) -> bool {
-        // A value this far in the future was written while the clock was wrong.
+        // Ignore `grants_after` if it is implausibly far in the future, which means that it was
+        // written while the clock was wrong.
         let was_wrong = self.grants_after > now.after(CLOCK_TOLERANCE * 2);
         !self.is_newcomer && (planned > self.grants_after || was_wrong)
     }

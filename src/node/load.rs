@@ -22,9 +22,9 @@ use crate::crdt::Kind;
 use crate::model::bake::BakeReport;
 use crate::model::component::Kind as ComponentKind;
 
-/// Debounce time before saturation or a connection is broadcast: five load checks. Every request
-/// saturates a function, but most finish sooner. Decreases are broadcast immediately, so the delay
-/// costs at most a hop and never hides a free instance.
+/// Debounce time before saturation or an open connection is broadcast (five load polls). Without
+/// it, every short request to a function would cause a broadcast. Decreases are broadcast
+/// immediately, so the delay costs at most one extra hop and never hides a free instance.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// The last reported load of one component.
@@ -60,7 +60,8 @@ impl ReportedLoad {
 struct UnicastRows<T>(BTreeMap<NodeId, T>);
 
 impl<T: PartialEq + Serialize> UnicastRows<T> {
-    /// Writes the rows that have changed, and removes those of former readers.
+    /// Publishes each recipient's row if its value changed, and removes the rows of nodes that are
+    /// no longer recipients.
     fn update(
         &mut self,
         sync: &mut StatusSync,
@@ -132,7 +133,8 @@ impl Node {
         if is_broadcast {
             self.broadcast_load(name, Some(load));
         }
-        // Always update, because the set of readers may have changed.
+        // Update the unicast rows even if the load is unchanged, because the set of recipients may
+        // have changed.
         self.unicast_load(name, now);
     }
 
@@ -163,8 +165,8 @@ impl Node {
         let permits = status.load(name, self.me).map_or(0, |load| load.permits);
         let mut counts = BTreeMap::new();
         if events > permits {
-            // Not debounced, or two saturated nodes would forward their queued events to each
-            // other.
+            // Report queued events to the component's other hosts without debouncing, or two
+            // saturated nodes would forward their queued events to each other.
             let hosts = status.hosts(name).filter(is_peer);
             counts.extend(hosts.map(|host| (host, permits + 1)));
         }

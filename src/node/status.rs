@@ -66,7 +66,7 @@ pub struct NodeInfo {
     pub labels: BTreeMap<String, String>,
     /// The images on the node, by their [`image_hash`].
     pub images: BTreeSet<u32>,
-    /// The node's named volumes, truncated to fit.
+    /// The node's named volumes, truncated to fit in the status row.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
     /// Presumed former IDs of this machine: removed nodes whose volumes are here and that never
@@ -85,7 +85,7 @@ pub struct NodeInfo {
     /// Whether processes without an explicit user run as the daemon's user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_user: bool,
-    /// The last run of each global job here.
+    /// The last run of each global job on this node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ran: BTreeMap<ComponentName, GlobalJobRun>,
     /// Problems that only this node can detect.
@@ -141,7 +141,7 @@ pub struct ComponentLoad {
     /// The observed memory usage of an instance, in bytes.
     pub used_memory: u64,
     pub instances: Vec<InstanceStatus>,
-    /// The reason the node has not reached its target.
+    /// The reason why the node runs fewer instances than the placement plan assigns to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// The last failed start, unless one has succeeded since.
@@ -299,7 +299,8 @@ pub struct StatusView {
     pub loads: BTreeMap<ComponentName, BTreeMap<NodeId, ComponentLoad>>,
     pub desired: BTreeMap<ComponentName, BTreeMap<NodeId, DesiredCount>>,
     pub partitions: BTreeMap<SourceName, BTreeMap<NodeId, PartitionClaim>>,
-    /// Event counts, both local and unicast by peers. Likewise for the bake counters below.
+    /// In-flight and queued event counts per component and node, measured locally or unicast by
+    /// peers.
     demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
     trials: BTreeMap<ComponentName, BTreeMap<NodeId, BakeReport>>,
     /// Peer load estimates learned from forwarded requests.
@@ -350,7 +351,7 @@ impl StatusView {
                     self.set_partitions(&source, owner, value(row, &mut result));
                 }
             }
-            // Newer versions may send other kinds.
+            // Ignore other row kinds, which newer versions may send.
             _ => {}
         }
         result
@@ -593,8 +594,8 @@ impl StatusView {
             } else if !avoid.contains(&node) {
                 let mut estimate = self.routes.load(&component.name, node);
                 if is_sent {
-                    // The scheduler has fresher queue data; a stale estimate must not bounce back
-                    // the events it forwarded.
+                    // Cap the load estimate for events that the scheduler chose to forward: its
+                    // queue data is fresher, and a stale estimate must not send them back.
                     estimate = estimate.min(load.permits);
                 }
                 let peer = PeerLoad {
@@ -736,7 +737,8 @@ impl StatusView {
         placement: &PlacementSnapshot,
     ) -> bool {
         let needs = needs(component);
-        // Peers forward events before the first plan of this node, while the snapshot is empty.
+        // Fall back to this node's own status, because peers can forward events before its first
+        // plan, while the placement snapshot is still empty.
         let fits = placement.fits(me, &needs).unwrap_or_else(|| {
             let own = self.nodes.get(&me).and_then(|info| node_of(me, info));
             own.is_some_and(|own| needs.unmet_requirement(&own).is_none())

@@ -103,7 +103,7 @@ impl StatusSync {
         }
     }
 
-    /// A row of another node.
+    /// Returns a status row of another node, unless that node's rows are stale.
     pub(super) fn get(&self, owner: NodeId, key: &Key) -> Option<&Row> {
         let row = self.replica.get(owner, key);
         row.filter(|_| !self.stale.contains(&owner))
@@ -116,7 +116,8 @@ impl StatusSync {
         delta: StatusDelta,
     ) -> Result<(DeltaAck, Vec<Key>), DeltaError> {
         if delta.from == 0 && self.stale.contains(&owner) {
-            // A node whose disk was restored may reuse the versions of the retained rows.
+            // Discard the retained rows when a snapshot arrives, because a node restored from
+            // backup may reuse their version numbers.
             self.replica.drop_owner(owner);
         }
         let (ack, changed) = self.replica.apply(owner, delta)?;
@@ -236,8 +237,8 @@ impl StatusSync {
                 state.cursor = Cursor::default();
                 self.deltas.set(&node, Some(now));
             }
-            // The peer is unreachable or busy, or does not count this node as alive. Deltas are
-            // idempotent, so the cursor stays valid.
+            // Retry with backoff: the peer is unreachable or busy, or considers this node down.
+            // Deltas are idempotent, so the cursor stays valid.
             Some(DeltaAck::NeedSnapshot) | None => {
                 state.failures = state.failures.saturating_add(1);
                 let pause = RETRY.pause(state.failures, self.rng.next_u64());

@@ -31,7 +31,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// the previous process and time out after two seconds ([`STATUS_TIMEOUT`]).
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a delta acknowledgement: many round trips.
+/// Timeout for a peer to acknowledge a status delta. Allows for many network round trips.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for a vote response. Later votes would still be valid, but the next request collects
@@ -95,8 +95,8 @@ impl Node {
             assignments.listen(now.mono);
             self.outputs.push_back(Output::Stalled(paused));
         }
-        // The previous tick's outputs have been executed, so workers of lost partitions have been
-        // notified.
+        // It is safe to mark the view as up to date here: the previous tick's outputs have been
+        // executed, so workers of lost partitions were already told to stop.
         let assignments = self.assignments.as_ref();
         let is_current = assignments.is_some_and(|assignments| !assignments.is_listening());
         self.view.set_current(is_current, now);
@@ -126,7 +126,7 @@ impl Node {
         }
     }
 
-    // ---- members ----
+    // ---- Membership ----
 
     /// Starts with a converged member list, for simulations too large to run every join.
     pub fn preload(&mut self, members: &[Member], now: Now) {
@@ -213,7 +213,7 @@ impl Node {
         });
     }
 
-    // ---- instances ----
+    // ---- Instances ----
 
     fn run_instances(&mut self, now: Now) -> bool {
         let mut has_worked = false;
@@ -235,7 +235,7 @@ impl Node {
         has_worked
     }
 
-    // ---- the plan ----
+    // ---- Placement ----
 
     fn run_scheduler(&mut self, now: Now) -> bool {
         if !self.may_plan(now.mono) {
@@ -311,10 +311,11 @@ impl Node {
             || self.view.status().is_in_use(name)
     }
 
-    /// Whether a peer has sent its member list, and every live member its status.
+    /// Whether this node has enough cluster state for its first placement plan: a peer's member
+    /// list and every live member's status, unless the startup timeout has expired.
     ///
-    /// Planning or serving earlier would treat this node as a cluster of one: it would start what
-    /// runs elsewhere, and refuse what only other nodes can run.
+    /// Planning earlier would treat this node as a single-node cluster, duplicating instances that
+    /// run elsewhere and rejecting events that only other nodes can serve.
     fn may_plan(&self, now: Mono) -> bool {
         if self.has_planned || self.plans_at() <= now {
             return true;
@@ -349,7 +350,7 @@ impl Node {
         Some(summary)
     }
 
-    // ---- event sources ----
+    // ---- Event sources ----
 
     fn run_assignments(&mut self, now: Now) -> bool {
         let lacks_status = self.nodes.len() < 2 && !self.known.others.is_empty();
@@ -395,7 +396,7 @@ impl Node {
         has_worked
     }
 
-    // ---- singleton leases ----
+    // ---- Singleton leases ----
 
     fn run_leases(&mut self, now: Now) -> bool {
         let request = self.leases.poll_request(now.mono);
@@ -421,7 +422,7 @@ impl Node {
         has_worked
     }
 
-    // ---- the status of this node ----
+    // ---- Status replication ----
 
     fn run_status_sync(&mut self, now: Now) {
         while let Some((peer, request)) =

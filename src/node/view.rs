@@ -14,8 +14,8 @@ use crate::placement::PlacementSnapshot;
 use crate::placement::controller::ElectionView;
 use crate::placement::forwarding::Destination;
 
-/// A longer gap between ticks is a stall, e.g. a stopped process or suspended machine. Peers take
-/// about as long to declare a node dead.
+/// Gap between ticks above which the node counts as stalled, e.g. by a stopped process or suspended
+/// machine. Peers take about as long to declare a node dead.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The cluster as one node sees it.
@@ -39,7 +39,7 @@ impl ClusterView {
         }
     }
 
-    /// This node.
+    /// Returns the local node's ID.
     pub fn me(&self) -> NodeId {
         self.me
     }
@@ -54,11 +54,12 @@ impl ClusterView {
         self.status.write()
     }
 
-    /// Returns the time since which the view has been up to date. `None` at startup and for a few
-    /// seconds after a stall, when nothing may fire because peers may have done so.
+    /// Returns the time since which the view has been up to date. Returns `None` at startup and for
+    /// a few seconds after a stall, when event sources must not fire because peers may have taken
+    /// them over.
     ///
     /// A worker may wake before the node does, so this also checks the age of the last tick. By the
-    /// time it returns `Some` again, workers of lost partitions have been signalled to stop.
+    /// time it returns `Some` again, workers of lost partitions have been signaled to stop.
     pub fn current_since(&self, now: Now) -> Option<Mono> {
         let current = *self.current.read();
         let (since, last_tick) = current?;
@@ -81,7 +82,7 @@ impl ClusterView {
         }
     }
 
-    /// Records a tick.
+    /// Records the time of the node's latest tick, and whether the view is up to date.
     pub(super) fn set_current(&self, is_current: bool, now: Now) {
         let mut current = self.current.write();
         let since = current.map_or(now.mono, |(since, _)| since);

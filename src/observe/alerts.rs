@@ -33,13 +33,16 @@ const REPEAT: Duration = Duration::from_secs(60);
 /// the total exceeds both a delivery and the anti-entropy interval.
 const TAKEOVER: Duration = Duration::from_secs(5);
 
-/// A longer gap between ticks is a stall, during which another node may have been the owner.
+/// Gap between ticks above which this node counts as stalled. Another node may have owned the alert
+/// in the meantime.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// Maximum time a notification waits for a full or hung disk.
+/// Maximum time a notification waits for the log write before it is sent anyway, e.g. when the disk
+/// is full or hung.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Quiet time multiplier for flapping problems, giving an hour by default.
+/// Multiplier for the time that a flapping problem must stay absent before it is resolved. Gives
+/// one hour by default.
 const FLAPPING_FACTOR: u32 = 12;
 
 /// Retention of resolved problems, and the cap on `Retry-After`.
@@ -76,7 +79,7 @@ struct ObservedProblem {
     problem: Problem,
     first: Mono,
     last: Now,
-    /// Whether the notification log has recorded it as open.
+    /// Whether the notification log records this problem as open.
     is_marked: bool,
 }
 
@@ -107,7 +110,7 @@ pub struct Notifier {
     owner_since: Option<Mono>,
     /// Working copy of the log, including unsaved changes. Authoritative if this node cannot write.
     log: NotificationLog,
-    /// The registry's copy at the last tick.
+    /// The notification log as stored in the registry at the last tick.
     stored: NotificationLog,
     /// The last log merged from another writer.
     foreign: NotificationLog,
@@ -313,15 +316,16 @@ impl Notifier {
             let observation = observation.or_insert_with(|| new(&problem));
             (observation.problem, observation.last) = (problem, now);
         }
-        // For a problem observed only by other nodes, the quiet time starts now.
+        // Also track open problems that only other nodes observed. Their resolution delay starts
+        // now.
         for (key, mark) in marks.iter().filter(|(_, mark)| mark.is_open()) {
             let observation = self.observations.entry(key.clone());
             observation.or_insert_with(|| new(&mark.problem)).is_marked = true;
         }
     }
 
-    /// Records new problems. Any node does so for problems that the owner missed, e.g. while
-    /// restarting.
+    /// Adds new problems to the notification log. The alert's owner does so immediately; other
+    /// nodes add those that the owner missed, e.g. while restarting.
     fn begin(&mut self, now: Now) {
         let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
         for observation in self.observations.values_mut().filter(|one| !one.is_marked) {

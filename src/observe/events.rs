@@ -91,8 +91,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// An entry that only one node writes. If `text` begins with the name of the event kind, that
-    /// prefix is removed.
+    /// Creates an entry without a deduplication key. If `text` begins with the name of the event
+    /// kind, that prefix is removed.
     #[must_use]
     pub fn new(
         at: Wall,

@@ -33,7 +33,7 @@ const EXPIRY_WARNING_PERIOD: Duration = HOUR.saturating_mul(14 * 24);
 /// Rotation period of TLS session ticket keys. A key still decrypts for one more period.
 pub const TICKET_PERIOD: Duration = HOUR.saturating_mul(12);
 
-/// The replicated certificate state of one name.
+/// The replicated TLS certificate state of one host name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateRecord {
     pub certificate: Option<Certificate>,
@@ -70,7 +70,7 @@ pub struct OrderFailures {
     pub refusals: u32,
 }
 
-/// The ACME controller's next action for a name.
+/// The ACME controller's next action for a host name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AcmeAction {
     /// Verify that the name resolves to the cluster, and place an order.
@@ -81,7 +81,7 @@ pub enum AcmeAction {
     Abandon,
 }
 
-/// The result of a [`AcmeAction`].
+/// The result of an [`AcmeAction`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Ordered(String),
@@ -288,7 +288,8 @@ pub fn wanted<'a>(
     hosts.filter(is_wanted).map(str::to_owned).collect()
 }
 
-/// Returns the next step and its name. Failing names come last, so that they do not block others.
+/// Returns the next host name to process and its ACME action. Names with failed orders come last,
+/// so that they do not block others.
 pub fn next(
     wanted: &BTreeSet<String>,
     records: &BTreeMap<String, CertificateRecord>,

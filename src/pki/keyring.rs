@@ -60,11 +60,13 @@ impl fmt::Debug for Generation {
 pub struct Keyring(Vec<Generation>);
 
 impl Keyring {
-    /// Merges the generations of all siblings of the row. `own` is the secret this node joined
-    /// with. If it is missing, the row predates the join or no rotation has happened.
+    /// Builds a keyring from the generations in all siblings of its registry row. `own`, the secret
+    /// that this node joined with, is appended if missing, which happens if the row predates the
+    /// join or there has been no rotation.
     pub fn new(own: [u8; 32], stored: impl IntoIterator<Item = Generation>) -> Self {
         let mut all = Vec::from_iter(stored);
-        // Sort the preferred duplicate of each secret first, since `dedup` keeps it.
+        // Among duplicates of a secret, sort the completed, highest-numbered generation first,
+        // because `dedup` keeps the first.
         all.sort_by_key(|one| (one.secret, !one.is_complete, u32::MAX - one.number));
         all.dedup_by_key(|one| one.secret);
         all.sort_by_key(|one| (one.number, one.secret));
@@ -141,17 +143,18 @@ impl Keyring {
     }
 }
 
-/// Whether a node must stop after a peer reports its secret as expired. Of its `others` known
-/// peers, `reached` accept it.
+/// Whether a node must stop after a peer rejects its secret as expired. `others` is the number of
+/// known peers, and `reached` the number that still accept the node.
 ///
 /// An isolated node would duplicate the cluster's schedules and serve stale versions. But the peer
-/// may itself have rotated in isolation, so a majority continues.
+/// may itself have rotated the secret in isolation, so a node in the majority continues.
 pub fn must_stop(reached: usize, others: usize) -> bool {
     let is_majority = reached > 0 && (reached + 1) * 2 > others + 1;
     !is_majority
 }
 
-/// How long a rejected node waits for a majority. Covers a peer that is restarting.
+/// How long a node whose secret was rejected waits to reach a majority before it stops. Long enough
+/// for a peer to restart.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Applies [`must_stop`] to a running node whose secret peers reject as expired.
@@ -161,11 +164,11 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct LockoutDetector {
     rejected_by: BTreeSet<SocketAddr>,
-    /// The earliest rejection without a verdict.
+    /// The peer address and time of the earliest secret rejection that has not been evaluated yet.
     pending: Option<(SocketAddr, Mono)>,
 }
 
-/// The result of a rejection by the peer at this address.
+/// Whether this node must stop after the peer at the given address rejected its cluster secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockoutVerdict {
     /// This node missed a rotation.
@@ -187,7 +190,8 @@ impl LockoutDetector {
         self.rejected_by.remove(&by);
     }
 
-    /// Whether a rejection awaits its verdict.
+    /// Whether a peer has rejected this node's secret and the decision whether to stop is still
+    /// pending.
     pub fn is_pending(&self) -> bool {
         self.pending.is_some()
     }

@@ -33,8 +33,8 @@ pub const LISTEN: Duration = Duration::from_secs(2);
 /// Propagation takes tens of milliseconds.
 const ANNOUNCED_AFTER: Duration = Duration::from_millis(1750);
 
-/// Delay before taking partitions after an uncordon or disk recovery. Nodes that return together
-/// must see each other first.
+/// Delay before claiming partitions after an uncordon or disk recovery, so that nodes that become
+/// eligible together see each other first.
 const LISTEN_AGAIN: Duration = Duration::from_millis(250);
 
 /// Timeout for draining a partition, enforced by the caller. The claim is then withdrawn
@@ -149,7 +149,7 @@ pub struct Assignments {
 }
 
 impl Assignments {
-    /// The state of a node that has just started.
+    /// Creates the assignment state for a node that has just started.
     pub fn new(me: NodeId, now: Mono) -> Self {
         Self {
             me,

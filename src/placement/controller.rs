@@ -20,11 +20,12 @@ pub const DEFAULT_BACKOFF: Backoff =
 /// Which nodes reconcile a key.
 #[derive(Debug, Clone)]
 pub enum Scope {
-    /// Every node, even with a stale view: for work that does not depend on what peers have done.
+    /// Runs on every node, even if its cluster view is stale. For work that does not depend on
+    /// peers.
     Local,
-    /// Every node whose view is not stale.
+    /// Runs on every node whose cluster view is up to date.
     EveryNode,
-    /// The [`leader`] for this key.
+    /// Runs only on the elected [`leader`] for this key.
     Leader(Key),
     /// The incumbent while it is live and can write, otherwise the leader: for work that should not
     /// move just because a node joins.
@@ -37,9 +38,9 @@ impl Scope {
         Self::Leader(Key::component(component))
     }
 
-    /// A release stays with its driver, because a handover can lose the result of a migration. A node that
-    /// takes over must first record itself as the driver, so that the previous one does not resume from
-    /// outdated rows when it recovers.
+    /// Returns the scope for a release, which stays on the node driving it, because a handover can
+    /// lose the result of a migration. A node that takes over must first record itself as the
+    /// driver, so that the previous driver does not resume from outdated rows when it recovers.
     pub fn release(id: u64, driver: NodeId) -> Self {
         Self::Sticky {
             key: Key::controller("release", &id.to_string()),
@@ -184,7 +185,8 @@ mod tests {
         Key::controller("test", "a")
     }
 
-    /// Three candidates in order of preference, as the first one sees them.
+    /// Builds an election view with three candidates in order of preference, where the local node
+    /// is the first.
     fn view() -> ElectionView {
         let nodes = ranked(&key(), (0..3).map(NodeId));
         ElectionView {
@@ -194,7 +196,7 @@ mod tests {
         }
     }
 
-    /// The positions of the candidates that reconcile.
+    /// Returns the indices of the candidates that would reconcile a key with this scope.
     fn acting(scope: &Scope, view: &ElectionView) -> Vec<usize> {
         let acts = |at: &usize| {
             let view = ElectionView {

@@ -21,12 +21,13 @@ const PEERS_MAX: u8 = 3;
 /// this outlasts the propagation of an instance stop, during which peers redirect to each other.
 const ROUNDS_MAX: u8 = 10;
 
-/// Backoff for mesh calls whose callee cannot be placed. Thousands may wait for minutes.
+/// Retry backoff for service mesh calls whose callee cannot be placed. Limits polling, since
+/// thousands of calls may wait for minutes.
 const MESH_CALL_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
-/// A mesh call waits through its callee's failed starts while the restart backoff is at most this.
-/// Beyond it, the callee is considered broken.
+/// Longest restart backoff through which a service mesh call keeps waiting for a callee that failed
+/// to start. Beyond it, the callee is considered broken.
 const NEXT_START_MAX: Duration = Duration::from_secs(2);
 
 /// Queue locally, allowing admission to forward the request later.
@@ -186,7 +187,7 @@ impl Dispatch {
         };
         call.rounds += 1;
         self.restart();
-        // The unreachable node may have recovered.
+        // Allow redirects again, since the unreachable peer may have recovered by the next round.
         self.peer_unreachable = false;
         true
     }
@@ -228,8 +229,8 @@ impl Dispatch {
     ) -> DispatchAction {
         if self.scope == DispatchScope::Node {
             return DispatchAction::Wait {
-                // Do not return a request that may have reached an instance: the forwarding peer
-                // would not count that attempt.
+                // Do not hand a request back to the forwarding peer if it may have reached an
+                // instance, because that peer would not count the attempt.
                 must_not_forward: self.peers_left == 0,
                 waits_for_memory: false,
             };
@@ -237,15 +238,16 @@ impl Dispatch {
         if std::mem::take(&mut self.must_pause) {
             return DispatchAction::Backoff;
         }
-        // A first start on another node would probably fail as well.
+        // If the local instance never became ready, try only peers that already run the component.
+        // A cold start elsewhere would probably fail too.
         let needs_running = self.failure.as_ref().is_some_and(is_never_ready);
         let node = match destination(&self.tried, self.is_redirected) {
             Destination::Node(node) => Some(node),
             Destination::First(node) if !needs_running => Some(node),
             Destination::First(_) | Destination::Local => None,
         };
-        // Fall back to the callee's bound node. It is skipped while draining for an upgrade, but
-        // its in-flight requests may depend on this call.
+        // Fall back to the callee's bound node. Normal routing skips that node while it drains for
+        // an upgrade, but its in-flight requests may depend on this call.
         let home = self.call.and_then(|call| call.home);
         let home = home.filter(|home| self.failure.is_some() && !self.tried.contains(home));
         if let Some(node) = node.or(home).filter(|_| self.peers_left > 0) {
@@ -341,7 +343,8 @@ impl Dispatch {
                     ..
                 }
         );
-        // A request that already waited for memory has run out of time, or needs more than exists.
+        // Give up on a request that has already waited for memory: it has run out of time, or needs
+        // more memory than any node has.
         let was_in_vain = self.waits_for_memory
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
         let is_bound = self.scope == DispatchScope::Node || self.instance.is_some();

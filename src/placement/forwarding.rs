@@ -62,8 +62,8 @@ pub fn choose(
         return Destination::Node(best.node);
     }
     if is_sent {
-        // Events forwarded from here inflate a peer's load, so treat it as full only if it is
-        // queueing.
+        // Treat a peer as full only if it has queued events, because its reported load includes
+        // events forwarded from this node.
         let open: Vec<&PeerLoad> = peers
             .iter()
             .filter(|peer| peer.ready > 0 && peer.load <= peer.permits)

@@ -24,8 +24,8 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::base::mutants::{self, Mutant};
 use crate::base::time::Mono;
 
-/// Duration for which a vote binds the voter. Bounds a component's downtime after a node loss, so
-/// it is no longer than the phases below require.
+/// How long a lease vote binds the voter. This bounds a singleton's downtime after a node loss, so
+/// it is as short as `TERM` and `HOLD` allow.
 pub const VOTE: Duration = Duration::from_secs(10);
 
 /// Lease duration, measured from the holder's request. The rest of [`VOTE`] is a margin for clock
@@ -59,8 +59,8 @@ pub struct LeaseResponse {
     pub granted: Vec<ComponentName>,
     /// The components whose vote is held by another node.
     pub taken: Vec<ComponentName>,
-    /// The votes may only renew a lease, because those of the voter's previous process may still be
-    /// valid.
+    /// Whether these votes may only renew an existing lease, because votes cast by the voter's
+    /// previous process may still be valid.
     pub only_renews: bool,
     /// Cluster size according to the voter.
     pub known: u32,
@@ -75,7 +75,8 @@ pub struct LeaseResponse {
 /// The votes that this node has collected for one lease.
 #[derive(Debug, Default)]
 struct Candidacy {
-    /// The first request that included this claim. Responses to earlier ones are ignored.
+    /// Sequence number of the first vote request that included this claim. Responses to earlier
+    /// requests are ignored.
     from: u64,
     /// For each voter, the time of the last request that it granted.
     votes: BTreeMap<NodeId, Mono>,
@@ -119,7 +120,8 @@ pub struct SingletonLeases {
     has_left: bool,
     /// Whether this node is the only one known to have left the cluster.
     is_only_one_away: bool,
-    /// No votes are given before this time.
+    /// This node grants no new votes before this time, by which any votes of its previous process
+    /// have expired.
     no_votes_before: Mono,
     changed: BTreeSet<ComponentName>,
 }
@@ -185,8 +187,8 @@ impl SingletonLeases {
         self.known = known;
     }
 
-    /// Sets whether this node runs a component or wants to. It must have stopped the instance
-    /// before it gives up the claim.
+    /// Sets whether this node claims the lease for a component. The instance must have stopped
+    /// before the claim is released.
     pub fn handle_claim(&mut self, component: &ComponentName, is_claimed: bool, now: Mono) {
         let is_new = match (is_claimed, self.claims.contains_key(component)) {
             (true, false) => {
@@ -324,8 +326,8 @@ impl SingletonLeases {
             if is_older && is_valid && response.granted.contains(component) {
                 claim.votes.insert(from, asked);
             } else if is_older && response.taken.contains(component) {
-                // The vote went to another node before it expired locally, so one of the clocks
-                // must have stalled.
+                // Revoke the vote: the voter reassigned it before it expired locally, so one of the
+                // two clocks must have stalled.
                 claim.is_lost |= claim.votes.remove(&from).is_some();
             }
             self.changed.insert(component.clone());
@@ -360,7 +362,8 @@ impl SingletonLeases {
             .collect();
         let counted = residents.iter().flatten().filter(|one| one.is_counted);
         let needed = if self.has_left && residents.is_empty() {
-            // All nodes had left, so none continued with a smaller quorum.
+            // No acknowledgment is needed if all nodes had left, because none can have continued
+            // with a smaller quorum.
             0
         } else if self.has_left && self.is_only_one_away {
             // Half of the voters suffice to readmit this node: the rest cannot form a majority, and
@@ -374,8 +377,8 @@ impl SingletonLeases {
         }
     }
 
-    /// The next component whose lease has changed, and the time at which its instance must begin to
-    /// stop; time zero if there is no majority any more.
+    /// Returns the next component whose lease changed, and the deadline at which its instance must
+    /// begin stopping. The deadline is zero if the majority was lost.
     pub fn poll_lease(&mut self) -> Option<(ComponentName, Mono)> {
         while let Some(name) = self.changed.pop_first() {
             let Some(claim) = self.claims.get(&name) else {
@@ -399,8 +402,9 @@ impl SingletonLeases {
         None
     }
 
-    /// Returns the stop deadline that a majority's votes support. The quorum is based on the
-    /// largest cluster size known to this node or its voters.
+    /// Returns the time at which the instance must begin stopping, given the votes collected, or
+    /// `None` without a majority. The quorum is based on the largest cluster size known to this
+    /// node or its voters.
     fn term(&self, claim: &Candidacy) -> Option<Mono> {
         let votes = claim
             .votes

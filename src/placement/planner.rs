@@ -62,29 +62,30 @@ pub const FACTOR: (u64, u64) = (5, 4);
 /// others.
 const BOUND_DIVISOR: u64 = 2;
 
-/// If more than one in this many components has to be corrected, planning everything from scratch
-/// is cheaper: a correction shifts all later allocations of a node, of which there are many in
-/// small clusters.
+/// The plan is rebuilt from scratch if more than one in this many components needs re-evaluation.
+/// That is cheaper than incremental repair, where each change shifts all later allocations on a
+/// node.
 const REBUILD_DIVISOR: usize = 16;
 
-/// Up to this many tasks are always applied incrementally, since either approach takes
-/// microseconds.
+/// Number of queued re-evaluations up to which the plan is always repaired incrementally instead of
+/// rebuilt. Either takes microseconds at this size.
 const REBUILD_MIN: usize = 64;
 
 /// A component's target instance count per node. Zero counts are omitted.
 pub type Targets = BTreeMap<NodeId, u32>;
 
-/// An edge's sort key, without the final tie-break on the component name.
+/// Sort key of an edge (a candidate placement of one instance on one node), without the final
+/// tie-break on the component name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EdgeKey {
-    /// The number of instances that the component has on the node already, plus
-    /// [`allocations::HARD`] for a hard edge.
+    /// The number of instances that the component already has on the node, plus
+    /// [`allocations::HARD`] if this placement may exceed the node's load bound.
     level: u32,
     cost: u64,
     node: NodeId,
 }
 
-/// An edge to evaluate. Field order defines the sort order.
+/// A candidate placement (edge) queued for evaluation. Field order defines the sort order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct PendingEdge {
     at: EdgeKey,
@@ -108,8 +109,8 @@ struct Host {
     inverse_weight: InverseWeight,
     allocations: Allocations,
     limit: u64,
-    /// Whether the node may have rejected an edge because of memory or its load bound. False
-    /// positives are allowed, false negatives are not.
+    /// Whether the node may have rejected a candidate placement because of its memory or load
+    /// bound. False positives are allowed, false negatives are not.
     may_have_refused: bool,
 }
 
@@ -119,7 +120,7 @@ impl Host {
     }
 }
 
-/// A component and its placed instances, in edge order.
+/// A component and its placed instances, in placement priority order.
 #[derive(Debug)]
 struct Entry {
     name: ComponentName,
@@ -127,14 +128,15 @@ struct Entry {
     want: PlacementRequest,
     rank: NodeRanking,
     placements: Vec<Placement>,
-    /// A copy of the last edge in `placements`; every change of `placements` must update this field. When a node
-    /// changes, the planner reads this edge for all components, and the copy saves one cache miss per component.
+    /// The key of the last element of `placements`, which must be kept in sync. Saves one cache
+    /// miss per component when a node change scans all components.
     last: Option<EdgeKey>,
-    /// The earliest edge that is still to be decided.
+    /// The component's highest-priority candidate placement that still awaits evaluation.
     pending: Option<EdgeKey>,
 }
 
-/// The result of the [rule](self) for the current input, kept up to date after changes.
+/// Incrementally maintains the placement plan for the current nodes and components. The [module
+/// documentation](self) describes the algorithm.
 #[derive(Debug, Default)]
 pub struct Planner {
     hosts: Vec<Host>,
@@ -240,8 +242,7 @@ impl Planner {
             .unwrap_or_default()
     }
 
-    /// Returns how many of the component's first `count` instances, in edge order, are placed on
-    /// `node`.
+    /// Returns how many of the component's `count` highest-priority instances are placed on `node`.
     pub fn first(&self, name: &ComponentName, node: NodeId, count: u32) -> u32 {
         let Some(entry) = self
             .entry_of
@@ -404,7 +405,8 @@ impl Planner {
         }
     }
 
-    /// Re-evaluates the tail of a component's edges, where instances are added or removed.
+    /// Queues re-evaluation of a component's lowest-priority placements, which are the ones that a
+    /// change of its desired count affects.
     fn recount(&mut self, entry: u32) {
         let this = &self.entries[entry as usize];
         let count = this.want.count() as usize;

@@ -19,7 +19,7 @@ const STEPS: usize = 1024;
 /// 64, plus headroom for computing the cost.
 const POINT: u32 = 56;
 
-/// `1 - log2(1 + i / STEPS)`: from 1 down to 0.
+/// Lookup table of `1 - log2(1 + i / STEPS)` in fixed point, decreasing from 1 to 0.
 static LOG: [u64; STEPS + 1] = logarithms();
 
 const fn logarithms() -> [u64; STEPS + 1] {
@@ -74,7 +74,8 @@ fn minus_log2(hash: u64) -> u64 {
 #[derive(Debug, Clone)]
 pub struct Key {
     hash: Hash64,
-    /// Right shift applied to each cost.
+    /// Number of bits by which each cost is shifted right, to give this key priority over other
+    /// keys.
     lowered: u32,
 }
 
@@ -116,7 +117,8 @@ impl Key {
         Self { hash, lowered: 0 }
     }
 
-    /// The lower the cost, the more a node is preferred. Never 0.
+    /// Returns the weighted rendezvous cost of a node for this key. Lower is better, and the result
+    /// is never 0.
     pub(super) fn cost(&self, node: NodeId, inverse_weight: InverseWeight) -> u64 {
         let mut hash = self.hash.clone();
         hash.word(node.0);

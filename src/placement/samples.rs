@@ -17,7 +17,7 @@ pub(super) fn name(index: u64) -> ComponentName {
     format!("component-{index}").parse().expect("a name")
 }
 
-/// An active node that runs everything, weighted by its memory.
+/// Builds an active node that supports both runtimes, weighted by its memory.
 pub(super) fn node(index: u64, mib: u32) -> Node {
     Node {
         name: format!("node-{index}").parse().expect("a name"),
@@ -61,7 +61,8 @@ pub(super) fn want(wanted: u32, mib: u64) -> PlacementRequest {
     }
 }
 
-/// Nodes with this memory, and components of usual sizes that need one to three instances.
+/// Builds a cluster of nodes with `mib` MiB each, and typically sized components that need one to
+/// three instances.
 pub(super) fn cluster(nodes: u64, mib: u32, components: u64, rng: &mut Rng) -> View {
     let sizes = [64, 128, 128, 256, 512];
     View {

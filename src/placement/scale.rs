@@ -24,7 +24,8 @@ use crate::model::Component;
 /// frozen; Knative waits 60 s, but has no frozen instances to fall back on.
 pub const WINDOW: Duration = Duration::from_secs(30);
 
-/// The window slides in this many steps, so an instance is removed at most 5 s too late.
+/// Number of buckets in the sliding stabilization window. With six, a scale-down is at most 5 s
+/// late.
 const WINDOW_STEPS: usize = 6;
 
 /// Time constant of the demand EWMA that is compared with the concurrency target. Must be well
@@ -38,9 +39,9 @@ const TIME_CONSTANT: Duration = Duration::from_secs(1);
 /// (`./scripts/bench scale`).
 const BURST: Duration = Duration::from_millis(150);
 
-/// The tail of [`BURST`], whose minimum demand sizes the scale-up. Bursts ramp up over tens of
-/// milliseconds, so earlier samples underestimate them. Must exceed the usual reporting delay of a
-/// forwarded event.
+/// Final part of the [`BURST`] period, whose minimum demand determines how far to scale up. Bursts
+/// ramp up over tens of milliseconds, so earlier samples underestimate them. Must exceed the usual
+/// reporting delay of a forwarded event.
 const BURST_END: Duration = Duration::from_millis(100);
 
 /// Maximum demand samples kept: one per 2 ms of [`BURST`]. The oldest are dropped first.
@@ -110,7 +111,7 @@ pub enum ScaleReason {
         /// The instance count that demand would require.
         need: u32,
     },
-    /// The current demand.
+    /// The instance count follows the current average demand.
     Demand {
         /// The average number of events.
         events: u32,
@@ -126,7 +127,7 @@ pub enum ScaleReason {
     },
     /// Scale-down is delayed because demand was recently higher.
     Recent {
-        /// The highest average of the window.
+        /// The peak of the average event count within the stabilization window.
         events: u32,
         /// The concurrency target, in events per instance.
         target: u32,

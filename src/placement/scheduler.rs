@@ -40,7 +40,8 @@ pub struct SchedulingSpec {
     pub fingerprint: Arc<str>,
     /// The order in which nodes replace outdated instances.
     pub order: RolloutOrder,
-    /// Jobs start an instance per event, so a node's permits come from the plan.
+    /// Whether the component is a job. Jobs start an instance per event, so a node's capacity comes
+    /// from the plan instead of from running instances.
     pub is_job: bool,
     /// Whether every eligible node runs one instance, regardless of demand.
     pub is_global: bool,
@@ -213,10 +214,11 @@ struct Entry {
     owner: Option<NodeId>,
     /// Autoscaler state, present only while this node is the owner.
     scale: Option<Autoscaler>,
-    /// The count in effect; `wanted_from` is the node that it comes from.
+    /// The effective desired instance count. `wanted_from` is the node that published it.
     wanted: DesiredCount,
     wanted_from: Option<NodeId>,
-    /// A new owner that has not published yet, and the time at which the previous count expires.
+    /// A new owner that has not published a desired count yet, and the time until which the
+    /// previous owner's count is still used.
     kept: Option<(NodeId, Mono)>,
     published: Option<DesiredCount>,
     target: NodeTarget,
@@ -309,7 +311,8 @@ impl Scheduler {
         self.touched.extend(global.map(|(name, _)| name.clone()));
         if !elections.is_empty() {
             self.elect(&elections);
-            // The nodes that can serve a component may have changed too.
+            // Re-evaluate all components, because the set of nodes that can serve them may have
+            // changed too.
             self.touched.extend(self.entries.keys().cloned());
         }
     }
@@ -465,8 +468,9 @@ impl Scheduler {
                 None if entry.wanted_from == entry.owner && entry.owner.is_some() => {
                     DesiredCount::default()
                 }
-                // The owner has not published a count yet, so keep the last known one. It expires,
-                // because the owner may never have received it.
+                // The new owner has not published a desired count yet, so keep the last known
+                // count. Do so only for a limited time, because the owner may never have received
+                // that count.
                 None => {
                     let kept = (entry.kept).filter(|(owner, _)| Some(*owner) == entry.owner);
                     entry.kept = kept.or_else(|| Some((entry.owner?, now.after(WINDOW))));

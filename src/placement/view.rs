@@ -50,7 +50,7 @@ pub struct Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeLiveness {
     Alive,
-    /// Unresponsive to some node. Suspicion moves no instances.
+    /// Unresponsive, but not declared dead yet. Its instances are not rescheduled.
     Suspect,
     /// Declared dead in a mass failure, which suggests a network partition. Its instances still
     /// count as placed until it returns or becomes [`NodeLiveness::Down`].

@@ -45,7 +45,7 @@ pub type WaitResult = Result<Option<Arc<Endpoint>>, Failure>;
 
 /// The data plane's interface to the node state machine.
 pub trait Admission: fmt::Debug + Send + Sync + 'static {
-    /// The monotonic clock.
+    /// Returns the current monotonic time.
     fn now(&self) -> Mono;
 
     /// Returns the time since which the cluster view has been up to date. `None` after a stall,
@@ -54,7 +54,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         Some(Mono(0))
     }
 
-    /// Random bits for the choice of an instance.
+    /// Returns a random number, e.g. for choosing an instance.
     fn random(&self) -> u64;
 
     /// Waits for a permit in the component's queue, and so raises demand. Dropping the future gives
@@ -110,7 +110,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         let _ = component;
     }
 
-    /// Reports an event rejected for exceeding the component's body limit.
+    /// Reports that an event was rejected for exceeding the component's body size limit.
     fn too_large(&self, component: &ComponentName) {
         let _ = component;
     }
@@ -265,7 +265,8 @@ impl Permit {
         true
     }
 
-    /// The component's other events in flight and waiting on this node.
+    /// Returns the number of the component's in-flight and queued events on this node, excluding
+    /// this one.
     pub fn other_events(&self) -> u32 {
         let own = u32::from(!self.is_connection);
         self.endpoints.events().saturating_sub(own)

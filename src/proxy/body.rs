@@ -148,7 +148,7 @@ impl BodySource {
 #[derive(Debug, Default)]
 pub struct Payload {
     source: BodySource,
-    /// Remaining byte allowance.
+    /// Bytes remaining before the body exceeds its size limit; `None` if unlimited.
     left: Option<u64>,
     progress: Option<Arc<UploadProgress>>,
 }
@@ -180,15 +180,15 @@ struct Upload {
     is_http2: bool,
     /// Whether an unread remainder is drained on drop, for up to [`LINGER`].
     drains_on_drop: bool,
-    /// Timer that delays the received end of stream.
+    /// Timer that delays reporting the end of the body, in case a stream reset follows.
     end: Option<Pin<Box<Sleep>>>,
     /// Whether the end of stream is delayed by [`RESET_GRACE`].
     delays_end: bool,
 }
 
-/// Node.js cancels an upload by ending its body and resetting the stream some 4 ms later, and the
-/// shorter upload would look complete. The end of a body without `Content-Length` therefore waits
-/// this long for a reset, unless it is a gRPC call.
+/// How long the end of an HTTP/2 upload without `Content-Length` is delayed in case a stream reset
+/// follows. Node.js cancels an upload by ending its body and resetting the stream about 4 ms later,
+/// so the truncated upload would otherwise look complete. Not applied to gRPC.
 const RESET_GRACE: Duration = Duration::from_millis(20);
 
 /// Time to keep draining an upload after the instance responded early. Otherwise an HTTP/2 stream
@@ -197,10 +197,11 @@ const RESET_GRACE: Duration = Duration::from_millis(20);
 const LINGER: Duration = Duration::from_secs(10);
 
 impl Upload {
-    /// hyper ends the body of a stream that was reset with NO_ERROR as if it were complete. Only a
-    /// complete one has `is_end_stream` set (hyper 1.12, `Incoming::poll_frame`).
+    /// Polls the next frame of the upload, reporting an HTTP/2 stream reset as an error.
     ///
-    /// After a reset hyper drops the request, and this body with it.
+    /// hyper ends the body of a stream that was reset with `NO_ERROR` as if it were complete, but
+    /// only a complete body has `is_end_stream` set (hyper 1.12, `Incoming::poll_frame`). After a
+    /// reset, hyper drops the request and this body with it.
     fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -278,7 +279,8 @@ impl From<Bytes> for Payload {
 }
 
 impl Payload {
-    /// The body of a client's request with this head.
+    /// Wraps the body of an incoming client request. `head` holds the request's HTTP version and
+    /// headers.
     pub fn incoming(body: Incoming, head: &http::request::Parts) -> Self {
         if body.is_end_stream() {
             return Self::default();
@@ -492,7 +494,8 @@ impl Body {
         this
     }
 
-    /// Like [`Body::streamed`], for an event stream that ends when `registered` is cancelled.
+    /// Like [`Body::streamed`], for a server-sent event stream that ends when `registered` is
+    /// canceled.
     pub(crate) fn events(
         body: Incoming,
         link: BodyConnection,

@@ -19,7 +19,7 @@ pub trait ComponentLookup: fmt::Debug + Send + Sync + 'static {
     /// A host under which clients reach the component.
     fn host(&self, name: &ComponentName) -> Option<String>;
 
-    /// The value of a setting: that of the component, or else the global one. `None` if there is none
-    /// that this node can read.
+    /// Returns the value of the component's setting, falling back to the global setting of that
+    /// name. Returns `None` if this node can read neither.
     fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>>;
 }

@@ -81,8 +81,8 @@ pub(super) struct Delivery<'a> {
     pub(super) is_internal: bool,
     /// The client's address, for sticky requests.
     pub(super) client: Option<IpAddr>,
-    /// Lock held while queued for a permit. TCP connections queue one at a time: a thousand need
-    /// only one instance, but a thousand queued events would start many.
+    /// Lock held while queued for a permit, so that TCP connections queue one at a time. A thousand
+    /// connections need only one instance, but a thousand queued events would start many.
     pub(super) turn: Option<Arc<Mutex<()>>>,
     /// Instances on which an attempt failed.
     pub(super) failed: Vec<InstanceId>,

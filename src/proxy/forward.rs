@@ -236,7 +236,8 @@ impl Forwarder {
         if component.overrides.is_stopped {
             return Err(Failure::Stopped(component.name.clone()));
         }
-        // A gRPC stream may have any length; gRPC servers limit each message instead.
+        // Exempt gRPC from the body size limit: streams may have any length, and gRPC servers limit
+        // each message instead.
         let is_grpc = headers::is_grpc(request.headers()) && request.version() == Version::HTTP_2;
         let max_body = component.max_body.filter(|_| !is_grpc);
         let too_large = |limit| {
@@ -265,7 +266,8 @@ impl Forwarder {
         let sticky = StickySession::of(&mut parts, component);
         address(&mut parts, target.strip.as_deref(), is_grpc);
         if !is_grpc && !payload.is_end_stream() && payload.size_hint().exact().is_none() {
-            // Without this header, hyper's client drops the body of a GET.
+            // Set `Transfer-Encoding: chunked` explicitly, or hyper's client would drop the body of
+            // a GET.
             parts.headers.insert(
                 http::header::TRANSFER_ENCODING,
                 HeaderValue::from_static("chunked"),
@@ -287,7 +289,8 @@ impl Forwarder {
             && is_client_request
             && first.status() == StatusCode::NOT_FOUND
         {
-            // Boxed, or it would enlarge the future of every request, which is copied several times.
+            // Box this rarely used future, so that it does not enlarge the future of every request,
+            // which is copied several times.
             Box::pin(self.retry_on_other_version(&mut delivery, &mut carrier, first)).await;
         }
         let answered = match outcome {
@@ -308,8 +311,8 @@ impl Forwarder {
             }),
         };
         let (mut response, timing) = answered.inspect_err(|failure| {
-            // Responses are counted on the instance's node, and missing responses on the ingress
-            // node.
+            // Count the failure here on the ingress node. Requests that got a response are counted
+            // on the instance's node.
             let is_clients = matches!(
                 failure,
                 Failure::BodyTooLarge { .. } | Failure::BrokenBody(_)

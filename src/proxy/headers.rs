@@ -20,7 +20,7 @@ pub const DEADLINE_MS: HeaderName = HeaderName::from_static("maelstrom-deadline-
 /// The component that the request is for.
 pub const COMPONENT: HeaderName = HeaderName::from_static("maelstrom-component");
 
-/// `at-most-once` on an event that must not be sent again.
+/// Header set to `at-most-once` on events that must not be retried.
 pub const DELIVERY: HeaderName = HeaderName::from_static("maelstrom-delivery");
 
 /// The kind of internal event: `schedule`, `queue`, `once` or `call`. Absent on external requests.
@@ -110,7 +110,8 @@ pub fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 
 /// Rewrites the head of a request, from a client or from ourselves, for an instance.
 pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>) {
-    // `TE` is a hop-by-hop header, but we do forward trailers.
+    // Preserve `TE: trailers` even though `TE` is a hop-by-hop header, because the proxy forwards
+    // trailers.
     let trailers = parts.headers.contains_key(header::TE)
         && has_token(&parts.headers, &header::TE, "trailers");
     let authority = parts
@@ -152,7 +153,7 @@ pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
         let digit = |at: usize| b"0123456789abcdef"[(number >> (60 - 4 * at)) as usize & 15];
         std::array::from_fn(digit)
     };
-    // An id must not be all zeros.
+    // W3C Trace Context forbids an all-zero ID.
     let (id, mut text) = (hex(random.max(1)), [b'-'; 55]);
     text[..2].copy_from_slice(b"00");
     for at in [3, 19, 36] {
@@ -274,7 +275,7 @@ pub fn strip_response(headers: &mut HeaderMap) {
 }
 
 fn strip(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
-    // Usually empty, in which case nothing is allocated.
+    // Collect the headers to remove. The list is usually empty, in which case nothing is allocated.
     let mut names: Vec<HeaderName> = headers
         .keys()
         .filter(|name| unwanted(name.as_str()))
@@ -289,7 +290,8 @@ fn strip(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
     }
 }
 
-/// `Trailer` is not in the list: it announces trailers, which we forward.
+/// Whether `name` is a hop-by-hop header. `Trailer` is excluded because the proxy forwards
+/// trailers.
 fn is_hop_by_hop(name: &str) -> bool {
     matches!(
         name,
@@ -315,7 +317,8 @@ fn is_reserved(name: &str) -> bool {
         })
 }
 
-/// An HTTP/2 client may send its cookies in several headers; HTTP/1.1 allows only one.
+/// Merges multiple `Cookie` headers into one. HTTP/2 clients may split them, but HTTP/1.1 allows
+/// only one.
 pub(super) fn join_cookies(headers: &mut HeaderMap) {
     let mut cookies = headers.get_all(header::COOKIE).iter();
     let (Some(first), Some(second)) = (cookies.next(), cookies.next()) else {

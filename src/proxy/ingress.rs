@@ -51,8 +51,8 @@ const BACKLOG_MAX: usize = 4096;
 /// HTTP listener options.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Maximum open connections; further ones evict idle ones. At about 20 KiB per idle connection,
-    /// the default takes 200 MiB.
+    /// Maximum open connections. At the limit, a new connection evicts an idle one. At about 20 KiB
+    /// per idle connection, the default takes 200 MiB.
     pub connections: usize,
     /// Timeout for reading a request head, from its first byte. A head is a few packets at most; 10
     /// s allows for very slow links.
@@ -221,7 +221,7 @@ impl Routes {
         }
     }
 
-    /// As [`Table::protected_aliases`].
+    /// Delegates to [`Table::protected_aliases`]. Service mesh routes have no aliases.
     fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
         match self {
             Self::Table(table) => table.load().protected_aliases(host, path),
@@ -312,8 +312,8 @@ async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
     let serve = |(stream, client)| serve_tcp(Arc::clone(server), stream, client, port);
     let connections = &server.connections;
     connections.accept(|| listener.accept(), serve).await;
-    // A successor inherits the backlog. Without one, serve those connections now, or closing the
-    // listener would reset them.
+    // During an upgrade, the new daemon process inherits the listen backlog. Otherwise serve the
+    // queued connections now, because closing the listener would reset them.
     if !connections.has_successor() {
         for accepted in backlog(listener) {
             connections.serve(serve(accepted));
@@ -324,7 +324,7 @@ async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
 async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, port: Port) {
     if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
         watch(&stream);
-        // A socket on `[::]` reports IPv4-mapped IPv6 addresses.
+        // Convert to plain IPv4 the IPv4-mapped addresses that a socket on `[::]` reports.
         let plain = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let ends = ConnectionInfo {
             client: plain(client),

@@ -54,9 +54,9 @@ impl AsyncRead for InstanceStream {
         }
         self.ended = true;
         match self.failed {
-            // The system reports a reset only once, to the failed write. Without this error, a
-            // response that is delimited by the end of the connection would look complete.
-            // `BrokenPipe` means that the instance had closed it properly before.
+            // Report the deferred write error, because the kernel reports a reset only once and a
+            // close-delimited response would otherwise look complete. `BrokenPipe` is exempt: it
+            // means that the instance had closed the connection cleanly.
             Some(kind) if kind != ErrorKind::BrokenPipe => Poll::Ready(Err(kind.into())),
             _ => Poll::Ready(result),
         }

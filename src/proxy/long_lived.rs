@@ -35,7 +35,7 @@ struct TrackedConnection {
 pub(crate) struct LongLivedGuard {
     all: Arc<LongLivedTracker>,
     number: u64,
-    /// Cancelled when the connection must be closed.
+    /// Canceled when the connection must be closed.
     pub(crate) end: CancellationToken,
     frames: Option<Arc<AtomicU64>>,
 }

@@ -80,9 +80,9 @@ fn networks(texts: &[&str]) -> impl Iterator<Item = IpNet> {
 impl FromStr for TrustedProxies {
     type Err = ValueError;
 
-    /// Parses a comma-separated list of networks, addresses, `private` and `loopback`, or `none`
-    /// alone. It replaces the default; an empty text stands for that. As in Caddy, `private` includes
-    /// this machine.
+    /// Parses a comma-separated list of networks, addresses, `private` and `loopback`, or the
+    /// single word `none`. An empty string selects the default (loopback). As in Caddy, `private`
+    /// includes loopback.
     fn from_str(text: &str) -> Result<Self, ValueError> {
         if text.trim() == "none" {
             return Ok(Self(Vec::new()));
@@ -321,8 +321,8 @@ impl Connection {
     }
 
     fn for_host(&self, host: &HeaderValue) -> HostHeaders {
-        // The port that the client used. The local port differs behind `docker run -p 80:8008` or a
-        // load balancer.
+        // Derive the port from the `Host` header or the scheme, because the local port differs
+        // behind `docker run -p 80:8008` or a load balancer.
         let default = match self.scheme {
             Scheme::Http => 80,
             Scheme::Https => 443,
@@ -381,7 +381,7 @@ fn append(headers: &mut HeaderMap, name: HeaderName, last: &[u8]) {
 fn port_of(host: &HeaderValue) -> Option<u16> {
     let host = host.to_str().ok()?;
     let (name, port) = host.rsplit_once(':')?;
-    // The colon is part of an IPv6 address.
+    // There is no port if the last colon is inside a bracketed IPv6 address.
     if name.starts_with('[') && !name.ends_with(']') {
         None
     } else {
@@ -404,7 +404,9 @@ pub(super) enum HeaderKind {
     Override,
 }
 
-/// Handlers behind CGI or WSGI cannot tell `X_Forwarded_For` and `X.Forwarded.For` from
+/// Classifies a header by whether it could spoof the request's origin.
+///
+/// CGI and WSGI handlers cannot tell `X_Forwarded_For` and `X.Forwarded.For` from
 /// `X-Forwarded-For`. They also read `Proxy` as the variable `HTTP_PROXY`, and then send their own
 /// requests through that proxy (httpoxy).
 pub(super) fn header_kind(name: &str) -> HeaderKind {
@@ -414,7 +416,7 @@ pub(super) fn header_kind(name: &str) -> HeaderKind {
     if is_override(name) {
         return HeaderKind::Override;
     }
-    // Fast path: all these headers begin with one of these letters.
+    // Fast path: every forwarding header and lookalike begins with one of these letters.
     if !matches!(name.as_bytes().first(), Some(b'c' | b'f' | b't' | b'x')) {
         return HeaderKind::Ordinary;
     }
@@ -431,8 +433,9 @@ pub(super) fn header_kind(name: &str) -> HeaderKind {
     HeaderKind::Ordinary
 }
 
-/// CGI variables, which gunicorn takes from headers (benoitc/gunicorn#2650), and URL rewrite headers
-/// (CVE-2018-14773). Other names with `_`, such as `api_key`, pass as they do with Docker.
+/// Whether the header overrides a CGI variable in gunicorn (benoitc/gunicorn#2650) or rewrites the
+/// URL (CVE-2018-14773). Other names with `_`, such as `api_key`, are passed through, as with
+/// Docker.
 fn is_override(name: &str) -> bool {
     matches!(
         name,
@@ -456,8 +459,8 @@ fn describes_origin(name: &str) -> bool {
         || HTTPS_HEADERS.iter().any(|(known, _)| *known == name)
 }
 
-/// Quotes the host if it is more than a token, for example because it has a port. `None` if the
-/// host itself contains quotes.
+/// Builds a `Forwarded` header value, quoting the host unless it is a plain token (e.g. if it has a
+/// port). Returns `None` if the host contains quotes or backslashes.
 fn forwarded(prefix: &str, host: &HeaderValue) -> Option<HeaderValue> {
     let host = host.to_str().ok()?;
     if host.contains(['"', '\\']) {

@@ -153,7 +153,7 @@ impl Pool {
     }
 }
 
-/// The guard of [`Pool::pause`].
+/// Guard that disables connection pooling for an instance until dropped. See [`Pool::pause`].
 #[derive(Debug)]
 pub struct PoolPause(Arc<InstancePool>);
 
@@ -190,7 +190,8 @@ impl InstancePool {
             .fetch_min(nanos(idle_time / 2), Ordering::Relaxed);
     }
 
-    /// See [`Pool::pause`].
+    /// Closes idle connections and disables pooling until the guard is dropped. See
+    /// [`Pool::pause`].
     pub(crate) fn pause(self: &Arc<Self>) -> PoolPause {
         self.guards.fetch_add(1, Ordering::AcqRel);
         let idle = std::mem::take(&mut self.state.lock().idle);

@@ -35,8 +35,8 @@ pub(crate) struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// `tries` is the maximum number of attempts. Jobs are never rerun here; that is up to their
-    /// event source.
+    /// Creates a budget of at most `tries` attempts. A request that reached a job is never
+    /// replayed; its event source decides whether to retry.
     pub(crate) fn new(tries: u32, kind: Kind, request: &Request<Payload>) -> Self {
         let safe = matches!(
             *request.method(),

@@ -80,8 +80,8 @@ pub(crate) async fn dial(to: Destination, limit: Duration) -> Result<TcpStream, 
     let address = to.address;
     match tokio::time::timeout(limit, to.connect()).await {
         Ok(Ok(stream)) => {
-            // The head and the first chunk are two writes. With Nagle's algorithm the second would
-            // wait for a delayed ACK.
+            // Disable Nagle's algorithm: the request head and first body chunk are separate writes,
+            // and the second would wait for a delayed ACK.
             stream
                 .set_nodelay(true)
                 .map_err(|error| ConnectError::Connect(address, error))?;
@@ -145,7 +145,8 @@ impl Upstream {
         let mut this = Self::open(to, limit).await?;
         if let Some(driver) = this.driver.take() {
             this.task = Some(AbortOnDrop::spawn(async move {
-                // The error also reaches the task that waits for the response or its body.
+                // Ignore the connection error here, because it also reaches the task that awaits
+                // the response or its body.
                 driver.with_upgrades().await.ok();
             }));
         }
@@ -162,9 +163,8 @@ impl Upstream {
         if self.driver.is_none() {
             return response.await;
         }
-        // Only the driver completes the response, and it is polled right before. So the response
-        // needs no waker, and it must not be subject to the task's budget: with the budget used up
-        // it would wait for a wake-up that never comes.
+        // Exempt the response future from tokio's cooperative budget. It is polled with a no-op
+        // waker right after the driver that completes it, so a forced yield would never be woken.
         let mut response = pin!(tokio::task::unconstrained(response));
         let driver = &mut self.driver;
         poll_fn(|cx| {
@@ -214,7 +214,8 @@ fn drive(driver: &mut Option<ConnectionDriver>, cx: &mut Context<'_>) {
     if let Some(connection) = driver
         && Pin::new(connection).poll(cx).is_ready()
     {
-        // The error was already given to the task that waits for the response or its body.
+        // Drop the finished driver. Any error was already delivered to the task that awaits the
+        // response or its body.
         *driver = None;
     }
 }
@@ -224,8 +225,9 @@ fn drive(driver: &mut Option<ConnectionDriver>, cx: &mut Context<'_>) {
 pub(crate) enum BodyConnection {
     /// The reader of the body drives the connection, which returns to its pool at the end.
     Own(Box<Upstream>, Arc<InstancePool>),
-    /// A task drives the connection: it may switch its protocol, or the response began before the
-    /// request was fully sent. Both must make progress even if nobody reads the response.
+    /// A background task drives the connection, because it may be upgraded or the response began
+    /// before the request was fully sent. In both cases it must make progress even while the
+    /// response is not being read.
     Task(#[expect(dead_code, reason = "held for its drop, which ends the connection")] AbortOnDrop),
     /// A stream of a shared HTTP/2 connection.
     Stream,

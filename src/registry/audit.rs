@@ -60,7 +60,8 @@ pub(crate) fn verb(is_created: bool) -> &'static str {
     if is_created { "created" } else { "changed" }
 }
 
-/// The names of the fields in which two documents differ: ` env, image`. Values may be secret.
+/// Lists the fields in which two documents differ, as in ` env, image`. Values are omitted because
+/// they may be secret.
 pub(crate) fn changed_fields(before: &Value, after: &Value) -> String {
     let all = [before, after]
         .into_iter()

@@ -13,8 +13,8 @@ use super::rows::Definitions;
 use crate::base::id::ComponentName;
 use crate::crdt::{Dot, Key, Kind, Registry};
 
-/// Maximum retained deletions; more than the largest components have. Needed only for the seconds
-/// until the rest of the removal has replicated.
+/// Maximum number of deleted rows retained, more than any component has sources and settings. They
+/// are needed only for the few seconds until the rest of the removal has replicated.
 const RETAINED_MAX: usize = 1024;
 
 /// A component's dependent row that a peer deleted.

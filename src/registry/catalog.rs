@@ -24,7 +24,7 @@ use crate::node::ComponentDefinitions;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::router::Table;
 
-/// Why a setting cannot be delivered to an instance.
+/// An error that prevents a setting from being delivered to an instance.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SettingError {
     #[error("{key}, which component {component} uses, does not exist: create it with `maelctl cfg \
@@ -95,8 +95,8 @@ impl Catalog {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Like [`Self::change`], but without notifying definition watchers. For other rows, such as
-    /// run history.
+    /// Like [`Self::change`], but without notifying definition watchers. Used for rows that are not
+    /// definitions, such as run history.
     pub(crate) fn note(&self, change: impl FnOnce(&mut Definitions)) {
         change(&mut self.definitions.write());
     }

@@ -18,8 +18,8 @@ type EditFn = dyn FnOnce(&Definitions, Wall) -> Result<EditOutcome, EditError> +
 pub(crate) struct Edit(Box<EditFn>);
 
 impl Edit {
-    /// `check` gets the definitions and the time. It returns the rows to write, or why the change is not
-    /// possible.
+    /// Creates an edit from a closure that receives the current definitions and time, and returns
+    /// the rows to write or an error.
     pub(crate) fn new(
         check: impl FnOnce(&Definitions, Wall) -> Result<EditOutcome, EditError> + Send + Sync + 'static,
     ) -> Self {

@@ -20,8 +20,8 @@ pub(crate) struct UnresolvedDigest {
     pub(crate) is_kept: bool,
 }
 
-/// Adds the digest of the image to the document of a component. An invalid document is returned
-/// unchanged, because it is refused later.
+/// Resolves the image tag and adds its digest to the component's document. An invalid document is
+/// returned unchanged, to be rejected by later validation.
 pub(crate) async fn pin(
     runtime: &Arc<dyn Runtime>,
     catalog: &Catalog,
@@ -35,8 +35,8 @@ pub(crate) async fn pin(
     else {
         return (doc, None);
     };
-    // An image that is never pulled resolves to whichever local image each node has under this
-    // name.
+    // Skip images that already have a digest or are never pulled. The latter resolve to whichever
+    // local image each node has under that name.
     if image.pinned.is_some() || image.reference.contains('@') || image.pull == PullPolicy::Never {
         return (doc, None);
     }

@@ -34,7 +34,8 @@ pub(crate) fn status(
     let view = cluster.status();
     let trials = counters.values().filter_map(|one| one.trial.as_ref());
     let evidence = BakeAnalysis::of(trials.filter(|trial| trial.version == revision.fingerprint));
-    // An unresponsive node must not make a failed revision look recovered.
+    // Detect missing bake reports, so that an unresponsive node cannot make a failed revision look
+    // recovered.
     let is_partial = counters.iter().any(|(node, one)| {
         one.trial.is_none() && view.load(name, *node).is_some_and(|load| load.has_trial)
     });

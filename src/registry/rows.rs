@@ -45,8 +45,8 @@ pub(crate) mod volume_moves;
 /// The format of the rows that this version writes.
 const ROW_FORMAT: u16 = 1;
 
-/// One kind of row. The type that implements this is the view of all rows of the kind, and a field of
-/// [`Definitions`].
+/// A kind of registry row. The implementing type is the in-memory view of all rows of that kind,
+/// and a field of [`Definitions`].
 pub(crate) trait Rows: Default {
     /// The row kind's number. Stored in each key, so it must never change. New kinds use `Kind(N)`
     /// with N of 27 or more; duplicates fail to compile. Displayed as `kind-N` unless [`Kind`] has
@@ -74,13 +74,13 @@ pub(crate) trait Rows: Default {
         None
     }
 
-    /// Returns a row's key. Secrets are bound to it when encrypted with `Catalog::cluster_key`
-    /// before the edit.
+    /// Returns a row's registry key. Secrets encrypted with `Catalog::cluster_key` are
+    /// cryptographically bound to this key.
     fn key(name: &Self::Name) -> Result<Key, EditError> {
         Ok(Key::new(Self::KIND, &name.to_string()).map_err(PutError::from)?)
     }
 
-    /// The write that replaces a row. `None` deletes it.
+    /// Builds an unconditional write that replaces a row, or deletes it if `row` is `None`.
     fn write(name: &Self::Name, row: Option<Row>) -> Result<Write, EditError> {
         Self::write_if(name, row, WritePrecondition::Any)
     }
@@ -135,7 +135,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// See [`Rows::restore`].
+            /// Dispatches to [`Rows::restore`] for the key's row kind.
             pub(super) fn restore(&self, key: &Key) -> Option<(ComponentName, Edit)> {
                 match key.kind() {
                     $($rows::KIND => $rows::restore(self, key.name().parse().ok()?),)+
@@ -144,7 +144,7 @@ macro_rules! kinds {
             }
         }
 
-        /// See [`Rows::announce`].
+        /// Dispatches to [`Rows::announce`] for the key's row kind.
         pub(super) fn announce(catalog: &Catalog, key: &Key, changed: &mut Vec<ComponentName>) {
             match key.kind() {
                 $($rows::KIND => {
@@ -245,7 +245,7 @@ fn entry<T, E: Display>(
     }
 }
 
-/// The row that stores a value as JSON.
+/// Serializes a value as a JSON registry row.
 pub(crate) fn json_row(value: &impl Serialize) -> Row {
     // Serialization fails only for non-string map keys, which no row has.
     row(serde_json::to_vec(value).unwrap_or_default())

@@ -45,7 +45,7 @@ enum StoredValue {
 /// Encryption or decryption error. The message completes a sentence whose subject is the setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SecretError {
-    /// Written by a newer release.
+    /// The value was written by a newer Maelstrom version.
     #[error("was written by a newer version of Maelstrom; update this node")]
     Newer,
     /// The encoding is corrupt.

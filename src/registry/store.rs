@@ -31,7 +31,8 @@ pub use error::StoreError;
 /// The file format version, incremented whenever older releases can no longer read the file.
 pub const FORMAT: u64 = 4;
 
-/// The last format with a different checksum. Recognised only to reject it as incompatible instead of corrupt.
+/// The last file format version that used a different checksum algorithm. Recognized only to report
+/// such files as incompatible instead of corrupt.
 const OLD_CHECKSUM_FORMAT: u64 = 2;
 
 /// Timeout for a killed process to release the lock. It holds the lock until its last disk IO
@@ -42,9 +43,9 @@ const EXIT_CHECK: Duration = Duration::from_millis(10);
 /// The name of the database in the data directory.
 const DATABASE: &str = "registry.redb";
 
-/// Metadata key of the sync watermark: the latest stored write per writer. A covered but missing
-/// row counts as deleted cluster-wide, so quarantining a row clears the watermark to resync from
-/// peers.
+/// Metadata key of the sync watermark, the latest stored write of each writer node. A missing row
+/// below the watermark is treated as deleted cluster-wide, so quarantining a row clears the
+/// watermark to force a resync from peers.
 pub const SYNCED: &str = "synced";
 
 /// An unreadable row, preserved unchanged in the quarantine table.
@@ -87,7 +88,7 @@ pub struct Store {
     /// next call reopens the file.
     database: Option<Database>,
     steps: Arc<AtomicU64>,
-    /// Keeps other processes out while the store is open.
+    /// Exclusive lock on the data directory, held while the store is open.
     _lock: Lock,
 }
 
@@ -111,8 +112,8 @@ impl Store {
         if is_first_start {
             create(dir, &path, seed)?;
         }
-        // The file contains the cluster secret, and the directory may be world-readable. Errors are
-        // ignored for file systems without permissions.
+        // Restrict the file to its owner: it contains the cluster secret, and the directory may be
+        // world-readable. Ignore errors, since some file systems do not support permissions.
         let _ = fs::set_permissions(&path, fs::Permissions::from_mode(0o600));
         let load = |is_durable| {
             catch_panic(&path, "read", || {
@@ -143,7 +144,7 @@ impl Store {
         dir.join(DATABASE).exists()
     }
 
-    /// The database in a data directory.
+    /// Returns the path of the database file in a data directory.
     #[must_use]
     pub fn database(dir: &Path) -> PathBuf {
         dir.join(DATABASE)
@@ -164,10 +165,10 @@ impl Store {
         holder(&lock).filter(|_| is_locked)
     }
 
-    /// Checks that this version could take over the database of the process that has it open.
+    /// Checks that the daemon holding the directory lock uses the same file format as this binary.
     ///
     /// # Errors
-    /// That process writes another format.
+    /// The lock holder uses a different format.
     pub fn check_holder(dir: &Path) -> Result<(), StoreError> {
         let Ok(mut file) = File::open(dir.join("lock")) else {
             return Ok(());
@@ -474,8 +475,8 @@ fn is_running(id: u32) -> bool {
     fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
-/// Creates the database under a temporary name and renames it when it is complete. So an empty or
-/// incomplete file is always damage and never a first start.
+/// Creates the database under a temporary name and renames it once complete, so that an empty or
+/// truncated database file always indicates corruption.
 fn create(dir: &Path, path: &Path, seed: u64) -> Result<(), StoreError> {
     let new = dir.join("registry.redb.new");
     create_private(&new)?;

@@ -9,8 +9,8 @@ use crate::base::id::SourceName;
 use crate::model::Component;
 use crate::model::component::Kind;
 
-/// Whether a definition sets `kind` explicitly. Otherwise it is a service or keeps its previous
-/// kind.
+/// Whether a component definition sets `kind` explicitly. If not, the component defaults to a
+/// service or keeps its previous kind.
 pub(crate) fn has_explicit_kind(doc: &Value) -> bool {
     doc.get("kind").is_some_and(|kind| !kind.is_null())
 }

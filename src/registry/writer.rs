@@ -62,7 +62,7 @@ enum Request {
     Lags(Vec<NodeId>, oneshot::Sender<Vec<ReplicationLag>>),
     /// Stores a metadata entry.
     SetMetadata(&'static str, Vec<u8>, oneshot::Sender<()>),
-    /// Requests a grant for an at-most-once run.
+    /// Requests this node's durable grant of a claim on an at-most-once scheduled run.
     Grant(RunClaim, oneshot::Sender<bool>),
     /// Requests a store snapshot.
     Snapshot(oneshot::Sender<Result<Snapshot, StoreError>>),
@@ -137,12 +137,12 @@ impl RegistryWriter {
     pub(crate) fn peer_change(&self, change: PeerChange) -> Result<(), PeerChange> {
         match self.0.try_send(Request::Peer(change)) {
             Err(mpsc::error::TrySendError::Full(Request::Peer(change))) => Err(change),
-            // The writer only exits at daemon shutdown.
+            // A closed channel is not an error: the writer thread exits only at daemon shutdown.
             _ => Ok(()),
         }
     }
 
-    /// Stores a value for the next start, and waits until it is on disk.
+    /// Persists a metadata entry for the next daemon start, and waits for the disk write.
     pub(crate) async fn note(&self, name: &'static str, value: &impl serde::Serialize) {
         // Encoding addresses and short names cannot fail.
         let bytes = wire::encode(value).unwrap_or_default();
@@ -151,7 +151,8 @@ impl RegistryWriter {
         let _ = stored.await;
     }
 
-    /// Durably grants a scheduled time, unless it or a later one was already granted.
+    /// Grants a claim on an at-most-once run and persists the grant. Returns `false` if the same or
+    /// a later scheduled time was already granted.
     pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
         let (reply, answer) = oneshot::channel();
         self.0.try_send(Request::Grant(claim, reply)).is_ok() && answer.await.unwrap_or(false)
@@ -281,7 +282,7 @@ impl WriterThread {
 
     /// Validates an edit and applies it in memory. Definitions are updated immediately, so later
     /// edits in the batch are validated against them. The edit is kept even if its caller was
-    /// cancelled.
+    /// canceled.
     fn edit(&mut self, edit: Edit, mut reply: Option<Reply>) {
         let now = self.clock.now();
         let checked = edit.check(&self.catalog.read(), now.wall);
@@ -335,7 +336,8 @@ impl WriterThread {
                     }
                 }
                 Output::Undone { keys, edits } => {
-                    // Readers may have seen definitions that were just rolled back.
+                    // Restore the previous definitions and notify readers, which may have seen the
+                    // rolled-back values.
                     self.define(read(self.writer.replica().registry(), &keys), &keys);
                     self.announce(&keys);
                     for (reply, _) in edits {
@@ -404,7 +406,8 @@ impl WriterThread {
                      stays, with its event sources and settings; `maelctl comp rm` removes it"
                 );
             }
-            // Fire and forget. The edit is rejected if another node got there first.
+            // The result is not needed: the edit is rejected if another node has already restored
+            // the row.
             self.edit(edit, None);
         }
         self.drain_outputs();
@@ -434,7 +437,8 @@ impl WriterThread {
         })
     }
 
-    /// Announces changes on this node, and deletes the grants of schedules that were removed.
+    /// Notifies local subscribers of changed rows, and deletes the at-most-once run grants of
+    /// removed schedules.
     fn announce(&mut self, keys: &[Key]) {
         self.catalog.announce(keys);
         let sources = keys.iter().filter(|key| key.kind() == Kind::SOURCE);

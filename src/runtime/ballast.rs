@@ -25,7 +25,8 @@ impl BallastFile {
         Self(data_dir.join("reserve"))
     }
 
-    /// Deletes the ballast if the disk is full. Call before a start.
+    /// Deletes the ballast file if the disk is full. Call this before starting the daemon or an
+    /// instance.
     pub(crate) fn release_if_full(&self) {
         if self.free().is_some_and(|free| free < FULL) && fs::remove_file(&self.0).is_ok() {
             tracing::warn!(
@@ -43,7 +44,7 @@ impl BallastFile {
         let taken = File::create(&self.0)
             .and_then(|file| Ok(fallocate(file, FallocateFlags::empty(), 0, SIZE)?));
         if let Err(error) = taken {
-            // File systems without preallocation, such as ZFS, have their own reserve.
+            // Not fatal: file systems without preallocation, such as ZFS, reserve space themselves.
             tracing::debug!(%error, "no room is kept for a full disk");
         }
     }

@@ -57,8 +57,10 @@ impl std::fmt::Debug for BlobWriter {
 }
 
 impl BlobWriter {
+    /// Appends bytes to the blob and updates its hash.
+    ///
     /// # Errors
-    /// The disk is full, or has failed.
+    /// The disk is full or the write fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BlobError> {
         self.hash.update(bytes);
         Ok(self.file.write_all(bytes)?)
@@ -66,7 +68,7 @@ impl BlobWriter {
 }
 
 impl BlobStore {
-    /// The directory is created lazily.
+    /// Creates a blob store under `data_dir`. Its directory is created on first use.
     pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("blobs"))
     }
@@ -87,7 +89,8 @@ impl BlobStore {
         (File::open(self.path(digest)).map(|file| file.set_modified(time))).is_ok()
     }
 
-    /// All blobs of an artifact. `None` for an image whose manifest is not here.
+    /// Returns the digests of an artifact's blobs, or `None` for an image whose manifest is not
+    /// stored locally.
     pub fn blobs(&self, artifact: Artifact) -> Option<Vec<Digest>> {
         match artifact {
             Artifact::Archive(digest) => Some(vec![digest]),
@@ -103,8 +106,10 @@ impl BlobStore {
         serde_json::from_reader(io::BufReader::new(file.take(MANIFEST_MAX))).ok()
     }
 
+    /// Checks that `bytes` fit on the disk with headroom to spare.
+    ///
     /// # Errors
-    /// There is not enough free disk space for `bytes`.
+    /// There is not enough free disk space.
     pub fn check_free_space(&self, bytes: u64) -> Result<(), BlobError> {
         fs::create_dir_all(&self.0)?;
         let disk = rustix::fs::statvfs(&self.0).map_err(io::Error::from)?;
@@ -117,8 +122,10 @@ impl BlobStore {
         }
     }
 
+    /// Starts writing a blob of `size` bytes to a temporary file.
+    ///
     /// # Errors
-    /// There is not enough free disk space for a blob of this size.
+    /// There is not enough free disk space.
     pub fn create(&self, size: u64) -> Result<BlobWriter, BlobError> {
         self.check_free_space(size)?;
         let (file, hash) = (NamedTempFile::new_in(&self.0)?, Context::new(&SHA256));
@@ -169,11 +176,13 @@ impl BlobStore {
             self.check_free_space(archive.metadata()?.len())?;
             let new = tempfile::tempdir_in(&self.0)?;
             let mut archive = tar::Archive::new(io::BufReader::new(archive));
-            // Archive mtimes are constant, which would defeat a web server's cache validation.
+            // Do not preserve the archive's mtimes: they are constant, which would defeat a web
+            // server's cache validation.
             archive.set_preserve_mtime(false);
             archive.unpack(&new)?;
             rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
-            // A concurrent start may have won the race.
+            // Ignore a failed rename if a concurrent instance start has already unpacked the same
+            // archive.
             fs::rename(&new, &folder)
                 .or_else(|error| folder.exists().then_some(()).ok_or(error))?;
         }

@@ -90,7 +90,7 @@ struct Shared {
     processor: &'static str,
     /// Whether `adopt` was called. Until then, untracked containers must not be removed as orphans.
     adopted: AtomicBool,
-    /// Cancelled when the daemon stops, to end all tasks of the runtime.
+    /// Canceled when the daemon stops, to end all tasks of the runtime.
     closed: CancellationToken,
 }
 
@@ -295,7 +295,7 @@ impl Runtime for DockerRuntime {
     ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
         let (shared, spec) = (Arc::clone(&self.0), spec.clone());
         // Spawned for cancellation safety: anything created is cleaned up even if the caller is
-        // cancelled.
+        // canceled.
         let (reply, result) = oneshot::channel();
         crate::base::telemetry::spawn("docker-start", start::start(shared, spec, progress, reply));
         Box::pin(async move { result.await.unwrap_or_else(|_| Err(panicked())) })
@@ -326,7 +326,7 @@ impl Runtime for DockerRuntime {
         grace: Duration,
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let (shared, id, signal) = (Arc::clone(&self.0), id.clone(), signal.to_owned());
-        // Spawned so that the stop completes even if the caller is cancelled.
+        // Spawned so that the stop completes even if the caller is canceled.
         let task = crate::base::telemetry::spawn("docker-stop", async move {
             termination::stop(&shared, &id, &signal, grace).await
         });
@@ -336,7 +336,8 @@ impl Runtime for DockerRuntime {
     fn listening<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<Vec<SocketAddr>>> {
         Box::pin(async move {
             let instance = self.0.table.get(id).filter(|_| self.0.client.is_local())?;
-            // With host networking, this would also list the sockets of unrelated processes.
+            // Skip containers with host networking, where the list would include the sockets of
+            // unrelated processes.
             let pid = Some(instance.pid()).filter(|pid| *pid != 0 && !instance.is_on_host())?;
             let list_sockets = move || listening::of_network(pid);
             tokio::task::spawn_blocking(list_sockets).await.ok()?
@@ -532,7 +533,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Res
         FreezeState::No => return Ok(()),
         FreezeState::File(freezer) => match freezer.thaw() {
             Ok(()) => {}
-            // The cgroup disappears with its last process.
+            // Nothing to thaw: the cgroup was removed when the container's last process exited.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
                 let message = format!("cannot thaw container {container}: {error}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::RuntimeError;
 
-/// Why an instance failed a readiness or health check.
+/// The reason that an instance failed a readiness or health check.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     #[error("the runtime {0} runs no health checks")]
@@ -43,7 +43,7 @@ pub enum CheckError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Why a command could not be started in an instance.
+/// An error starting a command in an instance.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
     #[error("the runtime {0} runs no commands")]

@@ -38,7 +38,7 @@ pub(super) fn arguments(program: &str, exec: &Exec) -> Vec<String> {
     vec![program.to_owned(), SESSION.to_owned(), exec]
 }
 
-/// The supervisor that runs in containers.
+/// Returns the path of the statically linked supervisor binary used in containers.
 pub(super) fn static_supervisor() -> Result<std::path::PathBuf, ExecError> {
     supervisor::installed().ok_or(ExecError::SupervisorMissing)
 }

@@ -29,7 +29,8 @@ const MEMORY_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 /// Subdirectory for settings files without an explicit path.
 const NAMED: &str = "named";
 
-/// Subdirectory for an instance's mesh names and the socket its socket holder connects to.
+/// Subdirectory for an instance's service mesh configuration and the Unix socket through which its
+/// supervisor connects to the daemon.
 const CALLS: &str = "calls";
 
 /// The user that needs read access to the files.
@@ -39,9 +40,8 @@ pub(super) enum FileAccess {
     Daemon,
     /// Another local user, by UID and GID.
     User(u32, u32),
-    /// Any user, because an image may run as any. The parent directory keeps the other users of
-    /// this machine out; a container does not pass through it, because the files are mounted
-    /// directly.
+    /// Any user, because an image may run as any UID. Other host users are still blocked by the
+    /// parent directory's permissions, which containers bypass because the files are bind-mounted.
     Anyone,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct SettingsFiles {
     pub(super) calls: Option<(MeshNames, PathBuf)>,
 }
 
-/// The settings files of all instances of one owner.
+/// Manages the settings and service mesh files of all instances on this node.
 #[derive(Debug)]
 pub struct InstanceFiles {
     /// The parent of the instances' directories; `None` without a file system in memory.
@@ -75,7 +75,8 @@ fn failed(reason: String) -> RuntimeError {
 }
 
 impl InstanceFiles {
-    /// Directories are created lazily.
+    /// Selects a writable tmpfs for this node's instance files. Directories are created on first
+    /// use.
     pub(super) fn new(owner: &InstanceOwner) -> Self {
         let in_memory =
             |dir: &&str| rustix::fs::statfs(*dir).is_ok_and(|stat| is_memory(stat.f_type));
@@ -95,7 +96,8 @@ impl InstanceFiles {
         self.instances().map(|(id, dir)| (id, dir.join(CALLS)))
     }
 
-    /// Waits until an instance is added to [`Self::callers`]. Supports only one waiter.
+    /// Waits until an instance with service mesh names is added to [`Self::callers`]. Supports only
+    /// one waiter.
     pub async fn new_caller(&self) {
         self.has_new_caller.notified().await;
     }
@@ -108,11 +110,11 @@ impl InstanceFiles {
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
     }
 
-    /// Writes the files of an instance and replaces earlier ones. `own_ports` are ports on which it listens
-    /// and which its definition does not name.
+    /// Writes an instance's files, replacing existing ones. `own_ports` are ports that the instance
+    /// listens on but its definition does not declare.
     ///
     /// # Errors
-    /// There is no space, or no file system in memory. Then none of the files is left.
+    /// No tmpfs is available, or it is full. No files are left behind.
     pub(super) fn write_files(
         &self,
         spec: &InstanceSpec,
@@ -265,7 +267,8 @@ impl InstanceFiles {
             }
             Ok(()) => {}
         }
-        // Succeeds only after the last instance, when the root is empty.
+        // Remove the root directory if it is now empty. This fails harmlessly while other instances
+        // have files.
         let _ = fs::remove_dir(root);
     }
 

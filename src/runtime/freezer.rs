@@ -38,9 +38,9 @@ impl Freezer {
         Self { control, v2 }
     }
 
-    /// Finds the cgroup of a container by its main process. `None` if there is none that we may
-    /// write to. Its path contains the container's id, so that a process id of another machine or
-    /// namespace never leads to a wrong cgroup.
+    /// Finds a container's cgroup from its main process, or `None` if there is no writable cgroup.
+    /// The cgroup path must contain the container ID, so that a PID from another host or namespace
+    /// cannot select the wrong cgroup.
     pub(super) fn find(pid: i64, container: &str) -> Option<Self> {
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         let freezer = Self::from_groups(&groups, container, Path::new("/sys/fs/cgroup"))?;
@@ -52,7 +52,7 @@ impl Freezer {
         Some(freezer)
     }
 
-    /// `groups` is the text of `/proc/PID/cgroup`.
+    /// Locates a container's freezer in `groups`, the contents of `/proc/PID/cgroup`.
     fn from_groups(groups: &str, container: &str, root: &Path) -> Option<Self> {
         let mut unified = None;
         for group in ProcessCGroups::from_read(groups.as_bytes()).ok()? {

@@ -98,7 +98,7 @@ pub(super) fn check_owner(
 ) -> Result<(), CheckError> {
     let mut there = listeners(None);
     if there.is_empty() {
-        // Socket information is unavailable.
+        // Skip the ownership check, because socket information is unavailable.
         return Ok(());
     }
     there.retain(|one| {
@@ -131,8 +131,8 @@ pub(super) fn of_network(pid: i64) -> Option<Vec<SocketAddr>> {
     Some(addresses.collect())
 }
 
-/// Returns a port's accept queue length in the network namespace of `pid`, or ours. `None` if there
-/// is no listener.
+/// Returns a port's accept queue length in the network namespace of `pid` (by default, the
+/// daemon's). `None` if there is no listener.
 pub(super) fn queued(pid: Option<i64>, port: u16) -> Option<u32> {
     let on_port = listeners(pid)
         .into_iter()
@@ -146,7 +146,8 @@ pub fn on_port(port: u16) -> Vec<SocketAddr> {
     addresses.filter(|address| address.port() == port).collect()
 }
 
-/// Lists listeners in the network namespace of `pid`, or ours, excluding service mesh sockets.
+/// Lists listeners in the network namespace of `pid` (by default, the daemon's), excluding service
+/// mesh sockets.
 fn listeners(pid: Option<i64>) -> Vec<Listener> {
     let mut all = match pid {
         Some(pid) => table(&pid.to_string()),
@@ -198,9 +199,10 @@ pub enum PortDiagnosis {
     Unreachable(String),
 }
 
-/// Compares where an instance listens with where requests are sent (`expected`). `is_chosen` says
-/// whether the component names the port, and `is_container` whether the instance has a network of
-/// its own, whose loopback nothing else can reach.
+/// Diagnoses a mismatch between an instance's listening addresses and `expected`, the address that
+/// requests are sent to. `is_chosen` means that the component sets the port explicitly;
+/// `is_container` means that the instance has its own network namespace, so its loopback is
+/// unreachable.
 pub fn advise(
     expected: SocketAddr,
     listening: &[SocketAddr],
@@ -223,7 +225,8 @@ pub fn advise(
     let is_outside =
         |found: &&SocketAddr| !(is_container && found.ip().to_canonical().is_loopback());
     let outside: Vec<SocketAddr> = listening.iter().filter(is_outside).copied().collect();
-    // In some languages, a program that listens on `localhost` gets ::1.
+    // Accept the expected port on a different address: some language runtimes bind `localhost` to
+    // `::1`.
     if let Some(found) = outside.iter().find(|found| found.port() == expected.port()) {
         return PortDiagnosis::Use(with_port(*found, expected));
     }

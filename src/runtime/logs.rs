@@ -47,8 +47,8 @@ const RECORDS_WAITING_MAX: usize = 4 << 20;
 /// The number of compressed segments searched for an instance's log tail (about 60,000 lines).
 const RECENT_FILES: usize = 8;
 
-/// How many logs are open at once. Each takes one of the 1024 file descriptors that a process has
-/// by default; opening a closed one again takes about 20 µs.
+/// Maximum number of open logs. Each uses one of the process's file descriptors (1024 by default),
+/// and reopening a log takes only about 20 µs.
 const OPEN_MAX: usize = 128;
 
 /// The type of a log.
@@ -132,7 +132,7 @@ pub struct Line {
 struct Shared {
     dir: PathBuf,
     retention: Retention,
-    /// Cumulative uptime at the last sweep.
+    /// Cumulative daemon uptime as of the last retention sweep.
     running: Mutex<Duration>,
     /// Global write sequence number, used by followers to skip lines already returned by their
     /// search.
@@ -294,7 +294,7 @@ impl LogStore {
         tokio::time::sleep(CATCH_UP).await;
     }
 
-    /// Waits until a reader requests a catch-up.
+    /// Waits until a log reader requests that pending instance output be captured immediately.
     pub async fn catch_up_requested(&self) {
         self.asked.notified().await;
     }
@@ -398,7 +398,8 @@ impl LogStore {
             .collect()
     }
 
-    /// The last `count` lines, and a receiver for all later ones, without gap or duplicate.
+    /// Returns the last `count` lines and a subscription to all later lines, without gaps or
+    /// duplicates.
     pub fn follow(
         &self,
         component: &ComponentName,

@@ -1,8 +1,8 @@
-//! Service mesh names of an instance. Each maps to its own loopback address, where the node accepts
-//! calls.
+//! Service mesh names of an instance. Each name maps to its own loopback address, on which the node
+//! accepts connections.
 //!
-//! [`MeshNames`] is stored with the instance's files so that it survives adoption. The supervisor's
-//! socket holder keeps the sockets open and the daemon serves them.
+//! [`MeshNames`] is stored with the instance's files so that it survives a daemon restart. The
+//! supervisor keeps the listening sockets open, and the daemon serves them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -105,7 +105,8 @@ impl MeshNames {
         (invokes || !component.uses.is_empty()).then_some(names)
     }
 
-    /// The address of each name. An instance that names its own component reaches itself.
+    /// Iterates over the instance's dependencies and their mesh addresses. A dependency on the
+    /// instance's own component resolves to localhost.
     pub(super) fn hosts<'a>(
         &'a self,
         spec: &'a InstanceSpec,
@@ -128,7 +129,8 @@ impl MeshNames {
             };
             let prefix = one.variable_prefix();
             let (host, set) = (format!("{prefix}_HOST"), spec.variables());
-            // The mesh port is invalid if the user overrode the host.
+            // Set the `_PORT` variable only if the user has not pointed `_HOST` elsewhere, where
+            // the mesh port would be wrong.
             if set.get(&*host).is_none_or(|host| *host == one.name) {
                 all.push((format!("{prefix}_PORT"), port.to_string()));
             }
@@ -144,10 +146,11 @@ impl MeshNames {
         all
     }
 
-    /// Writes the record and, for processes, the hosts file.
+    /// Writes `names.json` and, for process instances, the hosts file.
     ///
     /// # Errors
-    /// Out of space, or an address collides with another instance; the next start picks new ones.
+    /// The file system is full, or a mesh address collides with another instance's. The next start
+    /// picks new addresses.
     pub(super) fn write(&self, spec: &InstanceSpec, folder: &Path) -> io::Result<()> {
         let addresses = self.callees.iter().map(|callee| callee.address);
         for address in addresses.chain(self.invoke_api).filter(|_| self.is_on_host) {

@@ -34,7 +34,7 @@ pub struct ProbeTarget {
     pub host: Option<String>,
 }
 
-/// Why one probe attempt failed.
+/// The error from a single probe attempt.
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
     #[error("nothing listens there")]
@@ -54,7 +54,7 @@ pub enum AttemptError {
 /// A failed health probe.
 #[derive(Debug, thiserror::Error)]
 pub struct ProbeError {
-    /// `127.0.0.1:80`, or `GET http://127.0.0.1:80/path`.
+    /// Description of the probe target, such as `127.0.0.1:80` or `GET http://127.0.0.1:80/path`.
     pub target: String,
     /// Status or error of the last attempt.
     pub seen: AttemptError,
@@ -73,12 +73,12 @@ impl fmt::Display for ProbeError {
     }
 }
 
-/// Probes until the instance is ready, for at most `limit`. Calls `tell` once if probes still fail
-/// `patience` after the last refused connection, so a slow start alone is not reported. `subject`
-/// is re-evaluated per attempt, since routes and health settings may change.
+/// Probes until the instance is ready, for at most `limit`. Calls `on_warning` once if probes still
+/// fail `warn_after` after the last refused connection, so a slow start alone is not reported.
+/// `subject` is re-evaluated per attempt, since routes and health settings may change.
 ///
 /// # Errors
-/// The result of the last attempt not cut short by `limit`.
+/// The error of the last attempt that was not cut short by `limit`.
 pub async fn wait_ready(
     subject: impl Fn() -> ProbeTarget,
     limit: Duration,
@@ -140,7 +140,7 @@ pub async fn check(subject: ProbeTarget) -> Result<(), ProbeError> {
 /// Response timeout when probing whether a server speaks HTTP.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Header for querying whether a job has its event; see `src/supervisor/job.rs`.
+/// Header for querying whether a job has already received its event; see `src/supervisor/job.rs`.
 const TAKEN: &str = "maelstrom-taken";
 
 /// Whether the job at this address confirms that it is still waiting for its event.
@@ -309,7 +309,7 @@ mod tests {
 
     use super::*;
 
-    /// The results that `wait_ready` reports with a `patience` of zero.
+    /// Returns the warnings that `wait_ready` reports when its warning delay is zero.
     async fn reported_results(address: SocketAddr) -> Vec<String> {
         let doc = json!({"image": "a", "health": {"path": "/", "timeout": "10ms"}});
         let component = Component::parse(&"slow".parse().expect("a name"), &doc);

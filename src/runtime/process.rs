@@ -65,7 +65,8 @@ const POLL_BUSY: Duration = Duration::from_millis(10);
 /// Output poll interval for idle instances.
 const POLL_QUIET: Duration = Duration::from_millis(200);
 
-/// How long the last output of an instance may take to be copied. A full backlog takes 0.1 s.
+/// Timeout for copying an exited instance's remaining output to the log store. A full backlog takes
+/// 0.1 s.
 const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for creating a process and its files: 100 times the usual duration on an SD card, so
@@ -88,7 +89,7 @@ impl Drop for ProcessRuntime {
 
 #[derive(Debug)]
 struct Inner {
-    /// `data_dir/instances`.
+    /// The parent of all instance directories, `data_dir/instances`.
     instances: PathBuf,
     reserve: BallastFile,
     owner: InstanceOwner,
@@ -111,10 +112,10 @@ struct RunningProcess {
     home: InstanceDir,
     group: Cgroup,
     frozen: AtomicBool,
-    /// Cancelled once the process is in its cgroup, if it has one. It cannot be frozen there
-    /// before.
+    /// Canceled once the process has been moved into its cgroup, if any. Freezing must wait until
+    /// then.
     joined: CancellationToken,
-    /// Cancelled once the instance is fully cleaned up.
+    /// Canceled once the instance is fully cleaned up.
     gone: CancellationToken,
 }
 
@@ -136,7 +137,7 @@ impl GroupLeader {
         }
     }
 
-    /// Signals the process alone, if it still exists.
+    /// Signals only the group leader, if it still exists.
     fn signal_alone(&self, signal: Signal) {
         let pid = self.0.lock();
         if let Some(pid) = *pid {
@@ -192,8 +193,8 @@ impl ProcessRuntime {
     }
 }
 
-/// Kills the processes of an instance that can be recognised by their environment, in containers too.
-/// Blocks.
+/// Kills all processes whose environment identifies them as part of this instance, including those
+/// in containers. Blocking.
 pub fn kill(id: &InstanceId, owner: &InstanceOwner) {
     let tree = ProcessTree {
         id,
@@ -824,8 +825,8 @@ impl Runtime for ProcessRuntime {
     ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
         Box::pin(async move {
             progress(Progress::Creating);
-            // Kill the process on cancellation: the caller assumes it is gone once `stop` finds
-            // nothing.
+            // Kill the process if this future is canceled. Otherwise it could appear after `stop`
+            // has found nothing and the caller has assumed that it is gone.
             let is_abandoned = CancellationToken::new();
             let _abandon = is_abandoned.clone().drop_guard();
             let (inner, wanted) = (Arc::clone(&self.0), spec.clone());

@@ -45,7 +45,7 @@ pub(super) fn installed() -> Option<PathBuf> {
         .next()
 }
 
-/// The smallest `/tmp` of a function, as on AWS.
+/// Minimum size of a function's `/tmp` in bytes, as on AWS Lambda.
 const TMP_MIN: u64 = 512 << 20;
 
 /// Size of a function's private `/tmp` under the process runtime. `None` for other kinds, which
@@ -55,8 +55,8 @@ pub(super) fn tmp_size(component: &Component) -> Option<u64> {
     (component.kind == Kind::Function).then_some(size)
 }
 
-/// Whether this machine allows an instance a `/tmp` and a hosts file of its own; the error says why not. Starts a process
-/// when it is called for the first time.
+/// Checks whether this host permits mounting a private `/tmp` and hosts file for an instance. The
+/// first call spawns a probe process; the result is cached.
 pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     static FOUND: OnceLock<io::Result<()>> = OnceLock::new();
     let try_it = || {
@@ -107,12 +107,13 @@ pub(super) fn calls(names: &MeshNames, folder: Option<&Path>, hosts: Option<&Pat
     })
 }
 
-/// The value of [`VARIABLE`] for a service or a worker, whose program is called `arg0`.
+/// Builds the supervisor configuration (the value of [`VARIABLE`]) for a service or worker. `arg0`
+/// overrides the process's `argv[0]`.
 pub(super) fn exec_config(calls: &Value, arg0: Option<&str>) -> String {
     json!({"kind": "exec", "calls": calls, "arg0": arg0}).to_string()
 }
 
-/// The value of [`VARIABLE`] for an instance of this component.
+/// Builds the supervisor configuration (the value of [`VARIABLE`]) for a job or function.
 pub(super) fn config(
     component: &Component,
     place: LaunchOptions<'_>,

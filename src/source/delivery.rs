@@ -13,8 +13,8 @@ use crate::base::time::Mono;
 use crate::model::failure::Failure;
 use crate::source::event_sender::EventResponse;
 
-/// Search timeout while a node that may run the job is unreachable. Must be at least `NODE_AWAY`
-/// (`src/supervisor/job.rs`), after which an orphaned job is terminated.
+/// How long to keep searching for a job while a node that may run it is unreachable. Must be at
+/// least `ORPHAN_TIMEOUT` (`src/supervisor/job.rs`), after which an orphaned job is terminated.
 pub const SEARCH: Duration = Duration::from_secs(16);
 
 /// Interval for polling a delivery's status. Can be coarse, since recovered jobs run longer than a
@@ -30,7 +30,7 @@ pub enum DeliveryStatus {
     Ended(Box<EventResponse>),
     /// No instance holds the event.
     NotFound,
-    /// Not found, but a temporarily unreachable node may have it.
+    /// The delivery was not found, but a temporarily unreachable node may be handling it.
     Unknown,
 }
 
@@ -65,7 +65,8 @@ pub(super) async fn result(
                 return Err(Failure::Ended(component.clone()));
             }
             DeliveryStatus::NotFound => return Ok(None),
-            // Use elapsed time, since a query to an unresponsive node takes seconds.
+            // Limit the search by elapsed time instead of by attempts, since a query to an
+            // unresponsive node takes seconds.
             DeliveryStatus::Unknown if now().since(seen) >= SEARCH => return Ok(None),
             DeliveryStatus::Unknown => {}
             DeliveryStatus::Running => {

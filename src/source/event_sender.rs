@@ -67,8 +67,8 @@ pub struct Event {
 }
 
 impl Event {
-    /// The event of a source. `identity` must be the same if the event is created again: it becomes
-    /// the `idempotency-key`, unless the user sets that header.
+    /// Builds an event from a source's request template. `identity` must be stable across
+    /// redeliveries: it becomes the `idempotency-key` header, unless the user sets that header.
     pub fn of(
         source: &Source,
         request: &model::source::Request,
@@ -158,7 +158,7 @@ pub struct EventSender {
     components: Arc<dyn ComponentLookup>,
     deliveries: Arc<dyn DeliveryLookup>,
     logs: Arc<dyn LogSink>,
-    /// Cancelled when this process can record no more results. Another process then waits for the
+    /// Canceled when this process can record no more results. Another process then waits for the
     /// results of jobs that still run.
     let_go: CancellationToken,
 }
@@ -235,7 +235,7 @@ impl EventSender {
         }
     }
 
-    /// The monotonic clock.
+    /// Returns the current monotonic time.
     pub fn now(&self) -> Mono {
         self.forwarder.admission().now()
     }
@@ -246,16 +246,16 @@ impl EventSender {
         self.forwarder.admission().current_since()
     }
 
-    /// Random bits.
+    /// Returns a random `u64`.
     pub fn random(&self) -> u64 {
         self.forwarder.admission().random()
     }
 
-    /// Waits for the result of an event that was sent before, perhaps by another process or node.
-    /// `None` if no instance has it: only jobs outlive their node.
+    /// Waits for the result of a previously sent event, possibly from another daemon or node.
+    /// Returns `None` if no instance is handling it; only jobs outlive their daemon.
     ///
     /// # Errors
-    /// [`Failure::Ended`] if an operator has ended the job.
+    /// [`Failure::Ended`] if an operator terminated the job.
     pub async fn result(
         &self,
         component: &ComponentName,
@@ -332,11 +332,11 @@ impl EventSender {
     }
 
     /// Sends an event and reads the whole response, keeping the first `keep` bytes of the body. The
-    /// instance is in use until then. Dropping the future cancels the event, but a job goes on for a
-    /// while: somebody may ask for its result.
+    /// instance stays in use until then. Dropping the future cancels the event, but a job keeps
+    /// running for a while so that its result can be recovered.
     ///
     /// # Errors
-    /// Any reason why there was no response or only a part of one, see [`Failure`].
+    /// The response was missing or incomplete; see [`Failure`].
     pub async fn send(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         let (component, delivery) = (event.component.clone(), event.delivery.clone());
         let sent = self.held(self.exchange(event, keep)).await;
@@ -348,7 +348,8 @@ impl EventSender {
             Failure::NodeLost { .. } | Failure::Upstream { sent: true, .. }
         );
         if is_lost {
-            // The daemon on the job's node may be mid-upgrade.
+            // Try to recover the job's result: the connection may have broken only because the
+            // daemon on its node is being upgraded.
             (self.result(&component, &delivery).await?).map_or(sent, Ok)
         } else {
             sent
@@ -389,7 +390,7 @@ impl EventSender {
             })
         };
         match limit {
-            // There is no component: `exchange` returns that failure.
+            // No timeout is needed: the component does not exist, so `exchange` fails.
             None => exchange.await,
             Some(limit) => tokio::time::timeout(limit + end_grace + BODY_GRACE, exchange)
                 .await

@@ -61,7 +61,8 @@ impl OneShot {
             };
             let mut left = once.at.since((self.wall)());
             if left == Duration::ZERO && self.event_sender.current_since().is_none() {
-                // After a stall, another node may already have sent the event.
+                // Wait for a current cluster view: after a stall, another node may already have
+                // sent the event.
                 left = STALE_VIEW_POLL_INTERVAL;
             }
             if left > Duration::ZERO {

@@ -35,7 +35,7 @@ type ReportFn = dyn Fn(EventKind, &str) + Send + Sync;
 pub struct Reporter(Arc<ReportFn>);
 
 impl Reporter {
-    /// Passes each entry to `write`.
+    /// Creates a reporter that passes each event log entry to `write`.
     pub fn new(write: impl Fn(EventKind, &str) + Send + Sync + 'static) -> Self {
         Self(Arc::new(write))
     }
@@ -69,10 +69,11 @@ pub struct Partition {
     /// How many partitions the source should have, as estimated by this worker. Only the value of
     /// partition 0 counts.
     pub wanted_partitions: watch::Sender<u32>,
-    /// Cancelled when the worker must stop accepting work, drain and return.
+    /// Canceled when the worker must stop accepting work, drain and return.
     pub stop: CancellationToken,
-    /// Set by the worker to the definition it has completed. Unless changed since, the source is
-    /// removed after the worker returns and before the partition is released.
+    /// Set by the worker when the source has no more events, to the definition that it completed.
+    /// Unless the definition has since changed, the source is removed before the partition is
+    /// released.
     pub finished: Arc<OnceLock<Arc<Source>>>,
     /// Reports failures and recoveries to the event log.
     pub reporter: Reporter,

@@ -18,7 +18,7 @@ pub(super) fn now() -> Instant {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Timestamp(pub(super) u64);
 
-/// A timestamp in UTC.
+/// A UTC date and time, broken down into calendar fields.
 struct Date {
     year: u64,
     month: usize,
@@ -60,13 +60,13 @@ impl Timestamp {
         }
     }
 
-    /// `2026-07-10T19:19:06.042Z`
+    /// Formats as ISO 8601 with milliseconds, such as `2026-07-10T19:19:06.042Z`.
     pub(super) fn iso(self) -> String {
         let seconds = self.iso_seconds();
         format!("{}.{:03}Z", seconds.trim_end_matches('Z'), self.0 % 1000)
     }
 
-    /// `2026-07-10T19:19:06Z`
+    /// Formats as ISO 8601 with whole seconds, such as `2026-07-10T19:19:06Z`.
     pub(super) fn iso_seconds(self) -> String {
         let Date {
             year,
@@ -79,7 +79,7 @@ impl Timestamp {
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
     }
 
-    /// `10/Jul/2026:19:19:06 +0000`
+    /// Formats as in the Common Log Format, such as `10/Jul/2026:19:19:06 +0000`.
     pub(super) fn access_log(self) -> String {
         let Date {
             year,

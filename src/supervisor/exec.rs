@@ -44,7 +44,7 @@ pub fn is_role(argument: &OsString) -> bool {
     [SESSION, IDLE, BECOME].iter().any(|role| argument == role)
 }
 
-/// Returns the exit code of this process.
+/// Runs the exec mode selected by the first argument, and returns this process's exit code.
 pub(super) fn run(arguments: &[OsString]) -> u8 {
     match arguments {
         [role, command @ ..] if role == BECOME => become_command(command),
@@ -84,13 +84,13 @@ fn serve(exec: &Exec) -> io::Result<()> {
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let (child, ends) = start(exec)?;
     send(&Frame::Started);
-    // One slot per event, since each is sent once.
+    // The channel has one slot for each of the three events, which are sent once each.
     let (events, happened) = sync_channel(3);
     let tell = |work: Box<dyn FnOnce() -> Event + Send>| {
         let events = events.clone();
         thread::spawn(move || events.send(work()));
     };
-    // One extra slot for EOF.
+    // Buffer a full flow control window of input, plus one slot for EOF.
     let (input, waiting) = sync_channel(WINDOW + 1);
     let is_terminal = ends.terminal.is_some();
     thread::spawn(move || write_input(&waiting, ends.input, is_terminal));
@@ -120,7 +120,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
         match happened.recv() {
             Ok(Event::Exited(exited)) => {
                 code = Some(exited);
-                // Surviving children would keep the output pipes open.
+                // Kill remaining child processes, which would otherwise keep the output pipes open.
                 kill_children();
             }
             Ok(Event::Drained) => is_drained = true,
@@ -244,7 +244,8 @@ fn read_client(input: &SyncSender<Bytes>, terminal: Option<&OwnedFd>) {
 fn write_input(waiting: &Receiver<Bytes>, input: File, is_terminal: bool) {
     let mut input = Some(input);
     for bytes in waiting {
-        // EOF does not close a terminal. Discard input once the command has closed stdin.
+        // An empty chunk signals EOF and closes the command's stdin, unless stdin is a terminal.
+        // Input is discarded once stdin is closed.
         let is_over = bytes.is_empty() && !is_terminal;
         input.take_if(|input| is_over || input.write_all(&bytes).is_err());
         if input.is_some() {

@@ -29,9 +29,9 @@ use super::{FAULT, SupervisorError, server, start_failure};
 use counting_stream::CountingStream;
 use response::{Outcome, ResponseWriter};
 
-/// Marks a status query, used by restarted nodes. The response sets it to `yes` or `no` depending
-/// on whether the job has its event. If the value matches the event's [`DELIVERY_ID`], the response
-/// is 202 while the job runs, and its result afterwards.
+/// Header that marks a status query, used by restarted nodes. In the response it is `yes` or `no`,
+/// depending on whether the job has received its event. If the query's value matches the event's
+/// [`DELIVERY_ID`], the response is 202 while the job runs, and the job's result afterwards.
 const TAKEN: HeaderName = HeaderName::from_static("maelstrom-taken");
 
 /// Identifies a delivery, so that a restarted daemon or another node can await its result. Echoed
@@ -50,8 +50,9 @@ const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the event. The node stops an unused job much sooner.
 const EVENT_WAIT: Duration = Duration::from_secs(600);
 
-/// How long an unpolled job keeps running or retains its result; covers a daemon restart or
-/// upgrade. Nodes search one second longer (`SEARCH` in `src/source/delivery.rs`).
+/// How long a job keeps running, or retains its result, while no node polls it. Long enough for a
+/// daemon restart or upgrade. Nodes search one second longer (`SEARCH_TIMEOUT` in
+/// `src/source/delivery.rs`).
 const NODE_AWAY: Duration = Duration::from_secs(15);
 
 /// Grace period between the stop signal and SIGKILL.
@@ -181,7 +182,7 @@ struct Limits {
 }
 
 impl Limits {
-    /// Reads the limits from the event's headers.
+    /// Reads the job's timeout and disconnect behavior from the event's headers.
     fn of(headers: &HeaderMap) -> Self {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let time = text("maelstrom-deadline-ms").and_then(|time| time.parse().ok());
@@ -196,7 +197,8 @@ impl Limits {
                 Some("call") if has_id && !is_repeated => None,
                 // Treat a disconnect as Ctrl-C.
                 Some("call") => Some(Signal::INT),
-                // The source will redeliver, and the two runs must not overlap.
+                // Terminate the job if its event source will redeliver the event, so that the two
+                // runs do not overlap.
                 Some(_) => is_repeated.then_some(Signal::TERM),
             },
             has_id,
@@ -219,7 +221,8 @@ async fn end_early(group: ProcessGroup, limits: Limits, door: Rc<EventGate>) {
         door.closed.notified().await;
         // Re-arm the notification for the task awaiting response completion.
         door.closed.notify_one();
-        // Allow time for a daemon restart.
+        // Keep the job running while some node polls for its result, allowing time for a daemon
+        // restart between polls.
         let asked = || tokio::time::timeout(NODE_AWAY, door.asked.notified());
         while limits.has_id && asked().await.is_ok() {}
         signal

@@ -23,10 +23,10 @@ pub(super) fn write(stream: Stream, mut bytes: &[u8]) {
             Ok(count) => bytes = &bytes[count..],
             Err(Errno::INTR) => {}
             Err(Errno::AGAIN) => {
-                // Another process made the descriptor non-blocking.
+                // Wait until the descriptor is writable: another process has made it non-blocking.
                 _ = poll(&mut [PollFd::new(&file, PollFlags::OUT)], None);
             }
-            // Broken pipe or full disk; keep running.
+            // Drop the output on any other error, such as a broken pipe or full disk.
             Err(_) => return,
         }
     }
@@ -37,7 +37,7 @@ pub(super) fn note(text: &str) {
     write(Stream::Stderr, note_line(text).as_bytes());
 }
 
-/// The line that [`note`] writes.
+/// Formats a supervisor message as a log line, as [`note`] writes it.
 pub(super) fn note_line(text: &str) -> String {
     format!("maelstrom-supervisor: {text}\n")
 }

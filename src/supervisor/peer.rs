@@ -11,7 +11,7 @@ use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, Socket
 /// `SOCK_DIAG_BY_FAMILY`, the request and response message type.
 const BY_FAMILY: u16 = 20;
 
-/// `TCP_LISTEN`.
+/// The kernel's `TCP_LISTEN` socket state.
 const LISTEN: u8 = 10;
 
 /// Returns the UID that owns the socket connected from `peer` to `local`.
@@ -44,7 +44,7 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
         AddressFamily::INET6
     };
     let parts: [&[u8]; 12] = [
-        // `nlmsghdr`: length, type, the flag of a request, sequence number and port.
+        // `nlmsghdr`: length, message type, `NLM_F_REQUEST`, sequence number and port ID.
         &72_u32.to_ne_bytes(),
         &BY_FAMILY.to_ne_bytes(),
         &1_u16.to_ne_bytes(),
@@ -67,13 +67,13 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
         protocol,
     )?;
     net::send(&socket, &parts.concat(), SendFlags::empty())?;
-    // The response is queued before `send` returns.
+    // A non-blocking read suffices, because the kernel queues its response before `send` returns.
     let mut answer = [0; 88];
     let (length, _) = net::recv(&socket, &mut answer, RecvFlags::DONTWAIT)?;
     if length < answer.len() || answer[4..6] != BY_FAMILY.to_ne_bytes() {
         return Err(io::ErrorKind::NotFound.into());
     }
-    // `inet_diag_msg` follows the 16 bytes of the head.
+    // Field offsets include the 16-byte `nlmsghdr` that precedes `inet_diag_msg`.
     let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|step| answer[at + step]));
     Ok((answer[17], number(80), number(84)))
 }

@@ -205,7 +205,7 @@ impl OutputPipes {
         ]))
     }
 
-    /// Reads the next bytes of one of the outputs. Waits for ever if both are closed.
+    /// Reads the next chunk from stdout or stderr. Never completes once both are closed.
     pub(super) async fn next(&self, buffer: &mut [u8]) -> (Stream, usize) {
         let [stdout, stderr] = &self.0;
         loop {

@@ -77,7 +77,8 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Result<Response<ResponseBody>, IncompleteBody>>,
 {
-    // Ignore connection errors; both sides of an exchange observe them directly.
+    // Ignore connection errors: the client and the request handler each observe the failure
+    // themselves.
     _ = http1::Builder::new()
         .keep_alive(keep_alive)
         .max_buf_size(HEAD_MAX)

@@ -23,7 +23,8 @@ pub(super) enum Kind {
     /// supervisors fail instead of running it as root.
     #[serde(alias = "exec_as")]
     Exec,
-    /// Socket holder for a service or worker. Its argument is the directory from [`MeshSettings`].
+    /// Holds the service mesh listening sockets of a service or worker. The command argument is the
+    /// directory from [`MeshSettings`].
     Keeper,
 }
 

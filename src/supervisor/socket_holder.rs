@@ -93,7 +93,8 @@ fn command(folder: &Path) -> Command {
     keeper
         .env(VARIABLE, r#"{"kind":"keeper"}"#)
         .current_dir("/");
-    // Use a separate process group so that mesh calls survive the stop signal.
+    // Use a separate process group, so that the socket holder is not killed by the instance's stop
+    // signal.
     keeper.process_group(0);
     keeper.stdin(Stdio::null()).stderr(Stdio::null());
     keeper
@@ -105,7 +106,8 @@ pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
     if detaches {
         return command(folder).spawn().map(drop);
     }
-    // Scripts and init programs send these signals to all processes. The handlers stay installed.
+    // Ignore termination signals, which scripts and init programs send to all processes. The
+    // handlers stay installed after their streams are dropped.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;
@@ -117,7 +119,8 @@ pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
     ] {
         drop(signal(kind)?);
     }
-    // Only the first write has a reader; later ones fail harmlessly.
+    // Signal readiness to the parent on stdout. Only the first write has a reader; later writes
+    // fail harmlessly.
     let go = || _ = rustix::io::write(io::stdout(), &[Message::Go as u8]);
     keep(folder, Vec::new(), go)
 }

@@ -16,7 +16,7 @@ pub(super) enum CloseCode {
     Duplicate = 2,
     /// The node was removed from the cluster.
     Banned = 3,
-    /// The node dialled itself, under another address.
+    /// The node dialed itself, under another address.
     Myself = 4,
     /// Another process uses the same node id.
     Copied = 5,
@@ -106,8 +106,8 @@ pub enum DialError {
         "it has another secret of the same cluster: one of the two has missed a rotation, and needs `maelstromd join` with a new token"
     )]
     OtherSecret,
-    /// The peer proved that it once shared a secret with this node, but has since rotated past all
-    /// of them.
+    /// The peer proved that it once shared a cluster secret with this node, but all of this node's
+    /// secrets have since been rotated out.
     #[error("the secret of the cluster was rotated while this node was away")]
     SecretExpired,
     /// A certificate is expired or not valid yet.
@@ -124,7 +124,7 @@ pub enum DialError {
     BannedByPeer(NodeId),
     #[error("the address is that of this node itself")]
     SelfConnection,
-    /// Duplicate node ID. A responsive incumbent keeps its ID.
+    /// Another live process already uses this node ID, and keeps it.
     #[error("another process with the same node ID is alive: the data directory was copied")]
     DuplicateNodeId,
     #[error("node {found} answers there instead of node {expected}")]
@@ -236,7 +236,8 @@ impl DialError {
         }
     }
 
-    /// TLS alerts begin at 0x100 (RFC 9001); RFC 8446 defines their codes.
+    /// Maps a QUIC error code that carries a TLS alert to a dial error. The code is 0x100
+    /// (RFC 9001) plus the alert number (RFC 8446).
     fn of_alert(code: u64) -> Option<Self> {
         match code {
             0x130 => Some(Self::OtherCluster), // unknown_ca

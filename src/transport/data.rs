@@ -66,7 +66,7 @@ impl DataStream {
     }
 }
 
-/// An open data connection. Either side opens streams on it, whoever dialled.
+/// An open data connection. Either side opens streams on it, whoever dialed.
 #[derive(Debug)]
 pub(super) struct DataLink {
     pub(super) node: NodeId,
@@ -120,7 +120,8 @@ pub(super) async fn open_direct(
         match connection.open_bi().await {
             Ok(halves) => return Ok(DataStream::new(halves, &usage)),
             Err(error @ ConnectionError::LocallyClosed) => return Err(DialError::of(&error)),
-            // The connection has just ended, for example after its idle timeout.
+            // The connection has just closed, for example after its idle timeout. Fall through and
+            // redial.
             Err(_) => {}
         }
     }
@@ -157,8 +158,8 @@ fn dial_in_background(
             settings::DATA_SILENCE,
             dial_unless_gone(&inner, &dials, node, kind, address),
         );
-        // After success the connection is in the table; after a failure the next caller tries
-        // again.
+        // Discard the result: on success the connection is registered, and on failure the next
+        // caller redials.
         drop(dialled.await);
         dials.is_dialling.store(false, Ordering::Release);
     });
@@ -208,7 +209,8 @@ async fn dial_unless_gone(
     }
 }
 
-/// Only one dial per node runs at a time; callers that waited use its connection.
+/// Dials a data or relay connection. Dials to the same node are serialized, and waiting callers
+/// reuse the resulting connection.
 async fn dial(
     inner: &Arc<Inner>,
     lock: &Mutex<()>,
@@ -273,7 +275,8 @@ pub(super) fn register(
     kind: ConnectionKind,
     connection: Connection,
 ) -> Arc<LinkActivity> {
-    // The accepting side knows the connection kind only after the handshake.
+    // Set the stream limit here, because the accepting side learns the connection kind only from
+    // the handshake.
     let mut streams = match kind {
         ConnectionKind::Control | ConnectionKind::Data => settings::DATA_STREAMS_OPEN,
         ConnectionKind::Relay => settings::RELAYED_OPEN,
@@ -299,7 +302,8 @@ pub(super) fn register(
     telemetry::spawn("peer data", async move {
         while let Ok(halves) = connection.accept_bi().await {
             let stream = DataStream::new(halves, &own);
-            // Each open stream holds one or two references to the usage tracker.
+            // Double the stream limit once about half is in use. The reference count approximates
+            // usage, since each open stream holds one or two references.
             if Arc::strong_count(&own) > streams as usize / 2 && streams < most {
                 streams *= 2;
                 connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
@@ -311,7 +315,7 @@ pub(super) fn register(
             }
         }
         // Do not mark the node unreachable if we closed the connection: the node was known to be
-        // gone, and must be dialled normally if it returns.
+        // gone, and must be dialed normally if it returns.
         let is_ours = matches!(
             connection.close_reason(),
             Some(ConnectionError::LocallyClosed)

@@ -40,8 +40,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// take longer; they are sent again.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Time for the incumbent to respond when another process claims its ID. Just under the failure
-/// detection timeout, and shorter than a starting node's wait for its peers.
+/// Time for an existing member to respond when another process claims its node ID. Just under the
+/// failure detection timeout, and shorter than a starting node's wait for its peers.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Broadcasts a dial's result to all waiters.
@@ -166,8 +166,8 @@ impl Inner {
                 .map_err(unusable)?;
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
             match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
-                // Confirm expiry from the peer's certificates, which unlike the rejection cannot be
-                // forged by an on-path attacker.
+                // Confirm from the peer's certificates that this node's secret has expired. Unlike
+                // the TLS alert, they cannot be forged by an on-path attacker.
                 Err(DialError::OtherSecret) if self.is_expired_for(&connection) => {
                     Err(DialError::SecretExpired)
                 }
@@ -318,7 +318,8 @@ impl Inner {
                 let _ = incoming.retry();
                 continue;
             }
-            // An ignored client retransmits its Initial packet.
+            // Ignore the connection attempt if all handshake slots are in use. The client will
+            // retransmit its Initial packet.
             let Ok(permit) = Arc::clone(&room).try_acquire_owned() else {
                 incoming.ignore();
                 continue;
@@ -364,7 +365,8 @@ impl Inner {
         let transport = Transport(Arc::clone(self));
         let answer = transport.call(claimant.node, address, question, HOLDER_TIMEOUT);
         let is_alive = answer.await.is_ok();
-        // A response counts only if it came from the incumbent, not from the claimant itself.
+        // The ping response counts only if it came from the existing process, not from the new
+        // process claiming the same ID.
         let table = self.table.lock();
         let answering = table.current(claimant.node);
         is_alive && answering.is_none_or(|link| link.peer.start != claimant.start)

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The maximum length of a message in bytes. A batch of rows has 64 KiB; a snapshot is split into
-/// parts below this limit.
+/// Maximum message length in bytes. A batch of registry rows is 64 KiB, and snapshots are split
+/// into parts below this limit.
 pub const MESSAGE_MAX: usize = 4 << 20;
 
 /// Transfer timeout of a message. 4 MiB in 10 s is 3.4 Mbit/s, below the slowest link a cluster
@@ -33,7 +33,7 @@ pub(super) enum FrameError {
     TooSlow,
     #[error("the other side took nothing for {} s", MESSAGE_TIME.as_secs())]
     Stalled,
-    /// The stream or its connection ended; the connection has the reason.
+    /// The stream or its connection was closed. The connection's close reason has the details.
     #[error("the stream ended")]
     Ended,
 }
@@ -44,8 +44,8 @@ pub(super) fn budget_units(bytes: usize) -> u32 {
 }
 
 /// Reads a message. Acquires `budget` permits before allocating and holds them until the bytes are
-/// dropped, so a slow receiver applies backpressure without penalizing the sender. `patience`
-/// bounds only the wait for the length prefix.
+/// dropped, so a slow receiver applies backpressure without penalizing the sender. The timeout
+/// argument bounds only the wait for the length prefix.
 pub(super) async fn read(
     stream: &mut RecvStream,
     limit: usize,

@@ -20,11 +20,12 @@ use crate::base::id::{NodeId, NodeName};
 use crate::base::time::Wall;
 use crate::base::wire;
 
-/// The maximum length of a hello in bytes: a name of 60 bytes and a version of 64 make about 170;
-/// the rest is room for later releases.
+/// Maximum size of a hello message in bytes. A 60-byte node name and a 64-byte version take about
+/// 170; the rest is reserved for future fields.
 const HELLO_MAX: usize = 1024;
 
-/// The maximum length of a version in bytes: a release, a commit and a date fit.
+/// Maximum length of the version string in bytes, enough for a release number, commit hash and
+/// date.
 const VERSION_MAX: usize = 64;
 
 /// Handshake message describing a node.
@@ -63,9 +64,10 @@ impl Deref for PeerInfo {
     }
 }
 
-/// How far another clock is provably ahead of ours, in milliseconds. It showed `sent` at some moment
-/// between `began` and `received` on our clock. Either process may have stalled in between, which
-/// the RTT of the connection does not show, so only the distance from that interval is skew.
+/// Returns a lower bound on a peer's clock skew in milliseconds, positive if the peer is ahead. The
+/// peer's clock read `sent` at some point during a local time interval ending at `received`. Either
+/// process may have stalled during that interval, which the RTT does not reveal, so only the
+/// distance from the interval counts as skew.
 #[must_use]
 pub fn clock_offset_ms(sent: Wall, began: Wall, received: Wall) -> i64 {
     // Avoid `clamp`, which would panic if our clock was set back.
@@ -101,8 +103,8 @@ pub(super) async fn greet(
 }
 
 /// Reads the hello on an inbound connection, and returns the reply stream for [`welcome`]. Banned
-/// nodes get only a close reason. `is_asking` is set while this node's own identity check is
-/// pending; `began` is the time before the TLS handshake.
+/// nodes get only a close reason. `is_checking_identity` is set while this node is still checking
+/// that its own ID is unique; `started_at` is the time before the TLS handshake.
 pub(super) async fn receive_hello(
     connection: &Connection,
     own: &Hello,
@@ -246,8 +248,8 @@ async fn read(
         .map_err(|error| reject(connection, CloseCode::Misbehaved, &error.to_string()))
 }
 
-/// Converts a failure while exchanging hellos: the reason is either the message or the end of the
-/// connection.
+/// Converts a framing error during the hello exchange to a dial error, preferring the connection's
+/// close reason if it has one.
 fn failed(connection: &Connection, error: &FrameError) -> DialError {
     match (connection.close_reason(), error) {
         (Some(reason), _) => DialError::of(&reason),

@@ -66,7 +66,7 @@ impl fmt::Debug for JoinTicket {
 }
 
 impl JoinTicket {
-    /// A ticket that [`JoinToken::new`] has yet to sign.
+    /// Creates an unsigned ticket, to be signed by [`JoinToken::new`].
     pub fn new(id: u64, issued: Wall, life: Duration, is_single_use: bool) -> Self {
         Self {
             id,

@@ -23,8 +23,8 @@ use crate::base::telemetry;
 /// Per-peer limit on received bytes still held by the daemon: four maximum-size messages.
 pub(super) const BUDGET: usize = 4 * MESSAGE_MAX;
 
-/// After this many datagrams in a row that found the queue full, the peer counts as flooding. A
-/// queue full of small messages holds a thousand, and a healthy peer sends a few datagrams a
+/// Number of consecutive datagrams dropped on a full event queue after which a peer is disconnected
+/// for flooding. The queue holds about 1,000 messages, and a healthy peer sends a few datagrams per
 /// second.
 const FLOOD_LIMIT: u32 = 10_000;
 
@@ -36,14 +36,14 @@ const ACK_TIMEOUT: Duration = Duration::from_millis(50);
 pub(super) struct Link {
     pub(super) connection: Connection,
     pub(super) peer: PeerInfo,
-    /// Whether this side dialled.
+    /// Whether this side dialed.
     pub(super) dialled: bool,
     /// The close reason, if this side closed the connection.
     ended: Mutex<Option<CloseReason>>,
     /// Whether this side closed the connection because another one to the same peer is in use.
     retired: AtomicBool,
     budget: Arc<Semaphore>,
-    /// Whether a sent packet awaits acknowledgement.
+    /// Whether a sent packet awaits acknowledgment.
     awaits_ack: AtomicBool,
     /// Received packet count at the time the ACK timeout was armed.
     received: AtomicU64,
@@ -133,7 +133,8 @@ impl Link {
         }
     }
 
-    /// Sends a request and waits up to `patience` for the first response byte.
+    /// Sends a request and reads the response. The timeout bounds the wait for the response to
+    /// start.
     pub(super) async fn call(
         &self,
         bytes: &Bytes,
@@ -146,7 +147,8 @@ impl Link {
             .await
             .map_err(|_| FrameError::Ended)?;
         frame::write(&mut send, bytes).await?;
-        // Solicited responses do not count against the peer's budget.
+        // Use a separate memory budget, so that responses to this node's requests do not count
+        // against the peer's budget.
         let room = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
         frame::read(&mut receive, MESSAGE_MAX, &room, patience).await
     }
@@ -314,7 +316,7 @@ impl Reply {
         }
     }
 
-    /// Sends the response in the background. One longer than [`MESSAGE_MAX`] fails the call.
+    /// Sends the response in the background. A response longer than [`MESSAGE_MAX`] fails the call.
     pub fn send(mut self, bytes: Bytes) {
         if bytes.len() > MESSAGE_MAX {
             return;

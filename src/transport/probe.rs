@@ -52,7 +52,7 @@ impl PortProber {
         !is_rejecting && is_closed(address).await
     }
 
-    /// Returns once the port is known to be closed; never if it is not.
+    /// Probes the port periodically, and completes only once it is known to be closed.
     pub(super) async fn until_closed(&self, address: SocketAddr, first: Duration, every: Duration) {
         tokio::time::sleep(first).await;
         while !self.is_closed(address).await {

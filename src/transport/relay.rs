@@ -279,7 +279,7 @@ async fn relay_call(
     frame::write(&mut from.send, &answer).await.ok()
 }
 
-/// Hands a call that a peer has relayed to the daemon.
+/// Reads a relayed call and delivers it to the daemon.
 async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
     let call = frame::read(&mut from.receive, MESSAGE_MAX, &inner.relayed, HEAD_TIME).await;
     let reply = Reply::relayed(from.send, from.usage);
@@ -311,7 +311,7 @@ async fn pass_on(mut from: RecvStream, mut to: SendStream) {
                     break;
                 }
             }
-            // Dropping the stream ends it.
+            // The source stream has finished. Dropping `to` finishes the destination stream.
             Ok(None) => return,
             Err(_) => {
                 let _ = to.reset(CloseCode::Unused.number());

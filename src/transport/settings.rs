@@ -20,9 +20,8 @@ use crate::base::time::Wall;
 /// Maximum concurrent streams of each kind per peer. Each costs a task and at most one message.
 const STREAMS: u32 = 64;
 
-/// How many streams a peer may have open on a new data connection, each for a request or a WebSocket:
-/// twice the highest number measured between two nodes. quinn keeps some 50 bytes for each, used or
-/// not.
+/// Initial limit on a peer's concurrent streams (requests or WebSockets) per data connection: twice
+/// the peak measured between two nodes. quinn allocates about 50 bytes per permitted stream.
 pub(super) const DATA_STREAMS_OPEN: u32 = 4096;
 
 /// Maximum concurrent streams that this node relays for one peer. Each counts against this node's
@@ -81,8 +80,8 @@ const LOG_LINES_MAX: usize = 256;
 /// Suppression window for duplicate log lines, in milliseconds.
 const LOG_REPEAT_MS: u64 = 60_000;
 
-/// A control connection without any packet for this long is closed. Probes find dead hosts long
-/// before; this limit frees the memory.
+/// Idle timeout of control connections. It only reclaims memory, since failure detection finds dead
+/// hosts much earlier.
 const IDLE: Duration = Duration::from_secs(60);
 
 /// Keepalive interval for control connections; below the common 30 s NAT timeout. In clusters under
@@ -104,7 +103,7 @@ impl QuicConfigs {
     ) -> Result<Self, TrustError> {
         let clock = Arc::new(TlsClock(Arc::clone(clock)));
         let mut server = quinn::ServerConfig::with_crypto(trust.server(Arc::clone(&clock))?);
-        // Only the dialling side sends keepalives, since the accepting side learns the connection
+        // Only the dialing side sends keepalives, since the accepting side learns the connection
         // kind only after the handshake.
         server.transport_config(Arc::new(transport(IDLE, None)));
         let mut control = quinn::ClientConfig::new(trust.client(CONTROL, Arc::clone(&clock))?);
@@ -122,7 +121,7 @@ impl QuicConfigs {
         })
     }
 
-    /// The configuration for dialling.
+    /// Returns the QUIC client configuration for a connection kind.
     pub(super) fn client(&self, kind: ConnectionKind) -> quinn::ClientConfig {
         match kind {
             ConnectionKind::Control => self.control.clone(),
@@ -144,7 +143,7 @@ fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
         .datagram_send_buffer_size(DATAGRAMS)
         .initial_rtt(INITIAL_RTT)
         .keep_alive_interval(keep_alive)
-        // Fails only above 2^62 ms; then there is no timeout, which is close enough.
+        // The conversion fails only above 2^62 ms, in which case the idle timeout is disabled.
         .max_idle_timeout(IdleTimeout::try_from(idle).ok());
     config
 }
@@ -183,9 +182,10 @@ impl ConnectionIdGenerator for RandomIds {
     }
 }
 
-/// Requests larger socket buffers, so that a burst of rows does not displace probes.
+/// Requests larger socket buffers, so that bursts of replication traffic do not cause failure
+/// detector probes to be dropped.
 pub(super) fn enlarge_buffers(socket: &UdpSocket) {
-    // If the system refuses, the transport is slower but still works.
+    // Ignore errors: with the default buffer sizes the transport is slower but still works.
     let _ = rustix::net::sockopt::set_socket_recv_buffer_size(socket, SOCKET_BUFFER);
     let _ = rustix::net::sockopt::set_socket_send_buffer_size(socket, SOCKET_BUFFER);
 }

@@ -1,7 +1,7 @@
-//! Connection table: connected, dialling and banned peers. Sans-IO state behind one lock.
+//! Connection table: connected, dialing and banned peers. Sans-IO state behind one lock.
 //!
-//! With duplicate connections, both nodes select the same one: the newest dialled by the lower node
-//! id, or else the newest overall. A node closes only connections it dialled, so neither closes the
+//! With duplicate connections, both nodes select the same one: the newest dialed by the lower node
+//! id, or else the newest overall. A node closes only connections it dialed, so neither closes the
 //! one the other is using.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,7 +26,7 @@ const IN_FLIGHT: usize = 2 * MESSAGE_MAX / BUDGET_UNIT;
 /// Maximum datagrams buffered for a peer during a dial. They are probes, so older ones are useless.
 const BUFFERED_DATAGRAMS_MAX: usize = 4;
 
-/// Backoff for unreachable peers. A recovered peer is redialled within 5 s, unless it dials first.
+/// Backoff for unreachable peers. A recovered peer is redialed within 5 s, unless it dials first.
 const UNREACHABLE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
@@ -60,7 +60,7 @@ pub(super) struct PeerTable {
     pub(super) stopping: bool,
 }
 
-/// The effects of a new connection.
+/// Result of adding a connection to the peer table.
 #[derive(Debug)]
 pub(super) struct AddOutcome {
     /// Whether this is the only connection to the peer's process.
@@ -124,8 +124,9 @@ impl PeerTable {
         self.current(node).is_none() && self.peers.get(&node).is_some_and(|peer| peer.failures > 0)
     }
 
-    /// Address of the previous process with the node id of `claimant`, for a liveness probe. `None`
-    /// if there is none, or if `claimant` uses its port, which proves that it has exited.
+    /// Returns the address of another process with the same node ID as `claimant`, for a liveness
+    /// probe. `None` if there is no such process, or if `claimant` now uses that process's port,
+    /// which proves that it has exited.
     pub(super) fn holder(&self, claimant: &PeerInfo) -> Option<SocketAddr> {
         let link = self.current(claimant.node).map(|link| &link.peer);
         let link = link.map(|peer| (peer.start, peer.seen, peer.address));
@@ -214,7 +215,7 @@ impl PeerTable {
         pause
     }
 
-    /// Allows dialling again after a backoff.
+    /// Allows dialing again after a backoff.
     pub(super) fn end_backoff(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.backing_off = false;

@@ -28,7 +28,7 @@ fn node(id: u64) -> (Transport, Receiver<TransportEvent>) {
     Transport::start(socket, trust, hello, "/", clock).expect("bound")
 }
 
-/// A connection after the TLS handshake, without a hello.
+/// Opens a connection and completes the TLS handshake, but sends no hello.
 async fn raw(from: &Transport, to: &Transport) -> Connection {
     let config = from.0.configs.lock().client(ConnectionKind::Control);
     let connecting = from
@@ -39,7 +39,7 @@ async fn raw(from: &Transport, to: &Transport) -> Connection {
     connecting.await.expect("connected")
 }
 
-/// A connection after the exchange of hellos.
+/// Opens a connection and completes the hello exchange.
 async fn introduced(from: &Transport, to: &Transport) -> Connection {
     let config = from.0.configs.lock().client(ConnectionKind::Control);
     from.0

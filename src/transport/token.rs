@@ -15,7 +15,7 @@ use crate::base::id::ClusterId;
 /// The prefix of a [`Token`]. The digit is the format version.
 const PREFIX: &str = "mael1-";
 
-/// Crockford's base 32 in lower case, which has no look-alikes.
+/// The lowercase Crockford Base32 alphabet, which omits easily confused characters.
 const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 
 /// The maximum number of seed addresses in a token. Three are enough to find a cluster. The count

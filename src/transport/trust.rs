@@ -128,7 +128,7 @@ impl TlsIdentity {
     }
 
     /// Adds mutual trust with nodes that hold one of the `live` secrets. A node that dials with one
-    /// of the `ended` secrets gets [`super::DialError::SecretExpired`].
+    /// of the expired secrets gets [`super::DialError::SecretExpired`].
     ///
     /// # Errors
     /// A certificate cannot be created.
@@ -184,7 +184,7 @@ impl TlsIdentity {
         hmac::Key::new(hmac::HMAC_SHA256, &self.reset)
     }
 
-    /// The TLS configuration for dialling with one protocol.
+    /// The TLS configuration for dialing with one protocol.
     pub(super) fn client(
         &self,
         protocol: &[u8],
@@ -197,7 +197,8 @@ impl TlsIdentity {
             .with_client_auth_cert(self.chain(), self.private_key())
             .map_err(tls)?;
         config.alpn_protocols = vec![protocol.to_vec()];
-        // A resumed session would not verify the certificates again, so an expired one would pass.
+        // Disable session resumption, which skips certificate verification and would accept an
+        // expired certificate.
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Arc::new(QuicClientConfig::try_from(config).map_err(tls)?))
     }
@@ -391,8 +392,8 @@ fn leaf(
     params
         .distinguished_name
         .push(DnType::CommonName, format!("maelstrom node {node}"));
-    // The date type overflows far beyond the year 4000. A clock that shows such a date is wrong
-    // anyway.
+    // Clamp an implausible clock value to before the year 4000, so that the date arithmetic cannot
+    // overflow.
     let now = Duration::from_millis(wall.0.min(60_000_000_000_000));
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(VALID_BEFORE);

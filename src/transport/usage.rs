@@ -25,7 +25,7 @@ const SILENT_PROBES: u64 = 8;
 /// accepts streams, and [`monitor`].
 const BASE_REFERENCES: usize = 3;
 
-/// Shared by all open streams of a data connection.
+/// Activity and liveness state of a data connection, shared by all its open streams.
 #[derive(Debug, Default)]
 pub(super) struct LinkActivity {
     opened: Notify,
@@ -33,7 +33,8 @@ pub(super) struct LinkActivity {
 }
 
 impl LinkActivity {
-    /// Returns the reference for a new stream.
+    /// Registers a new stream. The connection counts as in use while the returned reference is
+    /// held.
     pub(super) fn begin(self: &Arc<Self>) -> Arc<Self> {
         self.opened.notify_one();
         Arc::clone(self)

@@ -61,7 +61,8 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
             tokio::pin!(ended);
             if tokio::time::timeout(SHORT_LIVED, &mut ended).await.is_err() {
                 ended.await;
-                // Reconnecting shows whether the process is still alive.
+                // A long-lived connection has closed. Reconnect immediately, which reveals whether
+                // the peer process is still alive.
                 failures = 0;
                 continue;
             }

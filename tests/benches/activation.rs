@@ -330,7 +330,7 @@ fn across_nodes(figures: &mut Measurements) {
         r#"{"component":"cold","http":{"host":"cold.localhost"}}"#,
     );
     cluster.everywhere("/v1/sources/cold", 200);
-    // Nodes see each other's status with a short delay.
+    // Wait for node status to propagate between the nodes.
     std::thread::sleep(Duration::from_secs(1));
     let runs = |node: &Daemon| {
         let name = node.get_json("/v1/version")["node"].clone();
@@ -419,7 +419,8 @@ fn frozen(figures: &mut Measurements, runtime: &str) {
     let mut times = Vec::new();
     for _ in 0..PROCESS_ROUNDS {
         daemon.until("the instance freezes", || daemon.states() == ["frozen"]);
-        // The API shows "frozen" from the decision on, but freezing takes some milliseconds more.
+        // Wait for the freeze to take effect: the API reports "frozen" as soon as the node decides
+        // to freeze, a few milliseconds early.
         std::thread::sleep(Duration::from_millis(50));
         let start = Instant::now();
         assert_eq!(daemon.get("frozen.localhost"), 200);

@@ -28,7 +28,8 @@ use bench::{
     MetricLines, Process, START, anon_rss_mib, free_address, median, number, put, start_caller,
 };
 
-/// Command bytes: stream indefinitely, or echo one byte.
+/// Command bytes for the benchmark server: `STREAM` requests an endless stream, `PING` a one-byte
+/// echo.
 const STREAM: u8 = b's';
 const PING: u8 = b'p';
 
@@ -122,7 +123,8 @@ fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
     ])
 }
 
-/// Returns the address at which a caller reaches the server.
+/// Starts a daemon with the benchmark server and a caller component. Returns the daemon and the
+/// service mesh address at which the caller reaches the server.
 fn start_ours(folder: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
     let (http, api) = (free_address()?.to_string(), free_address()?);
     let mut command = Command::new(env!("CARGO_BIN_EXE_maelstromd"));

@@ -133,12 +133,13 @@ fn loopback() -> f64 {
         .unwrap_or(f64::NAN)
 }
 
-/// A cluster that can be measured. The methods that return text return the parts of the log line
-/// that shows the event.
+/// A cluster under benchmark, either Maelstrom or serf. Methods that return strings return the
+/// substrings that identify the corresponding event's log line.
 trait Cluster {
     fn all(&mut self) -> &mut BTreeMap<usize, Process>;
     fn start(&mut self, index: usize);
-    /// Makes a change on a node.
+    /// Publishes a change on node `on`. Returns the substrings of the log line that shows its
+    /// arrival.
     fn change(&mut self, on: usize, number: usize) -> Vec<String>;
     fn up(&self, index: usize) -> Vec<String>;
     fn down(&self, index: usize) -> Vec<String>;
@@ -219,7 +220,7 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
         let own = std::mem::take(cluster.all());
         let _ = convergence_ms(&rest, again, &strs(&up));
         cluster.all().extend(rest.into_iter().chain(own));
-        // A node that has just started is not yet connected to all others.
+        // Give the restarted node time to connect to all other nodes before the next round.
         std::thread::sleep(Duration::from_millis(1500));
     }
     let [killed, asked] = tried;
@@ -438,7 +439,8 @@ fn main() {
         .filter_map(|argument| argument.parse().ok())
         .collect();
     let sizes = if sizes.is_empty() { vec![5, 20] } else { sizes };
-    // `ours` skips serf, where detecting each crash takes seven seconds.
+    // The `ours` argument skips the serf comparison, in which detecting each crash takes seven
+    // seconds.
     let alone = std::env::args().any(|argument| argument == "ours");
     let has_serf = Command::new("serf")
         .arg("version")

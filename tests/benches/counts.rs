@@ -37,7 +37,7 @@ use bench::{Process, exchange, free_address, put};
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
 /// Maximum allowed ratio of a count to its baseline.
 const ALLOWED: f64 = 1.05;
-/// Repetitions of each series.
+/// Number of times each series of requests is repeated. The minimum cost is used.
 const ROUNDS: usize = 5;
 /// Timeout per step; the daemon runs under callgrind with a slowed clock.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
@@ -78,7 +78,7 @@ fn run(arguments: &[String]) -> anyhow::Result<ExitCode> {
     compare(&counts, &compiler)
 }
 
-/// Prints the counts beside the recorded ones.
+/// Prints the measured counts next to the recorded baseline, and fails on a regression.
 fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode> {
     let text = fs::read_to_string(RECORD).context(RECORD)?;
     let record: BTreeMap<_, _> = text
@@ -143,7 +143,8 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     counts.extend(count("http1", &mut [&mut home], http1(http)?, 40)?);
     counts.extend(count("http2", &mut [&mut home], http2(http)?, 40)?);
     counts.extend(count("websocket", &mut [&mut home], websocket(http)?, 100)?);
-    // Client and instance alternate within a body, so buffering must be off.
+    // Disable request buffering, because the client waits for each body chunk to be echoed before
+    // sending the next.
     let mut streaming = component.clone();
     streaming["buffer"] = false.into();
     put(home.api, "/v1/components/bench", &streaming)?;
@@ -166,7 +167,8 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     Ok(counts)
 }
 
-/// Instructions and allocations of all `nodes` for one request. A short series has `short` requests.
+/// Measures instructions and allocations per request, summed over `nodes`, from the difference
+/// between a series of `short` requests and one four times as long.
 fn count(
     name: &str,
     nodes: &mut [&mut Node],
@@ -262,7 +264,8 @@ impl Node {
         command
             .args(["--quiet", "--tool=callgrind", "--vgdb=no"])
             .args(["--compress-strings=no", "--compress-pos=no"])
-            // The daemon calls `getsockname` once per new connection.
+            // Make callgrind dump its counters on each new connection, for which the daemon calls
+            // `getsockname` once.
             .arg("--dump-before=getsockname")
             .arg(format!("--callgrind-out-file={}.out", data.display()))
             .arg(daemon)
@@ -270,10 +273,12 @@ impl Node {
             .args(["--http", &http.to_string(), "--peer", &http.to_string()])
             .args(["--api", &api.to_string(), "--data-dir"])
             .arg(&data)
-            // With the slow clock, the daemon must not wait for its connections when it stops.
+            // Skip connection draining on shutdown, which would take too long with the slowed
+            // clock.
             .args(["--drain-timeout", "1ms"])
             .args(more)
-            // The caller writes its address to a directory owned by this user.
+            // Run instances as root, so that the caller component can write its address to the
+            // benchmark's directory.
             .env("MAEL_RUN_AS", "root")
             .env("TOKIO_WORKER_THREADS", "1")
             .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
@@ -296,7 +301,7 @@ impl Node {
 
     /// Adds the costs since the last call.
     fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
-        // The new connection makes callgrind write a file, before the response.
+        // Open a new connection, which makes callgrind write a dump before the response is sent.
         until_ok(self.http, maelstrom::proxy::ingress::HEALTH)?;
         let (before, data) = (self.dumps, self.data.display());
         while let Ok(dump) = fs::read_to_string(format!("{data}.out.{}", self.dumps + 1)) {
@@ -406,17 +411,17 @@ fn http2(address: SocketAddr) -> anyhow::Result<Client> {
     }))
 }
 
-/// A request is one frame of 64 bytes to the instance, and one back.
+/// Returns a WebSocket client for which each request is the round trip of one 64-byte frame.
 fn websocket(address: SocketAddr) -> anyhow::Result<Client> {
     let mut stream = connect(address)?;
     let head = "GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket";
     send_request(&mut stream, head, "101", "\r\n\r\n")?;
-    // Binary and masked, with a payload of 58 bytes.
+    // Build a masked binary WebSocket frame with a 58-byte payload.
     let mut frame = [&[0x82, 0x80 | 58][..], &[0; 62]].concat();
     Ok(Box::new(move || echo(&mut stream, &mut frame)))
 }
 
-/// Request and response have a body of 1 MiB each.
+/// Returns a client that sends a 1 MiB request body and reads it back as the response.
 fn mebibyte(address: SocketAddr) -> anyhow::Result<Client> {
     const LENGTH: usize = 1 << 20;
     let (mut stream, mut piece) = (connect(address)?, vec![0; PIECE]);

@@ -137,7 +137,7 @@ impl Harness {
             homes.len() == 1,
             "one node should have the instance: {homes:?}"
         );
-        // Nodes see each other's status with a short delay.
+        // Wait for node status to propagate between the nodes.
         std::thread::sleep(Duration::from_secs(1));
         Ok(Self {
             home: homes[0],
@@ -159,7 +159,7 @@ impl Harness {
         let ports = [self.home, self.relayed()].map(|place| self.cluster.nodes[place].peer.port());
         let cut = LinkCut(ports);
         cut.change("-I")?;
-        // Existing connections time out after five seconds.
+        // Wait for the existing connections on the cut link to time out, which takes five seconds.
         std::thread::sleep(Duration::from_secs(7));
         wait_for_response(self.address(self.relayed()), HOST)?;
         Ok(cut)
@@ -522,7 +522,7 @@ struct NginxChain {
     front: Process,
     front_address: SocketAddr,
     back: Process,
-    /// Plaintext address of the second nginx.
+    /// Plaintext HTTP address of the nginx that is directly in front of the backend.
     back_plain: SocketAddr,
     _backend: Process,
 }

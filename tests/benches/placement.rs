@@ -20,7 +20,7 @@ use maelstrom::placement::{
 
 const MIB: u64 = 1 << 20;
 
-/// Desired count changes to sample; enough for a p99.
+/// Number of changes to a component's desired instance count that are timed; enough for a p99.
 const CHANGES: usize = 200;
 
 /// Node losses, returns and joins to sample. Each takes a few milliseconds.

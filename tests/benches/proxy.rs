@@ -208,7 +208,8 @@ fn open_websockets(address: SocketAddr, count: u64) -> anyhow::Result<Vec<TcpStr
     (0..count).map(open).collect()
 }
 
-/// Whether the connection is open and has sent nothing but the end of its head.
+/// Whether the connection is still open. Discards any pending data, such as the rest of the
+/// response head.
 fn is_silent(mut socket: &TcpStream) -> bool {
     let mut rest = [0; 1024];
     loop {

@@ -256,8 +256,8 @@ impl Harness {
         );
     }
 
-    /// Waits, and prints a notice after [`PHASE_TIMEOUT`] without failing, because the results so far are
-    /// still useful.
+    /// Waits until the condition holds. After [`PHASE_TIMEOUT`], prints a notice and returns
+    /// instead of failing, because the results so far are still useful.
     fn until(&self, what: &str, is: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
         while !is(self) {

@@ -102,7 +102,8 @@ struct Measurements {
     to_zero: Vec<f64>,
     /// Peak number of concurrent instances.
     most: usize,
-    /// Maximum excess starts in one round, concurrent or not.
+    /// Largest number of instance starts beyond the needed count in any round, whether or not those
+    /// instances ran concurrently.
     started_over: usize,
     failed: u64,
 }
@@ -145,7 +146,7 @@ impl Harness {
         let source = json!({"component": "scale", "http": {"host": HOST}});
         cluster.nodes[0].put("sources", "scale", &source.to_string());
         cluster.everywhere("/v1/sources/scale", 200);
-        // Nodes see each other's status with a short delay.
+        // Wait for node status to propagate between the nodes.
         std::thread::sleep(Duration::from_secs(1));
         Self { cluster, records }
     }
@@ -212,7 +213,8 @@ impl Harness {
             .map(|at| (at - asked) as f64 / 1e3)
             .collect();
         starts.sort_by(f64::total_cmp);
-        // One instance is already running.
+        // Expect one start fewer than the needed count, because one instance was already running
+        // before the load step.
         let mut reactions: Vec<f64> = starts.iter().copied().take(NEEDED - 1).collect();
         let to_needed = reactions.get(NEEDED - 2).copied().unwrap_or(f64::NAN);
         while self.living() > 0 && ended.elapsed() < SCALE_DOWN_TIMEOUT {

@@ -38,7 +38,7 @@ const HOST: &str = "bench.localhost";
 const RATE: u64 = 60;
 const CONNECTIONS: usize = 6;
 
-/// Warm-up excluded from growth, while buffers and caches fill.
+/// Initial minutes excluded from the resource growth measurement, while buffers and caches fill.
 const WARM_MINUTES: u64 = 10;
 
 fn main() -> ExitCode {

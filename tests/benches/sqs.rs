@@ -42,7 +42,8 @@ use queue::{Kind, Server};
 /// Default number of messages per round, enough to take several seconds.
 const MESSAGES: u64 = 3_000;
 const ROUNDS: u64 = 5;
-/// Concurrent messages for both consumers.
+/// Default number of messages processed concurrently, for both the SQS source and the baseline
+/// loop.
 const CONCURRENCY: u64 = 20;
 /// Handler latency in milliseconds, like a small database query.
 const WORK: u64 = 5;
@@ -194,7 +195,7 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
                     ours.push(done)
                 }
             }
-            // Wait for pending responses, so that they count towards this round.
+            // Wait for pending responses, so that they count toward this round.
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -268,8 +269,8 @@ async fn finished(setup: &Setup, proxy: &Proxy, cpu: impl Fn() -> Option<f64>) -
     }
 }
 
-/// The plain loop. It extends no visibility timeout and ignores other consumers. A failed message
-/// returns when its visibility timeout ends.
+/// Runs the baseline consumer loop: receive, POST, delete. It never extends visibility timeouts and
+/// ignores other consumers. A failed message is redelivered when its visibility timeout expires.
 async fn consume(
     clients: Clients,
     url: String,

@@ -27,7 +27,7 @@ fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
     view["token"].as_str().expect("a token").to_owned()
 }
 
-/// A request to the loopback port.
+/// Builds a raw admin API request that carries a bearer token.
 fn with_token(token: &str, method: &str, path: &str, body: &str) -> String {
     let header = format!("\r\nAuthorization: Bearer {token}\r\n");
     request(method, &format!("/v1/{path}"), body).replacen("\r\n", &header, 1)
@@ -80,7 +80,8 @@ fn each_endpoint_enforces_its_minimum_role() {
                 None => usize::from(method != "get" || line == "GET calls/x"),
             };
             for (role, token) in tokens.iter().enumerate() {
-                // An unknown query parameter keeps the handlers from having side effects.
+                // Add an unknown query parameter, so that authorized requests are rejected before
+                // the handler has any side effects.
                 let (status, body) = call(&node, token, &format!("{line}?unknown=1"), &Value::Null);
                 assert_eq!(
                     body.contains("may not"),

@@ -12,7 +12,7 @@ use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text;
 
-/// The first line and the body of each request.
+/// The request line and JSON body of each request that the test's alert receiver has recorded.
 type Requests = Arc<Mutex<Vec<(String, Value)>>>;
 
 /// Starts a receiver that responds with this status, and returns its URL.
@@ -108,7 +108,8 @@ fn sender_failure_and_recovery_are_each_notified_once() {
     });
 
     let mut heard = heard();
-    // Under load, a false failure detection can make two nodes send the same alert.
+    // Count node-down events: under load, a false failure detection can make two nodes send the
+    // same alert.
     let deaths = cluster
         .nodes
         .iter()

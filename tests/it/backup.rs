@@ -21,7 +21,7 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     cron::component(node);
     let peek = json!({"kind": "job", "command": ["sh", "-c", "echo password=$PASSWORD"]});
     node.put("components", "peek", &peek.to_string());
-    // The replacement for n1 may reuse its name.
+    // Bind a component to node n1, whose name the restored replacement node may reuse.
     let bound = json!({"kind": "job", "command": ["echo", "there"], "constraints": ["node=n1"]});
     node.put("components", "bound", &bound.to_string());
     let put = [
@@ -43,13 +43,14 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     cluster.until("both run", || has_fired(&often, 4) && has_fired(&once, 2));
     cluster.everywhere("/v1/sources/once", 200);
 
-    // The last two runs may still be in flight.
+    // Ignore the last two cron runs, which may still be in flight.
     let known: Vec<u64> = cron::planned(&cron::fired(&often))
         .into_keys()
         .rev()
         .skip(2)
         .collect();
-    // Any node has the full state. The second backup overwrites the first.
+    // Back up from the second node, since every node has the full state. Do it twice to check that
+    // an existing file is overwritten.
     let path = file.to_string_lossy().into_owned();
     for _ in 0..2 {
         let (code, text) = code_and_text(&cluster.nodes[1], &["backup", &path]);

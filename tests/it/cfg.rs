@@ -22,7 +22,7 @@ const SECRETS: [&str; 4] = [
     "cert-two-3be67f",
 ];
 
-/// A value that is not secret. The search must find it, which proves that the search works.
+/// A non-secret setting value. The search for leaked secrets must find it, as a positive control.
 const PLAIN: &str = "level-plain-55c1d8";
 
 fn put(node: &Daemon, path: &str, value: &str) -> Value {
@@ -128,7 +128,7 @@ fn shown(node: &Daemon) -> Vec<(String, String)> {
 
 #[test]
 fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
-    // Other crates log at debug as well, because they could log a secret too.
+    // Enable debug logging for dependencies as well, because they could also leak a secret.
     let mut cluster = Cluster::start_with("cfg", 3, &["--log", "debug,quinn=warn"]);
     let first = &cluster.nodes[0];
     put(first, "TOKEN?secret=true", SECRETS[0]);
@@ -221,7 +221,7 @@ fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
         Path::new("/dev/shm").join(format!("maelstrom-{id}"))
     };
     let roots: Vec<PathBuf> = cluster.nodes.iter().map(root).collect();
-    // The instance may have moved while it was replaced.
+    // Look up the hosting node again, because the replacement instance may run on a different node.
     assert!(
         roots[hosting_node(&cluster)].exists(),
         "its file is in memory"

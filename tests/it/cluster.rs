@@ -273,7 +273,7 @@ fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
         cluster.nodes[2].log().contains("stopping: ")
     });
     cluster.nodes[2].signal("TERM");
-    // Allow time for an incorrect reaction to the signal.
+    // Give the node time to mishandle the signal, which would abort the in-flight request.
     std::thread::sleep(Duration::from_millis(200));
     std::fs::write(may_end, "").expect("written");
     assert_eq!(request.join().expect("an answer"), 200);
@@ -282,7 +282,8 @@ fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
     assert_eq!(removed.ended(), Some(1), "{}", removed.log());
 }
 
-/// Waits until a node has the two-letter name of a peer on disk. Creates the component `later`.
+/// Waits until `node` has persisted the name of `peer`, which must be two characters long. Creates
+/// the component `later` as a side effect.
 fn until_name_is_durable(node: &Daemon, peer: &str) {
     let encoded = format!("\x02{peer}");
     node.until("the name is stored", || {
@@ -405,7 +406,8 @@ fn listings_name_the_nodes_that_did_not_respond() {
 
     cluster.kill_9(1);
 
-    // The call fails whether or not the failure detector has noticed yet.
+    // The killed node must be listed as missing whether or not the failure detector has declared it
+    // down yet.
     let node = &cluster.nodes[0];
     assert_eq!(missing(node, "/v1/volumes"), Some(json!(["n1"])));
     cluster.until("n1 is down", || count(node, "down") == 1);
@@ -417,7 +419,8 @@ fn listings_name_the_nodes_that_did_not_respond() {
             "{words:?}: {errors}"
         );
     }
-    // Without a queue source, this list comes from the registry alone.
+    // No node is reported missing here: without a queue source, the source list is served from the
+    // local registry alone.
     assert_eq!(missing(node, "/v1/sources"), None);
 
     // After a restart, n1 is known from disk but is not a member.

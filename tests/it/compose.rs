@@ -23,7 +23,8 @@ fn laptop() -> Workstation {
         assert_eq!(code, 0, "{script}: {text}");
     };
     run("cp -r \"$0\" .");
-    // One build at a time, so that later ones hit the build cache and the tags do not move.
+    // Serialize image builds across tests, so that later builds hit the build cache and the tags
+    // keep pointing to the same images.
     let _lock = crate::support::sample::lock(&samples);
     run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
          for target in db cache web; do docker build -q --target $target -t sample-$target:1 .; done");
@@ -290,13 +291,15 @@ fn run_samples(test: &str, nodes: u8) {
         "    build:",
         &format!("    image: sample-{test}\n    build:"),
     );
-    // Builds with a common step would share cache entries, which changes their images.
+    // Add a per-test label to the Dockerfile. Otherwise builds from different tests would share
+    // cache entries, which changes their images.
     laptop.edit(
         "07/Dockerfile",
         "ARG VERSION",
         &format!("LABEL test={test}\nARG VERSION"),
     );
-    // At most four at a time: the sample applications time out calls after three seconds.
+    // Run at most four samples concurrently to limit load, because the sample applications time out
+    // calls after three seconds.
     std::thread::scope(|scope| {
         for part in SAMPLES.chunks(3) {
             scope.spawn(move || {

@@ -11,8 +11,8 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::image::{self, TestImage};
 
-/// The component of the test under load. Containers are found by this name, and other tests have
-/// containers of the same image.
+/// Name of the component in the load test. Its containers are looked up by this name, because other
+/// tests run containers of the same image.
 const COMPONENT: &str = "served";
 
 fn deploy(cluster: &Cluster, image: &TestImage, mark: &str) {
@@ -170,7 +170,7 @@ fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() 
         });
         node.put("components", KEEPER, &document.to_string());
     };
-    // The containers that run, each with its volume.
+    // Lists the running containers, each with its volume.
     let running = || {
         let all = image::containers(&format!("maelstrom.component={KEEPER}"));
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

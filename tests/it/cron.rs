@@ -239,7 +239,8 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     let next = other.get_json("/v1/sources/hand/next?count=7");
     assert_eq!(next["times"].as_array().map(Vec::len), Some(7), "{next}");
 
-    // Requested on one node, started by the partition owner, visible on all.
+    // A manual run requested on one node is started by the partition owner and is visible on all
+    // nodes.
     assert_eq!(other.api("POST", "/v1/sources/hand/run", "").0, 200);
     cluster.until("it ran", || {
         cluster
@@ -338,7 +339,8 @@ fn a_run_may_exceed_the_request_timeout_of_its_component_and_a_rollout_waits_for
             200
         );
     }
-    // The short run may already have finished.
+    // Wait until both runs have started. Accept any status but `waiting` for the short run, which
+    // may already have finished.
     cluster.until("both have begun", || {
         let short = runs(node, "short");
         !with_status(&runs(node, "long"), "running").is_empty()
@@ -447,7 +449,8 @@ fn schedules_move_away_from_a_node_whose_disk_is_full() {
             .0
             < 300
     });
-    // Consecutive runs may arrive out of order, leaving a transient gap.
+    // Poll until no scheduled time is missing: consecutive runs may arrive out of order, leaving a
+    // transient gap.
     cluster.until("no planned time is missing", || {
         let all: Vec<u64> = planned(&fired(&path)).into_keys().collect();
         all.windows(2).all(|pair| pair[1] - pair[0] == 1000)

@@ -252,7 +252,8 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
 #[test]
 fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_instance_exits() {
     let cluster = Cluster::start("events", 2);
-    // Without an open stream, the instance would freeze and stop before the pause ends.
+    // Use idle timeouts so short that only the open stream keeps the instance from freezing and
+    // stopping between stream events.
     deploy(
         &cluster,
         json!({"min": 0, "max": 1, "idle": {"freeze": "200ms", "stop": "4s"}}),
@@ -274,7 +275,7 @@ fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_insta
         }
         reader
     };
-    // The node may learn of the instance with a delay.
+    // Poll for the instance ID, because the instance's status may reach this node with a delay.
     let id = || {
         let mut id = Value::Null;
         cluster.until("it is known", || {

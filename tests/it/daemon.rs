@@ -215,7 +215,7 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
         "{}",
         daemon.log()
     );
-    // The successor must wait until the first instance frees the port.
+    // Roll out a new revision, whose instance must wait until the old instance frees the port.
     let mut changed = shell(&stubborn);
     changed["env"] = json!({"RELEASE": "2"});
     let ready = || {
@@ -252,7 +252,7 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
 #[ignore = "requires Python"]
 fn health_checks_use_the_public_host_name() {
     let daemon = Daemon::start("process");
-    // Accepts only its own host name, as Django and Rails do.
+    // This server accepts only requests for its own host name, as Django and Rails do.
     let script = "import http.server, os\n\
         class H(http.server.BaseHTTPRequestHandler):\n\
         \x20   def do_GET(self):\n\

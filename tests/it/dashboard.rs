@@ -19,7 +19,7 @@ impl Drop for Ui {
     }
 }
 
-/// The address, the key and the view of a URL.
+/// Splits a dashboard URL into its socket address, access key and view path.
 fn parts(url: &str) -> (SocketAddr, String, String) {
     let parts: Vec<&str> = url.trim().splitn(5, '/').collect();
     let address = parts[2].parse().expect("an address");
@@ -29,7 +29,8 @@ fn parts(url: &str) -> (SocketAddr, String, String) {
 #[test]
 fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     let daemon = Daemon::start("process");
-    // Let `sh` write the script, to avoid `ETXTBSY` from a descriptor of this process.
+    // Let `sh` write the script: a write descriptor opened by this process could leak into a forked
+    // child and make execution fail with `ETXTBSY`.
     let (browser, opened) = (daemon.dir.join("browser"), daemon.dir.join("opened"));
     let script = format!("#!/bin/sh\necho \"$1\" > {}\n", opened.display());
     let written = std::process::Command::new("sh")

@@ -50,7 +50,8 @@ fn modes(cluster: &Cluster, place: usize) -> Vec<Value> {
         .collect()
 }
 
-/// Waits until all nodes report this mode, and plan accordingly. The component `api` must exist.
+/// Waits until all nodes report the given mode for a node and reflect it in their placement plans.
+/// The component `api` must exist.
 fn wait_for_mode(cluster: &Cluster, place: usize, mode: &str) {
     cluster.until(&format!("all say that it is {mode}"), || {
         modes(cluster, place).iter().all(|said| said == mode)
@@ -166,7 +167,7 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
         code == 6 && text.contains("no other node is alive and active") && text.contains("--force"),
         "{text}"
     );
-    // An open request keeps its instance. `drain --wait` gives up after its timeout.
+    // An in-flight request keeps its instance running, so `drain --wait` times out.
     let nap = json!({"command": [testapp()], "concurrency": 100, "min": 1});
     node.put("components", "nap", &nap.to_string());
     let source = json!({"component": "nap", "http": {"host": "nap.localhost"}});

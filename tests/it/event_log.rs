@@ -113,7 +113,7 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
     let first = until_ready(&cluster, "api", 2);
     for index in 0..3 {
         let follow = OutputFollower::start(&cluster.nodes[index], &["events", "-f", "-o", "json"]);
-        // This event predates the follow command.
+        // The follower also prints this event, which occurred before the follower was started.
         follow.until("\"created\"");
         drop(follow);
     }
@@ -142,7 +142,7 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
         "{line}"
     );
 
-    // Kill a node. Another one without an instance takes over.
+    // Kill a node that hosts an instance. A node without an instance starts the replacement.
     let homes_now = until_ready(&cluster, "api", 2);
     let (dead, survivor) = (
         homes_now[0].0,
@@ -280,7 +280,8 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
         "{code} {error}"
     );
 
-    // The node dies. The follower gets the lines of the instance that takes over, on whatever node.
+    // Kill the hosting node. The log follower must continue with the replacement instance, on
+    // whichever node it starts.
     let data = cluster.kill_9(place);
     follow.until("hello: listening");
     let (code, _, error) = maelctl(&cluster.nodes[0], &["logs", "api"]);

@@ -102,7 +102,7 @@ fn a_session_thaws_its_instance_and_keeps_it_awake_until_its_client_or_node_is_k
     cluster.until("it is frozen", || near.states() == ["frozen"]);
 
     let (client, mark) = stubborn(near, &["exec", "web"]);
-    // Let ten idle timeouts elapse, using another session.
+    // Run `sleep 1` in a second session to let ten idle timeouts elapse.
     assert_eq!(maelctl(far, &["exec", "web", "sleep", "1"]).0, 0);
     assert_eq!(far.instances()[0]["connections"], 1);
     assert_eq!(far.states(), ["ready"]);
@@ -156,7 +156,7 @@ fn a_terminal_follows_the_size_of_the_local_one_which_is_restored_after_a_hangup
     let (mut keys, mut shown) = (screen.try_clone().expect("a copy"), Vec::new());
     let mut until_shown = |text: &str| {
         daemon.until(text, || {
-            // The read fails once no more output is available.
+            // Ignore the error: reading the terminal fails once no more output is available.
             let _ = screen.read_to_end(&mut shown);
             String::from_utf8_lossy(&shown).contains(text)
         });

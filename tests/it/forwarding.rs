@@ -102,8 +102,8 @@ fn when_the_node_of_the_instance_dies_another_node_takes_over() {
             send_request(node.http, "api.localhost") == 200
         });
     }
-    // Two nodes may start an instance in the same millisecond: the one that the plan chose, and one
-    // where a request waits.
+    // Wait for any surplus instance to stop. Two nodes may start an instance simultaneously: the
+    // node chosen by the placement plan and a node with a queued request.
     cluster.until("one is left", || {
         instances(&cluster).iter().sum::<usize>() == 1
     });

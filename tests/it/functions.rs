@@ -1,4 +1,4 @@
-//! End-to-end tests of AWS Lambda functions. The function's own view is tested in
+//! End-to-end tests of AWS Lambda functions. The Runtime API that a function sees is tested in
 //! `supervisor/function.rs`.
 
 use std::net::{SocketAddr, TcpStream};
@@ -329,7 +329,7 @@ fn get(daemon: &Daemon, name: &str, path: &str) -> (String, Vec<u8>) {
     let mut stream = TcpStream::connect(daemon.http).expect("accepted");
     std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
     let mut answer = Vec::new();
-    // A broken stream may end with a reset.
+    // Ignore read errors, because an aborted response stream may end with a connection reset.
     let _ = std::io::Read::read_to_end(&mut stream, &mut answer);
     let end = answer.windows(4).position(|four| four == b"\r\n\r\n");
     let end = end.unwrap_or_else(|| panic!("{path}: {}", String::from_utf8_lossy(&answer)));

@@ -22,7 +22,8 @@ const TOPOLOGY: harness::Topology = harness::Topology::Hop;
 const GET: &str = "GET /x HTTP/1.1\r\nHost: a\r\n\r\n";
 const POST: &str = "POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
 
-/// A [`ProxyHarness`] with these instances on the far node, and none on the node that receives the requests.
+/// Creates a two-node [`ProxyHarness`] with the given instances on the remote node and none on the
+/// ingress node.
 async fn two_nodes(far: &[std::net::SocketAddr]) -> ProxyHarness {
     ProxyHarness::with(TOPOLOGY, component(), Options::default(), far).await
 }
@@ -98,7 +99,7 @@ async fn only_retryable_requests_fail_over_from_an_unresponsive_node() {
 async fn an_unreachable_node_fails_no_request_whatever_its_method() {
     for request in [POST, GET] {
         let rig = two_nodes(&[]).await;
-        // No node has this id.
+        // Route requests to a node ID that does not exist.
         *entrance(&rig).core.destinations.lock().expect("no panic") = vec![NodeId(9)];
         let (here, _) = well_behaved().await;
         let slow = tokio::time::sleep(Duration::from_millis(200));
@@ -106,7 +107,8 @@ async fn an_unreachable_node_fails_no_request_whatever_its_method() {
             let answer = rig.ask(request).await;
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         };
-        // No local instance is free at first, so the request is forwarded first.
+        // Add the local instance only after a delay, so that the proxy first tries to forward the
+        // request.
         tokio::join!(asked, async {
             slow.await;
             rig.set_here(&[here]);
@@ -127,7 +129,8 @@ async fn a_body_waits_for_a_permit_at_the_other_node_and_is_complete_if_it_goes_
         rig.core.waits.load(Ordering::SeqCst) == 1
     })
     .await;
-    // The node goes away before it has a permit, so nothing of the body was sent.
+    // The remote node disconnects before it has acquired a permit, so none of the body was sent to
+    // it.
     let (here, _) = well_behaved().await;
     rig.set_here(&[here]);
     entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
@@ -164,7 +167,8 @@ async fn request_redirected_by_the_peer_stays_intact() {
 async fn a_forwarded_request_is_not_forwarded_again() {
     let (instance, _) = well_behaved().await;
     let rig = two_nodes(&[]).await;
-    // The other node would forward the request if that were allowed.
+    // Give the remote node a destination, so that it would forward the request again if that were
+    // allowed.
     *rig.core.destinations.lock().expect("no panic") = vec![NodeId(1)];
     let mut client = rig.connect().await;
     client.send(GET).await;

@@ -59,8 +59,8 @@ fn view(node: &Daemon, name: &str) -> Value {
 
 impl AcmeTestbed {
     fn start(test: &str, nodes: u8) -> Self {
-        // Chromium aborts requests with ERR_NETWORK_CHANGED when an interface appears, which on the
-        // host happens whenever a container starts.
+        // Run in a private network namespace: Chromium aborts requests with ERR_NETWORK_CHANGED
+        // when an interface appears, which on the host happens whenever a container starts.
         let network = Hosts::build(0);
         network.enter_switch().expect("a network namespace");
         let mut lab = Self {
@@ -326,7 +326,8 @@ fn all_nodes_serve_one_certificate_despite_ca_outage_and_controller_crashes() {
         lab.cluster.all_alive();
         lab.until_served(name, "root.pem");
     }
-    // Under load, a false failure detection can make two nodes place orders.
+    // Count node-down events: under load, a false failure detection can make two nodes place
+    // certificate orders.
     let deaths: usize = lab
         .cluster
         .nodes
@@ -480,7 +481,8 @@ fn ordering_fails_over_when_the_disk_of_the_leader_is_full() {
     lab.start_ca(86_400);
     lab.route("shop.test");
     lab.until_served("shop.test", "root.pem");
-    // A node with a full disk cannot learn a new name, and would fail its challenge.
+    // Add the host name before filling the disk: a node with a full disk cannot replicate the new
+    // route and would fail its ACME challenge.
     lab.route("late.test");
     lab.cluster.routed_everywhere("late-test");
     let full = lab.leader("late.test");

@@ -94,7 +94,8 @@ fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() 
     let [db] = caller(node, ["db"], json!({"constraints": ["node=n0"]}));
     assert_eq!(node.instances().len(), 1, "the callee sleeps");
 
-    // Connect in bursts; otherwise a debug build under load misses probes for seconds.
+    // Connect in batches of 250. Otherwise an overloaded debug build misses membership probes for
+    // seconds.
     let mut all = Vec::new();
     for _ in 0..20 {
         let burst = Vec::from_iter((0..250).map(|_| connect(db)));

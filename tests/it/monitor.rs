@@ -177,7 +177,7 @@ fn a_rollout_pauses_while_its_first_instance_fails_requests() {
     until_replaced(node, 1);
     assert_eq!(send_request(node, "POST", "/release", 1), 200);
     let (dir, app) = (node.dir.display(), testapp());
-    // Only one instance starts before the file `go` exists.
+    // The script lets only the first instance start. All others block until the file `go` exists.
     let script = format!(
         "mkdir {dir}/first || until test -e {dir}/go; do sleep 0.05; done; exec {}",
         app.display()
@@ -363,7 +363,7 @@ fn trace_context_is_propagated_or_generated() {
     }
 }
 
-/// A Prometheus that scrapes each second, until it is dropped.
+/// A Prometheus server that scrapes its targets every second. Killed on drop.
 struct Prometheus(Child, u16, tempfile::TempDir);
 
 impl Drop for Prometheus {
@@ -413,7 +413,8 @@ impl Prometheus {
 
 const RULES: &str = "packaging/monitoring/rules.yml";
 
-/// The queries of the dashboard, and those of the rules without their comparisons.
+/// Returns the PromQL queries of the packaged dashboard and alert rules, the latter without their
+/// threshold comparisons.
 fn queries() -> Vec<String> {
     let dashboard: Value =
         serde_json::from_str(include_str!("../../packaging/monitoring/dashboard.json"))

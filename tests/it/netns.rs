@@ -162,7 +162,7 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     let hosts = Hosts::build(3);
     let cluster = Cluster::start_at("singletons", hosts.sites());
     let witness = HeartbeatLog::new("singletons");
-    // The instance ignores SIGTERM, so it must be killed in time.
+    // Make the instance ignore SIGTERM, so that it must be killed before its lease expires.
     let strict = serde_json::json!({"singleton": "strict", "env": {"IGNORE_TERM": "1"}});
     let best = serde_json::json!({"command": [testapp()], "min": 1, "singleton": "best-effort"});
     cluster.nodes[0].put("components", "strict", &witness.component(&strict));
@@ -195,7 +195,8 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
             .log()
             .contains("needs the votes of more than half")
     });
-    // The minority side stays in the mass-failure freeze for a minute.
+    // Use a long timeout: the minority side treats the partition as a mass failure and suspends
+    // rescheduling for a minute.
     let patience = Duration::from_secs(120);
     cluster.until_within(patience, "one on each side", || {
         ready(place, "best") == 1 && others.iter().any(|index| ready(*index, "best") == 1)

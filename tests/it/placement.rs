@@ -30,7 +30,7 @@ fn send_request(address: SocketAddr, component: &str, path: &str) -> (u16, Strin
     answer.unwrap_or_default()
 }
 
-/// How many instances of a component run on this node.
+/// Returns the number of a component's instances that run on `node`.
 fn own(node: &Daemon, component: &str) -> usize {
     let name = node.get_json("/v1/version")["node"].clone();
     node.instances()
@@ -145,8 +145,9 @@ fn memory_is_never_overcommitted_and_the_lru_instance_is_evicted() {
         });
     }
     let there = |name: &str| spread(&cluster, name).iter().sum::<usize>();
-    // An instance started under an outdated plan may be moved. It briefly runs on both nodes and
-    // may evict an idle one, which restarts on its next request.
+    // Wait for placement to settle. An instance started under an outdated plan may be moved; it
+    // then briefly runs on both nodes and may evict an idle instance, which restarts on its next
+    // request.
     cluster.until("each has one", || {
         let places = ["one", "two", "three", "four"].map(|name| (name, there(name)));
         for (name, _) in places.iter().filter(|(_, count)| *count == 0) {
@@ -166,7 +167,8 @@ fn memory_is_never_overcommitted_and_the_lru_instance_is_evicted() {
         "{}",
         cluster.logs()
     );
-    // The new instance may be moved as well, and is then on both nodes for a moment.
+    // Wait for placement to settle again: the new instance may also be moved and briefly run on
+    // both nodes.
     cluster.until("it has the place of another", || {
         assert!(
             cluster.nodes.iter().all(|node| reserved(node) <= 250 * MIB),

@@ -10,7 +10,8 @@ use crate::support::full_disk::ClusterDisks;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 use crate::support::{maelctl, sample};
 
-/// A laptop with a project whose job waits for the file `go`, and counts its runs in the file `runs`.
+/// Creates a client workstation with a project whose migration job waits for the file `go` and logs
+/// each run to the file `runs`.
 fn shop() -> Workstation {
     let laptop = Workstation::new();
     let (app, dir) = (sample::testapp(), laptop.path(""));
@@ -248,7 +249,8 @@ fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
     laptop.write("go", "");
 }
 
-/// Writes a project whose `web` responds to `/release` with `status`, and whose services all change with it.
+/// Writes a project whose `web` service responds to `/release` with `status`. The status is also in
+/// every service's environment, so changing it updates them all.
 fn write_site(laptop: &Workstation, status: u16, workers: &[&str]) {
     let environment =
         serde_json::json!({"VERSION": status.to_string(), "STATUS": status.to_string()});
@@ -311,8 +313,8 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
     write_site(&laptop, 500, &["worker"]);
     std::thread::scope(|scope| {
         let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
-        // The bake verdict needs 100 failures from one client. At this request rate, that takes
-        // longer than a release without traffic would wait.
+        // Send requests slowly. A rollback during the bake time needs 100 failures from one client,
+        // which at this rate takes longer than a release without traffic would wait.
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);

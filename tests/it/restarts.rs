@@ -133,8 +133,8 @@ fn nodes_behind_a_nat_are_known_and_reached_by_the_address_that_they_advertise()
     for node in &cluster.nodes {
         assert_eq!(known(node), advertised);
     }
-    // Nodes that were reached through the NAT must also be dialled through it. After both restarts
-    // no earlier connection is left, so the nodes must find each other by these addresses.
+    // Restart two nodes so that no earlier connection remains. They must then dial each other at
+    // their advertised NAT addresses.
     let zero = cluster.kill_9(0);
     let one = cluster.kill_9(0);
     cluster.start_again(0, zero);

@@ -12,7 +12,8 @@ use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::sample::testapp;
 
-/// The first JSON document of the output. Stdout comes first.
+/// Parses the first JSON document in the combined output of `maelctl`, in which stdout precedes
+/// stderr.
 fn first_json(text: &str) -> Value {
     let mut documents = serde_json::Deserializer::from_str(text).into_iter();
     documents.next().and_then(Result::ok).unwrap_or_default()
@@ -104,19 +105,19 @@ fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_r
             json!({"env": {"MARK": "2", "EXIT_AT_ONCE": "7"}}),
         );
         rolled_back(3, "rollback of revision 2 to revision 1: ");
-        // An instance that runs but never becomes healthy.
+        // Deploy a revision that runs but never passes its health check.
         put(
             &cluster.nodes[1],
             json!({"env": {"MARK": "3"}, "health": "/status/500", "start_timeout": "300ms"}),
         );
         rolled_back(5, "rollback of revision 4 to revision 3: ");
-        // An instance that is still starting at its deadline.
+        // Deploy a revision that is still starting when the rollout deadline expires.
         put(
             &cluster.nodes[2],
             json!({"env": {"MARK": "4", "NEVER_LISTEN": "1"}, "rollout": {"deadline": "1s"}}),
         );
         rolled_back(7, "not ready within 1s");
-        // An instance that opens its port and then fails to load.
+        // Deploy a revision that opens its port and then fails to load.
         let broken = json!({"env": {"MARK": "5", "FAILS_TO_LOAD": "400"}});
         put(&cluster.nodes[0], broken);
         rolled_back(9, "rollback of revision 8 to revision 7: ");
@@ -142,7 +143,7 @@ fn short_lived_revision_is_a_valid_rollback_target() {
 #[test]
 fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     let mut cluster = start("kept");
-    // The next change goes to another node, which must have the previous one.
+    // Wait for each revision to replicate, because the next change is made on a different node.
     let all_have = |cluster: &Cluster, count: usize| {
         cluster.until(&format!("all have {count} revisions"), || {
             cluster

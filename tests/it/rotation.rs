@@ -81,7 +81,8 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     first.put("components", "api", &document.to_string());
     expect(0, first, "es put api -c api --http-host api.localhost");
     cluster.routed_everywhere("api");
-    // The late node starts without `--join`, and a node stores its peers up to a second after it has met them.
+    // Wait until the node has persisted its peer list, which takes up to a second, because it is
+    // later restarted without `--join`.
     cluster.until("the last node has stored its peers", || {
         let peers = std::fs::read_to_string(cluster.nodes[3].dir.join("peers"));
         peers.is_ok_and(|peers| peers.lines().count() == 3)
@@ -157,7 +158,8 @@ fn rotated_apart(test: &str, rotating: usize) -> Cluster {
         side.clone()
             .all(|node| node.get_json("/v1/rotation")["deadline"].is_null())
     });
-    // A handshake that began while the old secret was valid may complete for another 5 s.
+    // Wait before healing the partition: a handshake that began while the old secret was valid may
+    // still complete for another 5 s.
     std::thread::sleep(Duration::from_secs(7));
     cluster.weather.heal();
     cluster
@@ -233,7 +235,8 @@ fn rotation_locks_out_cloned_data_directories_and_old_tokens() {
         &["--join", &first.peer.to_string()],
     );
     until_rejected(&mut thief);
-    // Use the secret from the copy, with a node ID that was never removed.
+    // Try to join with the old secret from the cloned data directory, under a node ID that was
+    // never removed.
     let flags = [
         "--token",
         old_secret.trim(),
@@ -247,7 +250,7 @@ fn rotation_locks_out_cloned_data_directories_and_old_tokens() {
         &flags,
     ));
     assert_eq!(count(first, "alive"), 2);
-    // The clone starts when the cluster is unreachable.
+    // Stop all nodes, so that the clone starts without being able to reach the cluster.
     cluster.nodes.clear();
     let thief = Daemon::start_at(std::mem::take(&mut thief.dir), "process", site, &[]);
     let reader = json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD"]});

@@ -1,5 +1,5 @@
 //! Tests the Docker runtime against the local engine: the shared runtime contract and
-//! Docker-specific behaviour.
+//! Docker-specific behavior.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -95,8 +95,8 @@ impl RuntimeFixture for DockerFixture {
     fn kill<'a>(&'a self, started: &'a RunningInstance) -> BoxFuture<'a, ()> {
         let path = format!("/containers/{}", started.handle);
         image::json("POST", &format!("{path}/kill"), None);
-        // Docker lists the container as running until it notices the exit. The call fails if the
-        // runtime has already removed the container.
+        // Wait until Docker has noticed the exit, since it lists the container as running until
+        // then. Ignore errors, because the runtime may already have removed the container.
         let _ = image::call("POST", &format!("{path}/wait"), "text/plain", b"");
         Box::pin(async {})
     }
@@ -109,7 +109,8 @@ fn workload(reference: &str) -> Workload {
         reference: reference.into(),
         command: Vec::new(),
         entrypoint: Vec::new(),
-        // The sample has no signal handlers, so it would ignore signals as PID 1.
+        // Use an init process: the test application has no signal handlers, so it would ignore
+        // signals as PID 1.
         init: true,
         pull: PullPolicy::Missing,
         credentials: None,
@@ -207,7 +208,7 @@ fn inspect(started: &RunningInstance) -> Value {
     image::json("GET", &format!("/containers/{}/json", started.handle), None)
 }
 
-/// The state of the container's freezer, with cgroup v1 or v2.
+/// Whether the container's cgroup is frozen. Supports cgroup v1 and v2.
 fn is_frozen(started: &RunningInstance) -> bool {
     let read = |path: String| std::fs::read_to_string(&path).expect(&path);
     let groups = read(format!("/proc/{}/cgroup", inspect(started)["State"]["Pid"]));
@@ -306,7 +307,8 @@ async fn grace_period_applies_only_if_the_container_handles_the_signal() {
             !node.logs.last_lines(&spec.id, 1).is_empty()
         })
         .await;
-        // Waiting out the grace period would hang the test.
+        // Use a grace period far above the test timeout, so that the test fails if the runtime
+        // waits it out.
         let stop = node.runtime.stop(&spec.id, "SIGTERM", 60 * TEST_TIMEOUT);
         let stopped = tokio::time::timeout(TEST_TIMEOUT, stop).await;
         stopped.expect(script).expect("stopped");
@@ -468,7 +470,7 @@ async fn host_network_instances_never_share_a_port() {
 #[ignore = "requires Docker"]
 async fn the_port_and_the_health_check_default_to_those_of_the_image() {
     let node = Node::new().await;
-    // The check succeeds once the file exists.
+    // The image's health check succeeds once `/tmp/well` exists.
     let check = "HEALTHCHECK CMD [\"/bin/sh\", \"-c\", \"[ -e /tmp/well ]\"]";
     let image = node.bench.image.derived(&["EXPOSE 3000", check]);
     let spec = node.spec(|component| component.workload = workload(&image.name));
@@ -880,7 +882,8 @@ async fn a_frozen_instance_can_be_stopped_by_someone_else() {
     tokio::task::spawn_blocking(move || image::json("POST", &path, None))
         .await
         .expect("stopped");
-    // A process that stayed frozen would get SIGKILL, and exit with 137.
+    // Expect exit code 143 (SIGTERM). A process that stayed frozen would get SIGKILL and exit with
+    // 137.
     assert_eq!(node.exit().await.code, Some(143));
 }
 

@@ -1,4 +1,4 @@
-//! Tests the process runtime: the shared runtime contract and process-specific behaviour.
+//! Tests the process runtime: the shared runtime contract and process-specific behavior.
 
 use std::num::NonZeroU16;
 use std::path::Path;
@@ -75,7 +75,8 @@ impl RuntimeFixture for ProcessFixture {
 
     fn kill<'a>(&'a self, started: &'a RunningInstance) -> BoxFuture<'a, ()> {
         kill(&started.handle, "KILL").expect("signalled");
-        // The port closes shortly before the process exits.
+        // Poll `/proc` for the exit rather than the port, which closes shortly before the process
+        // exits.
         let stat = format!("/proc/{}/stat", started.handle);
         let is_running = move || {
             let text = std::fs::read_to_string(&stat).unwrap_or_default();
@@ -97,7 +98,8 @@ async fn start_error(workload: Workload, port: Option<NonZeroU16>) -> String {
         .await;
     let component = Arc::new(component("api", workload, port));
     let spec = InstanceSpec {
-        // Leftovers are identified by this id, and tests run concurrently.
+        // Use a unique instance ID, because leftover processes are found by this ID and tests run
+        // concurrently.
         id: InstanceId::new(&component.name, contract::unique()),
         component,
         version: "1".into(),

@@ -84,7 +84,7 @@ impl Drop for AppDir {
     }
 }
 
-/// Puts a shop whose database is on this node.
+/// Deploys a shop's components, pinning its database to the node with index `home`.
 fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: bool) {
     let (postgres, redis) = if is_docker {
         (5432, 6379)
@@ -112,7 +112,8 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
             let shared = shared.filter(|path| path.exists()).map(Path::display);
             let mut volumes: Vec<String> = shared.map(|at| format!("{at}:{at}:ro")).collect();
             volumes.extend((name == "db").then(|| format!("{shop}-data:/data")));
-            // The image has a different digest on each engine.
+            // Use each node's local image without pulling, because the image has a different digest
+            // on each Docker engine.
             document["pull"] = json!("never");
             (document["image"], document["volumes"]) = (json!(IMAGE), json!(volumes));
         }
@@ -129,7 +130,7 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
         json!({"port": postgres, "max": 1, "constraints": on(home), "stop": {"signal": "SIGINT"}});
     let mut script = POSTGRES.to_owned();
     if is_docker {
-        // The volume belongs to root at first.
+        // A new volume is owned by root, so change its owner before dropping privileges.
         script = format!(
             "chown postgres $DATA; exec setpriv --reuid=postgres --regid=postgres --clear-groups sh -c '{script}'"
         );
@@ -140,8 +141,8 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
             .status();
         assert!(made.expect("it runs").success());
         db["user"] = json!("postgres");
-        // Postgres opens its port before it is ready, and without an image the node cannot detect
-        // that it is Postgres.
+        // Add an explicit health check: Postgres opens its port before it is ready, and without an
+        // image the node cannot recognize it as Postgres.
         db["health"] =
             json!({"command": ["sh", "-c", format!("/usr/lib/postgresql/*/bin/{ready}")]});
     }
@@ -172,7 +173,7 @@ struct CustomerLoad {
     is_over: AtomicBool,
 }
 
-/// Stops the customers on drop, even if the test fails.
+/// Stops the simulated customers' load threads on drop, even if the test fails.
 struct StopGuard<'a>(&'a CustomerLoad);
 
 impl Drop for StopGuard<'_> {
@@ -200,7 +201,8 @@ impl CustomerLoad {
             );
             match try_exchange(stream, &request) {
                 Ok((200, _)) => drop(self.accepted.lock().expect("no panic").insert(id)),
-                // The request overlapped a kill.
+                // Tolerate the failure of a request that was in flight while a daemon was being
+                // killed.
                 _ if kills % 2 == 1 || kills != self.kills.load(Ordering::SeqCst) => {}
                 answer => (self.failed.lock().expect("no panic")).push(format!("{id}: {answer:?}")),
             }

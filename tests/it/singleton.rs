@@ -70,8 +70,8 @@ fn the_instance_of_a_daemon_that_was_killed_is_gone_before_the_next_one_starts()
     cluster.nodes[0].put("components", "one", &component);
     let (first, was) = until_ready(&cluster, &witness, None);
     let index: usize = was.trim_start_matches('n').parse().expect("a number");
-    // A joining node votes only after a majority has acknowledged it, and that majority may need
-    // the node that is about to be killed.
+    // Wait until all nodes are voters. A joining node votes only after a majority has acknowledged
+    // it, which may require the node that is about to be killed.
     cluster.until("all nodes are voters", || {
         cluster
             .nodes

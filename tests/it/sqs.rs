@@ -86,7 +86,8 @@ impl SqsTestbed {
         self.node().put("components", "worker", &doc.to_string());
     }
 
-    /// Creates a source with `more` in its `sqs` section. `query` goes to the handler.
+    /// Creates an SQS event source. `more` is merged into its `sqs` section, and `query` is
+    /// appended to the handler's URL.
     fn source(&self, name: &str, query: &str, more: Value) {
         self.source_at(self.server.address, name, query, more);
     }
@@ -414,8 +415,8 @@ async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_t
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_changed_source_continues_before_its_longest_request_has_ended() {
-    // The request takes longer than the rest of the test, and the node need not wait for it at the
-    // end.
+    // Use a short drain timeout, so that shutdown does not wait for the request, which outlasts the
+    // test.
     let stage =
         SqsTestbed::with_flags(Kind::Fauxqs, "changed", 1, &["--drain-timeout", "1s"]).await;
     let jobs = queue::create(&stage.client, "jobs", &[]).await;
@@ -478,7 +479,7 @@ async fn failed_broken_and_late_calls_lose_no_message() {
         .node()
         .until("some are handled", || count(&stage.notes(), "end") > 40);
     proxy.heal();
-    // Then the service is completely unavailable for some time.
+    // Next, make the SQS service completely unavailable for a while.
     proxy.set(fault::Fault::Unavailable, &[], 1000);
     let before = proxy
         .counts()
@@ -523,8 +524,9 @@ async fn failed_broken_and_late_calls_lose_no_message() {
         count(&notes, "begin"),
         proxy.counts()
     );
-    // Two queues with 20 messages in flight each. Each delete is tried at most five times within 3
-    // s, after pauses of 100, 200, 400, 800 and 1600 ms. The rest is for receives.
+    // Bound the SQS calls during the outage: two queues have 20 messages in flight each, and each
+    // delete is tried at most five times within 3 s (backoff of 100, 200, 400, 800 and 1600 ms).
+    // Another 50 calls are allowed for receives.
     assert!(
         storm < 2 * 20 * 5 + 50,
         "the service is not left alone: {storm} calls"
@@ -552,15 +554,16 @@ async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_cal
     let begun = std::time::Instant::now();
     queue::send(&stage.client, &jobs, &bodies, |_| None).await;
     stage.until_empty(&jobs).await;
-    // Each of the two pollers may make ten calls of each kind per second, however few messages they
-    // carry.
+    // Allow more calls on a slow machine: each of the two pollers may make ten calls of each kind
+    // per second, however few messages they carry.
     let slow = 44 * begun.elapsed().as_secs();
     let counts = proxy.counts();
     let calls: u64 = counts.values().map(|count| count.calls).sum();
     println!("{:.3} calls a message: {counts:?}", calls as f64 / 2001.0);
-    // Two calls per ten messages are the minimum.
+    // Allow three SQS calls per ten messages. The minimum is two: one batch receive and one batch
+    // delete.
     assert!(calls < slow.max(2001 * 30 / 100), "{calls}: {counts:?}");
-    // Receives that were sent earlier end within one poll.
+    // Wait for outstanding receive calls to finish, which takes at most one long poll.
     tokio::time::sleep(2 * POLL).await;
     let begun = std::time::Instant::now();
     let receives = || proxy.count("ReceiveMessage").calls;
@@ -568,8 +571,8 @@ async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_cal
     stage
         .node()
         .until("it is asked again and again", || receives() >= before + 4);
-    // The first receive may come at once, each further one only after the previous poll. A second
-    // poller would halve the time.
+    // With a single poller, each receive after the first starts only when the previous long poll
+    // ends. A second poller would halve the elapsed time.
     let took = begun.elapsed();
     assert!(
         took > POLL * 5 / 2,

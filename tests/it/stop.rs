@@ -91,7 +91,7 @@ fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
         let (_, text) = maelctl(&daemon, &["cron", "history", "nightly"]);
         text.contains("stopped")
     });
-    // A retry would come after a second.
+    // Watch for two seconds, because an unwanted retry would start after one second.
     consistently(Duration::from_secs(2), "no retry", || lines(&begun) == 1);
 
     assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
@@ -124,7 +124,7 @@ fn job_stopped_after_daemon_restart_is_not_retried() {
         let (_, text) = maelctl(&daemon, &["cron", "history", "nightly"]);
         text.contains("stopped")
     });
-    // A retry would come after a second.
+    // Watch for two seconds, because an unwanted retry would start after one second.
     consistently(Duration::from_secs(2), "no retry", || lines(&begun) == 1);
 }
 

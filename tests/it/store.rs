@@ -112,7 +112,8 @@ fn data_dir_of_another_user_is_rejected_with_a_hint() {
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o500)).expect("our folder");
     let path = dir.path().to_owned();
     let opened = std::thread::spawn(move || {
-        // Capabilities are per thread. Without them, file permissions apply to root too.
+        // Drop this thread's capabilities, so that file permissions apply even to root. Other
+        // threads are unaffected.
         let mut capabilities = rustix::thread::capabilities(None).expect("capabilities");
         capabilities.effective = rustix::thread::CapabilitySet::empty();
         rustix::thread::set_capabilities(None, capabilities).expect("dropped");
@@ -427,7 +428,7 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
     {
         let (mut store, loaded) = open(&dir);
         let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
-        // Also exhaust the free pages inside the file.
+        // Also exhaust the free pages inside the database file.
         for size in [8000, 10] {
             let refused = (0..).find(|n| {
                 let name = format!("d-{size}-{n}");
@@ -436,7 +437,7 @@ fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
             assert!(refused.is_some());
         }
     }
-    // Refill the space released by closing the file.
+    // Fill the disk again, because closing the database file released some space.
     assert_eq!(disk.fill(), ballast);
     let start = |now| Store::open(&dir, 1, Wall(now)).expect("it starts").1;
     let (first, second) = (start(5_000), start(6_000));

@@ -105,7 +105,8 @@ impl Drop for Supervisor {
                 return;
             }
             if attempt == 0 {
-                // An immediate SIGKILL could leak a frozen function.
+                // Try SIGTERM first: killing the supervisor outright could leak a frozen function
+                // process.
                 self.signal("TERM");
             }
             std::thread::sleep(Duration::from_millis(10));

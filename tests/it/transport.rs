@@ -172,7 +172,7 @@ impl Node {
             .expect("the transport lives")
     }
 
-    /// Waits for the next report that `pick` accepts, and drops earlier ones.
+    /// Waits for the next transport event that `pick` accepts, discarding earlier events.
     async fn until<T>(&mut self, pick: impl Fn(TransportEvent) -> Option<T>) -> T {
         loop {
             if let Some(found) = pick(self.next().await) {
@@ -477,7 +477,7 @@ async fn another_node_at_the_address_of_a_known_one_is_not_mistaken_for_it() {
             found: two.id
         })
     );
-    // After the failure the address is not dialled again at once.
+    // After the failure, the address is in backoff and is not dialed again immediately.
     let error = one
         .transport
         .call(NodeId(7), two.at, Bytes::new(), TEST_TIMEOUT)
@@ -662,7 +662,8 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
     let (mut full, mut sent) = (false, 0);
     let how = soon(async {
         loop {
-            // The push fails once the connection is closed, which the next event reports.
+            // Record only queue-full errors. Pushes also fail once the connection is closed, which
+            // the next transport event reports.
             full |= one.transport.push(two.id, two.at, message.clone()) == Err(PushError::Full);
             let views = one.transport.connections();
             sent = views
@@ -831,8 +832,8 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     let (one, two) = (node(1), node(2));
     let weather = Arc::default();
     let relay = Relay::start(two.at.port(), &weather);
-    // If the machine is so busy that a round trip takes half a second, the connection ends before
-    // it counts as silent. In that case try again.
+    // Retry if the connection times out before the peer is marked unresponsive, which happens on a
+    // machine so busy that a round trip takes half a second.
     let (_stream, _there, mut silence) = loop {
         let stream = one
             .transport
@@ -876,14 +877,15 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
         .await
         .expect("a stream");
 
-    // The connection ends after some time. Until there is a new one, opening a stream fails at
-    // once.
+    // With total packet loss the connection eventually times out. Until it is reestablished,
+    // opening a stream fails immediately.
     weather.set_loss(1000);
     eventually("it ends", || one.transport.connections().is_empty()).await;
     let again = || one.transport.open_data(two.id, relay.address, TEST_TIMEOUT);
     let mut error = again().await.err();
     if error == Some(DialError::TimedOut) {
-        // On a busy machine the connection may have ended before it counted as silent.
+        // Try once more: on a busy machine the connection may have timed out before the peer was
+        // marked unresponsive.
         error = again().await.err();
     }
     assert_eq!(error, Some(DialError::Backoff));

@@ -61,7 +61,7 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
     });
 }
 
-/// Puts a job that logs its start and exit. It exits when the file `end` appears.
+/// Puts a job that logs its start and exit, and keeps running until the file `end` appears.
 fn put_patient_job(daemon: &Daemon, name: &str) {
     let (dir, said) = (daemon.dir.display(), said(&daemon.dir, name));
     let script = format!(
@@ -196,8 +196,8 @@ fn upgrade_can_narrow_and_widen_a_bind_address() {
     listen_on("0.0.0.0");
     first.signal("USR2");
     daemon.until("all addresses are back", || accepts(1) && accepts(2));
-    // The second successor is only logged after the first exits, and would otherwise outlive the
-    // test.
+    // Wait for the first successor to exit, because the second successor's PID is logged only then.
+    // The PID is needed to stop that process when the test ends.
     daemon.until("the first successor has ended", || !first.lives());
     drop(SuccessorProcess::of(&daemon));
 }
@@ -282,7 +282,8 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
     let path = sockets.path().join("notify");
     let systemd = UnixDatagram::bind(&path).expect("a socket");
     let (sender, notifications) = std::sync::mpsc::sync_channel(10_000);
-    // Keep reading, or the daemon would block.
+    // Keep draining the fake systemd notification socket, or the daemon would block when sending to
+    // it.
     std::thread::spawn(move || {
         let mut buffer = [0; 256];
         while let Ok(length) = systemd.recv(&mut buffer) {

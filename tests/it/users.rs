@@ -21,7 +21,7 @@ pub(crate) fn node(test: &str) -> Daemon {
     node
 }
 
-/// The output of a script that runs as a job.
+/// Runs a shell script as a job and returns its output.
 fn run(node: &Daemon, name: &str, script: &str, more: &serde_json::Value) -> String {
     let mut document =
         json!({"kind": "job", "command": ["sh", "-c", format!("exec 2>&1; {script}; true")]});
@@ -133,7 +133,8 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
     assert!(code != 0 && text.contains(&refusal), "{text}");
 
     chown(&folder, Some(1), Some(1)).expect("owned");
-    // The owner of this symlink could point it at any user's directory.
+    // A symlink must not be trusted to select the user, because its owner could point it at any
+    // user's directory.
     let links = tempfile::tempdir().expect("a folder");
     let link = links.path().join("current");
     std::fs::set_permissions(&links, std::fs::Permissions::from_mode(0o755)).expect("a mode");
@@ -165,7 +166,8 @@ fn component_env_has_no_effect_before_privileges_are_dropped() {
     let node = node("preload");
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).expect("a mode");
-    // The dynamic loader writes this file on every exec, if the user has permission.
+    // Use `LD_DEBUG_OUTPUT` as a probe: the dynamic loader writes that file on every exec, if the
+    // current user has permission.
     let env = json!({"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": folder.path().join("log")});
     assert_has(
         &run(

@@ -94,7 +94,8 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     fill(&old);
     let move_it = ["volume", "move", "data", &target];
 
-    // The target first has a volume of the same name, then too little space.
+    // The move must fail twice: first because the target node has a volume of the same name, then
+    // because it lacks disk space.
     machines.engines[to].call("POST", "/volumes/create", Some(&json!({"Name": "files"})));
     check(
         &cluster.nodes[to],
@@ -109,7 +110,8 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     disk.unmount();
     assert_eq!(together(&cluster, 3), from);
 
-    // Kill the source mid-move. A foreign container stalls the copy until then.
+    // Kill the source node mid-move. An unmanaged container that mounts the volume stalls the copy
+    // until then.
     let other = json!({"Image": IMAGE, "HostConfig": {"Binds": ["data:/data"]}});
     machines.engines[from].call("POST", "/containers/create?name=other", Some(&other));
     let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
@@ -214,7 +216,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     let node = &cluster.nodes[home];
     wait_for_event(node, "volume data is missing");
     check(node, &["volume", "ls"], 0, "no (missing)");
-    // The restarted node may not have the status of the target yet.
+    // Retry, because the restarted node may not have received the target node's status yet.
     node.until("the move is refused", || {
         code_and_text(node, &move_away)
             .1
@@ -226,7 +228,8 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     check(node, &["restart", "db"], 0, "");
     assert_eq!(together(&cluster, 1), home);
 
-    // A moved volume is protected before any instance has mounted it on the target.
+    // The loss of a moved volume must be detected even if no instance has mounted it on the target
+    // node yet.
     check(node, &["stop", "db"], 0, "");
     check(node, &move_away, 0, "moved to");
     machines.engines[other].call("DELETE", "/volumes/data", None);

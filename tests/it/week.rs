@@ -20,7 +20,7 @@ use crate::support::daemon::{Daemon, Ports, binary, consistently, free_port, try
 use crate::support::maelctl::code_and_text;
 use crate::support::successor::SuccessorProcess;
 
-/// The shop writes each order into the database before it answers.
+/// Source of the shop's web server, which stores each order in the database before responding.
 const SHOP: &str = r#"
 import http.server, os, subprocess
 class Shop(http.server.BaseHTTPRequestHandler):
@@ -119,7 +119,7 @@ impl Drop for Database {
     }
 }
 
-/// Postgres does not run as root.
+/// Command prefix that switches to the `postgres` user, because Postgres refuses to run as root.
 const AS_POSTGRES: &str = "setpriv --reuid=postgres --regid=postgres --clear-groups";
 
 /// Load generator that places orders round-robin across the nodes.
@@ -130,7 +130,7 @@ struct CustomerLoad<'a> {
     is_over: AtomicBool,
 }
 
-/// Stops the customers on drop, even if the test fails.
+/// Stops the simulated customers' load thread on drop, even if the test fails.
 struct StopGuard<'a>(&'a AtomicBool);
 
 impl Drop for StopGuard<'_> {
@@ -180,7 +180,7 @@ impl<'a> CustomerLoad<'a> {
     }
 }
 
-/// Runs a command that has to succeed.
+/// Runs `maelctl` and asserts that it succeeds.
 fn ctl(node: &Daemon, words: &[&str]) {
     let (code, text) = code_and_text(node, words);
     assert_eq!(code, 0, "{words:?}: {text}\n{}", node.log());

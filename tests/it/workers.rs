@@ -57,7 +57,8 @@ fn process_without_a_port_is_detected_as_a_worker() {
         code == 0 && text.contains("it is a worker"),
         "{code} {text}"
     );
-    // Put the same definition without `kind`, then one that changes a live field.
+    // Put the same definition without `kind`, then again with a change to a field that applies
+    // without a restart.
     for live in [&[][..], &["--health-interval", "1s"]] {
         let (code, text) = maelctl(&daemon, &[&words[..], &more, live].concat());
         assert!(

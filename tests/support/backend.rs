@@ -1,12 +1,17 @@
-//! The component of the benchmarks: a minimal HTTP/1.1 server on one thread, cheap enough that
-//! benchmarks measure what runs in front of it.
+//! The benchmark backend: a minimal single-threaded HTTP/1.1 server, cheap enough that benchmarks
+//! measure the proxy in front of it.
 //!
-//! Paths: `/` answers about 100 bytes · `/once?id=&ms=` records the id, waits and answers with the
-//! id and `VERSION` · `/sink` reads the body · `/bytes?n=` answers n bytes · `/echo` returns the
-//! body piece by piece · an upgrade is accepted and then everything is echoed.
+//! Paths:
+//! - `/`: returns about 100 bytes
+//! - `/once?id=&ms=`: records the ID, sleeps, and returns the ID and `VERSION`
+//! - `/sink`: discards the body
+//! - `/bytes?n=`: returns n bytes
+//! - `/echo`: echoes the body in chunks
 //!
-//! With `RECORD` set, each process writes its start time and every id that it received to
-//! a file of its own in that directory.
+//! Upgrade requests are accepted, after which all data is echoed.
+//!
+//! With `RECORD` set, each process writes its start time and every ID that it receives to its own
+//! file in that directory.
 
 #![allow(
     dead_code,
@@ -76,7 +81,7 @@ pub fn run() -> anyhow::Result<ExitCode> {
             stream.set_nodelay(true)?;
             let backend = Arc::clone(&backend);
             telemetry::spawn("connection", async move {
-                // An error only means that the client is gone.
+                // Ignore errors, which only mean that the client disconnected.
                 let _ = serve(&backend, stream).await;
             });
         }
@@ -187,7 +192,7 @@ impl Backend {
             "/once" => {
                 let id = number("id");
                 if let Some(mut file) = self.record.as_ref() {
-                    // A single write per line, so that lines never mix.
+                    // Use a single write per line, so that concurrent lines never interleave.
                     file.write_all(format!("{id}\n").as_bytes())?;
                 }
                 tokio::time::sleep(Duration::from_millis(number("ms"))).await;

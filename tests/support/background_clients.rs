@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::cluster::Cluster;
 use super::daemon::{TEST_TIMEOUT, try_exchange};
 
-/// Responses required both before and after the change.
+/// Minimum number of responses to wait for, both before and after the test changes the cluster.
 const MIN_RESPONSES: usize = 20;
 
 /// Status and body. The status is 0 without a response.

@@ -128,8 +128,8 @@ pub fn cpu_seconds(pid: u32) -> f64 {
 /// User and system time of all threads of a process, including those that have ended.
 fn ticks_of(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The name may contain spaces, so count from the `)` after it: fields 14 and 15 are 12 and 13
-    // there.
+    // Parse after the last `)`, because the process name may contain spaces. `utime` and `stime`
+    // (fields 14 and 15) are the 12th and 13th fields from there.
     let fields = text
         .rsplit_once(')')
         .map_or("", |(_, rest)| rest)
@@ -259,7 +259,7 @@ pub fn wait_for_response(address: SocketAddr, host: &str) -> anyhow::Result<()> 
     }
 }
 
-/// An address that was free a moment ago.
+/// Returns a loopback address with a currently unused port. The port is not reserved.
 pub fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }

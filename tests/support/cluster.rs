@@ -32,10 +32,11 @@ pub struct Cluster {
     pub weather: Arc<NetworkFaults>,
     /// Additional flags for every node.
     pub flags: Vec<String>,
-    /// Additional variables for every node.
+    /// Additional environment variables for every node.
     pub variables: Vec<(&'static str, String)>,
     pub runtime: &'static str,
-    /// Must stay after `nodes`: fields are dropped in this order.
+    /// The nodes' data directories. Declared after `nodes`, so that the daemons stop before their
+    /// directories are removed.
     dirs: Dirs,
 }
 
@@ -48,7 +49,7 @@ impl Drop for Dirs {
     fn drop(&mut self) {
         for dir in &self.0 {
             end_instances(dir);
-            // Most directories were already removed with their nodes.
+            // Ignore errors: most directories were already removed when their nodes were dropped.
             let _ = std::fs::remove_dir_all(dir);
         }
     }
@@ -245,7 +246,8 @@ impl Cluster {
     pub fn routed_everywhere(&self, source: &str) {
         let path = format!("/v1/sources/{source}");
         self.until(&format!("{path} is complete everywhere"), || {
-            // The component may arrive after its source.
+            // Wait until the event source is no longer orphaned, because its component may
+            // replicate later than the source.
             let is_complete = |node: &Daemon| node.get_json(&path)["orphaned"] == false;
             self.nodes.iter().all(is_complete)
         });
@@ -302,7 +304,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Signal all nodes first; dropping each then waits for it.
+        // Signal all nodes first, so that they shut down in parallel. Dropping each node then waits
+        // for its exit.
         self.nodes.iter().for_each(Daemon::request_stop);
     }
 }

@@ -349,7 +349,8 @@ pub async fn children_end_when_the_instance_ends_by_itself(bench: impl RuntimeFi
         .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
         .await
         .expect("nothing to stop");
-    // Removal began before the stop, and Docker's container list lags behind.
+    // Poll for the cleanup: removal began before the `stop` call, and Docker's container list lags
+    // behind.
     node.nothing_remains_soon(&spec.id).await;
 }
 
@@ -417,7 +418,8 @@ pub async fn a_restarted_daemon_adopts_running_instances(bench: impl RuntimeFixt
     assert!(after > before, "another program answers");
     get(started.address, "/log?lines=1&text=after").await;
     try_get(started.address, "/exit?code=7").await;
-    // Only the parent process learns the exit code, and the parent may be gone.
+    // The exit code of an adopted instance may be unknown, because only its parent process can read
+    // it and the parent may have exited.
     let exit = node.exit_of(&spec.id).await;
     assert!(matches!(exit.code, Some(7) | None), "{exit:?}");
     let lines = node.logs.last_lines(&spec.id, 10);
@@ -508,7 +510,8 @@ pub async fn a_start_that_fails_leaves_nothing(bench: impl RuntimeFixture) {
     assert_eq!(node.runtime.adopt().await.expect("adopted"), []);
 }
 
-/// A variable, a file, and a file whose path is in a variable.
+/// Returns sample settings for each injection mode: environment variable, file, and file whose path
+/// is passed in a variable.
 fn settings() -> Vec<SettingValue> {
     let file = |path: &str, variable: Option<&str>| InjectionMode::File {
         path: path.to_owned(),
@@ -687,7 +690,8 @@ impl<B: RuntimeFixture> Node<B> {
         }
     }
 
-    /// Waits 300 ms, long enough for a duplicate report to arrive.
+    /// Whether no runtime event arrives within 300 ms, which is long enough to catch a duplicate
+    /// exit event.
     async fn no_more_events(&mut self) -> bool {
         tokio::time::timeout(Duration::from_millis(300), self.events.recv())
             .await
@@ -720,7 +724,7 @@ impl<B: RuntimeFixture> Node<B> {
     /// Simulates a dead daemon: until [`Node::up`], every call of the runtime panics.
     fn down(&mut self) {
         self.runtime = Arc::new(DeadRuntime);
-        // Events that the dead daemon still sends are lost.
+        // Replace the channel to discard events that the old runtime still sends.
         self.events = mpsc::channel(1).1;
     }
 
@@ -786,7 +790,7 @@ impl Runtime for DeadRuntime {
     }
 }
 
-/// A component with harmless defaults for everything else.
+/// Builds a component with the given name, workload and port, and defaults for all other fields.
 pub fn component(name: &str, workload: Workload, port: Option<NonZeroU16>) -> Component {
     let doc = serde_json::json!({"command": "x", "memory": "16MiB"});
     let name = name.parse().expect("a name");
@@ -795,7 +799,7 @@ pub fn component(name: &str, workload: Workload, port: Option<NonZeroU16>) -> Co
     component
 }
 
-/// Ignores the progress of a start.
+/// Returns a no-op callback for instance start progress.
 pub fn quiet() -> ProgressCallback {
     Arc::new(|_| {})
 }

@@ -121,7 +121,7 @@ pub fn binary() -> PathBuf {
     }
 }
 
-/// The command that starts a daemon.
+/// Builds the `maelstromd serve` command for a test node.
 pub fn command(
     binary: &Path,
     dir: &Path,
@@ -154,7 +154,8 @@ pub fn command(
     }
     command
         .envs(AWS_TEST_ENV)
-        // Most test workloads use root-owned files. `tests/it/users.rs` covers the default.
+        // Run instances as root, because most test workloads use root-owned files.
+        // `tests/it/users.rs` covers the default user isolation.
         .env("MAEL_RUN_AS", "root")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -368,7 +369,7 @@ impl Daemon {
         }
     }
 
-    /// The status of one request through the proxy on a new connection.
+    /// Sends `GET /` for `host` through the proxy on a new connection and returns the status.
     pub fn get(&self, host: &str) -> u16 {
         get(self.http, host)
     }
@@ -454,7 +455,7 @@ impl Drop for Daemon {
     }
 }
 
-/// A request to the API.
+/// Builds a raw HTTP request for the admin API.
 pub fn request(method: &str, path: &str, body: &str) -> String {
     format!(
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
@@ -463,7 +464,7 @@ pub fn request(method: &str, path: &str, body: &str) -> String {
     )
 }
 
-/// The status of `GET /`, on a connection of its own and read to its end.
+/// Sends `GET /` on a new connection, reads the full response and returns its status.
 pub fn get(address: SocketAddr, host: &str) -> u16 {
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     exchange(TcpStream::connect(address).expect("it accepts"), &request).0

@@ -9,7 +9,8 @@ use std::process::Command;
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Creates the directory `at` and mounts there. `size` has the format of the mount option.
+    /// Creates the directory `at` and mounts a tmpfs on it. `size` is the tmpfs size option, such
+    /// as `64m`.
     pub fn mount(at: &Path, size: &str) -> Self {
         std::fs::create_dir_all(at).expect("a directory");
         let options = format!("size={size}");

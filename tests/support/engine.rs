@@ -50,7 +50,7 @@ impl Engine {
             .append(true)
             .create(true)
             .open(self.dir.join("log"))?;
-        // `ip netns exec` would hide the control groups, which the engine needs.
+        // Use `nsenter`, because `ip netns exec` would hide the cgroups that Docker needs.
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--net=/run/netns/{}", self.netns))
@@ -104,7 +104,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Sends JSON. Panics unless the call succeeds.
+    /// Calls the Docker API with an optional JSON body. Panics unless the call succeeds.
     pub fn call(&self, method: &str, path: &str, body: Option<&Value>) {
         let (socket, body) = (
             self.socket(),

@@ -53,7 +53,7 @@ struct Rule {
     of_1000: u64,
 }
 
-/// The counters of one action.
+/// Call statistics for one SQS API action, such as `ReceiveMessage`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ActionCounters {
     pub calls: u64,
@@ -65,7 +65,8 @@ pub struct ActionCounters {
     pub messages: u64,
     /// Messages in truncated responses.
     pub lost: u64,
-    /// Entries of calls with a complete response, e.g. deleted messages.
+    /// Number of receipt handles sent in requests that got a complete response, such as the entries
+    /// of batch deletes.
     pub entries: u64,
 }
 
@@ -77,7 +78,7 @@ struct State {
     stop: AtomicBool,
     /// The bodies of the first calls of each action.
     bodies: Mutex<BTreeMap<String, Vec<String>>>,
-    /// Time of the first response with messages.
+    /// Time at which the proxy first forwarded a response that contained SQS messages.
     began: Mutex<Option<Instant>>,
 }
 

@@ -35,7 +35,7 @@ impl HeartbeatLog {
         doc.to_string()
     }
 
-    /// The ids in the order in which they appear, with repeated lines merged.
+    /// Returns the logged instance IDs in order, with consecutive duplicates removed.
     pub fn stretches(&self) -> Vec<String> {
         let text = std::fs::read_to_string(&self.0).unwrap_or_default();
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -43,12 +43,13 @@ impl HeartbeatLog {
         lines
     }
 
-    /// The id that was written last.
+    /// Returns the ID of the instance that wrote the latest heartbeat.
     pub fn last(&self) -> Option<String> {
         self.stretches().pop()
     }
 
-    /// Fails if an instance appears again after another one.
+    /// Asserts that the heartbeats of different instances never interleave, which would mean that
+    /// they ran concurrently.
     pub fn assert_no_overlap(&self) {
         let stretches = self.stretches();
         let ids: BTreeSet<&String> = stretches.iter().collect();

@@ -61,7 +61,8 @@ pub fn call_at(
     Ok((status, answer[end + 4..].to_vec()))
 }
 
-/// Sends and receives JSON. Panics unless the call succeeds.
+/// Calls the Docker API with an optional JSON body and returns the JSON response. Panics unless the
+/// call succeeds.
 pub fn json(method: &str, path: &str, body: Option<&Value>) -> Value {
     let text = body.map(Value::to_string).unwrap_or_default();
     let (status, answer) =

@@ -327,7 +327,7 @@ impl RequestResult {
     }
 }
 
-/// Makes the bytes of the request with this id.
+/// Function that builds the raw HTTP request for a request ID.
 pub type Request = fn(u64) -> Vec<u8>;
 
 /// Open-loop load on a dedicated thread. Runs until [`Self::end`], which awaits outstanding

@@ -52,7 +52,7 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         self.engines.clear();
-        // An engine leaves the mount of its network namespace behind.
+        // Unmount the network namespace mounts that the Docker engines leave behind.
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
         let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(1));
         for at in mounts.filter(|at| PathBuf::from(at).starts_with(&self.dir)) {

@@ -8,7 +8,7 @@ use super::daemon::Daemon;
 /// Exit code, stdout, stderr.
 pub type Outcome = (i32, String, String);
 
-/// A command for the node at this address, without input.
+/// Builds a `maelctl` command that targets the given node address, with empty stdin.
 pub fn command(node: &str, words: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
     command.args(["--node", node]).args(words);
@@ -38,7 +38,7 @@ pub fn maelctl_with_input(node: &Daemon, words: &[&str], input: &str) -> Outcome
         .stderr(Stdio::piped())
         .spawn()
         .expect("it runs");
-    // An error means that the child exited without reading stdin.
+    // Ignore write errors, which mean that `maelctl` exited without reading stdin.
     let _ = child
         .stdin
         .take()
@@ -47,7 +47,7 @@ pub fn maelctl_with_input(node: &Daemon, words: &[&str], input: &str) -> Outcome
     outcome(&child.wait_with_output().expect("it ends"))
 }
 
-/// The exit code, and stdout followed by stderr.
+/// Runs `maelctl` and returns its exit code and combined output (stdout, then stderr).
 pub fn code_and_text(node: &Daemon, words: &[&str]) -> (i32, String) {
     let (code, output, errors) = maelctl(node, words);
     (code, output + &errors)

@@ -16,20 +16,21 @@ use super::cluster::daemon::{NetworkLocation, Ports};
 /// The prefix of the namespaces of these tests. The process id of the test run follows.
 const PREFIX: &str = "maelstrom";
 
-/// The address of the switch. It is above those of all hosts.
+/// IP address of the bridge that connects the hosts, above the range used for host addresses.
 pub const SWITCH: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
 /// The number of host groups that this process has created.
 static MADE: AtomicU32 = AtomicU32::new(0);
 
-/// Some hosts and the switch between them. Dropping this removes them.
+/// A set of network namespaces that act as hosts, and the bridge that connects them. Removed on
+/// drop.
 pub struct Hosts {
     hosts: Vec<String>,
     switch: String,
 }
 
 impl Hosts {
-    /// Panics if this machine cannot create network namespaces.
+    /// Creates `count` hosts on a bridge. Panics if this machine cannot create network namespaces.
     pub fn build(count: u8) -> Self {
         remove_leftovers();
         Self::try_build(count)
@@ -107,7 +108,8 @@ impl Hosts {
             ])?;
             ip(&["-n", &host, "link", "set", "eth0", "up"])?;
             ip(&["-n", &host, "link", "set", "lo", "up"])?;
-            // Fail here and not in the middle of a test if the kernel lacks a feature.
+            // Try a packet loss rule now, so that missing kernel support fails the setup rather
+            // than the middle of a test.
             made.filter(
                 index.into(),
                 &[
@@ -148,8 +150,8 @@ impl Hosts {
             .collect()
     }
 
-    /// Moves this thread, and threads that it starts later, to the switch. From there all hosts are
-    /// reachable, whatever is cut.
+    /// Moves this thread, and threads that it spawns later, into the bridge's network namespace,
+    /// from which all hosts are reachable despite partitions.
     pub fn enter_switch(&self) -> std::io::Result<()> {
         enter(&self.switch)
     }

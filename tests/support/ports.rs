@@ -34,7 +34,8 @@ fn is_free(port: u16) -> bool {
 /// process exit and which is shared by all users and checkouts on the machine.
 fn reserve_block() -> Range<u16> {
     let mut blocks = Vec::from_iter(PORTS.step_by(BLOCK.into()));
-    // Avoids reusing the block of the previous test while its processes are still exiting.
+    // Try blocks in random order, to avoid reusing the previous test's block while its processes
+    // are still exiting.
     fastrand::shuffle(&mut blocks);
     for first in blocks {
         let name = SocketAddr::from_abstract_name(format!("maelstrom-test-ports-{first}"));

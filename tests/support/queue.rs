@@ -93,12 +93,12 @@ pub struct Server {
 }
 
 impl Server {
-    /// Panics if the server is not installed.
+    /// Starts the SQS emulator on loopback. Panics if it is not installed.
     pub fn start(kind: Kind) -> Self {
         Self::start_on(kind, Ipv4Addr::LOCALHOST)
     }
 
-    /// Starts the server at another address of this machine.
+    /// Starts the SQS emulator on the given local IP address.
     pub fn start_on(kind: Kind, host: Ipv4Addr) -> Self {
         assert!(
             kind.is_installed(),
@@ -278,7 +278,8 @@ pub async fn until_empty(client: &Client, url: &str, patience: Duration) {
     let end = Instant::now() + patience;
     loop {
         let mut depth = depth(client, url).await;
-        // The two counts are not atomic and can miss a message that becomes visible in between.
+        // Confirm an empty result with a second read: the visible and in-flight counts are not read
+        // atomically and can miss a message that moves between them.
         if depth == (0, 0) {
             depth = self::depth(client, url).await;
         }

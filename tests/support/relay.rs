@@ -111,8 +111,8 @@ impl Relay {
         )
     }
 
-    /// Listens at `front` for a node at an address of the same machine, in the network namespace of
-    /// the calling thread.
+    /// Starts a relay that listens on `front` and forwards to the local address `node`, in the
+    /// calling thread's network namespace.
     pub fn start_at(front: SocketAddr, node: SocketAddr, weather: &Arc<NetworkFaults>) -> Self {
         let front = UdpSocket::bind(front).expect("a relay");
         let address = front.local_addr().expect("its address");

@@ -9,7 +9,8 @@ pub(crate) struct Token {
     pub(crate) text: String,
 }
 
-/// Words, `::`, and other single characters. Comments, strings and character literals are left out.
+/// Splits Rust source into tokens: words, `::` and single characters. Comments, strings and
+/// character literals are omitted.
 pub(crate) fn tokens(text: &str) -> Vec<Token> {
     let chars: Vec<char> = text.chars().collect();
     let peek = |at: usize| chars.get(at).copied().unwrap_or('\0');
@@ -21,7 +22,8 @@ pub(crate) fn tokens(text: &str) -> Vec<Token> {
             ('/', '/') => at += chars[at..].iter().take_while(|sign| **sign != '\n').count(),
             ('/', '*') => at = comment_end(&chars, at),
             ('"', _) => at = string_end(&chars, at, '"'),
-            // A lifetime has no quote right after its first letter.
+            // Distinguish a character literal from a lifetime, which has no closing quote after its
+            // first character.
             ('\'', next) => {
                 at = if next == '\\' || peek(at + 2) == '\'' {
                     string_end(&chars, at, '\'')
@@ -135,7 +137,8 @@ pub(crate) struct Reference {
     pub(crate) path: Vec<String>,
 }
 
-/// Adds the path whose next `::` is at `at`, and recurses into groups.
+/// Parses the path that continues with the `::` token at index `at` and adds it to `found`,
+/// recursively expanding brace groups.
 pub(crate) fn spread(
     tokens: &[Token],
     mut at: usize,

@@ -37,7 +37,7 @@ pub fn tools_dir() -> PathBuf {
     })
 }
 
-/// The sample component.
+/// Builds the sample component if necessary and returns the path of its binary.
 pub fn testapp() -> PathBuf {
     compile("testapp.rs", "testapp", &["-O"])
 }
@@ -48,7 +48,7 @@ pub fn static_testapp() -> PathBuf {
     compile("testapp.rs", "testapp-static", &flags)
 }
 
-/// The sample Lambda function.
+/// Builds the sample Lambda function if necessary and returns the path of its binary.
 pub fn testfunction() -> PathBuf {
     compile("testfunction.rs", "testfunction", &[])
 }

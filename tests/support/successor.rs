@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use super::daemon::{Daemon, kill};
 
-/// A successor is not a child of the test, so it is stopped by its process id.
+/// The daemon process that took over in an upgrade. It is not a child of the test, so it is stopped
+/// by PID on drop.
 pub struct SuccessorProcess(u32);
 
 impl SuccessorProcess {
-    /// Waits until the daemon logs the start of its successor. Returns the last one.
+    /// Waits until the daemon has logged the start of a successor, and returns the most recent
+    /// successor.
     pub fn of(daemon: &Daemon) -> Self {
         let mut pid = None;
         daemon.until("a successor starts", || {

@@ -78,7 +78,8 @@ fn main() {
         _ => {}
     }
     if env("IGNORE_TERM").is_some() && env("IGNORES_TERM").is_none() {
-        // Ignored signals stay ignored across exec. std cannot ignore a signal, but a shell can.
+        // Re-execute through a shell that ignores SIGTERM and SIGINT. std cannot ignore signals,
+        // but ignored signals stay ignored across exec.
         let me = std::env::current_exe().expect("own path");
         let error = Command::new("/bin/sh")
             .args(["-c", "trap '' TERM INT; exec \"$0\"", &me.to_string_lossy()])
@@ -168,7 +169,7 @@ fn forward(stream: TcpStream, to: &str) -> io::Result<()> {
     out.shutdown(Shutdown::Write)
 }
 
-/// Answers requests on one connection until it closes.
+/// Serves requests on one connection until it closes.
 fn serve(stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
@@ -314,7 +315,7 @@ fn handle_request(
                 came.as_millis(),
                 request.text.trim_end().replace("\r\n", "\t")
             );
-            // A single write, so that lines of several instances do not mix.
+            // Use a single write, so that lines from concurrent instances do not interleave.
             std::fs::OpenOptions::new()
                 .append(true)
                 .create(true)
@@ -408,7 +409,7 @@ impl EventRecord<'_> {
             self.body,
         ]
         .join("\t");
-        // A single write, so that lines of several instances do not mix.
+        // Use a single write, so that lines from concurrent instances do not interleave.
         let mut ledger = std::fs::OpenOptions::new()
             .append(true)
             .create(true)
@@ -455,7 +456,8 @@ fn note_events() -> ! {
     loop {
         let (head, event) = call("GET", "next", "");
         let id = head.header("lambda-runtime-aws-request-id");
-        // Strings in these events contain no escapes.
+        // Extract JSON fields by plain string search, which works because strings in these events
+        // contain no escapes.
         let field = |name: &str| {
             let (_, rest) = event
                 .split_once(&format!("\"{name}\":"))
@@ -522,7 +524,7 @@ fn record_event(
     writer.flush()
 }
 
-/// Handles a message or a batch.
+/// Serves `/job`: handles a single SQS message, or a batch in Lambda's event format.
 fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) -> io::Result<()> {
     let mut body = vec![0; request.header("content-length").parse().unwrap_or(0)];
     reader.read_exact(&mut body)?;
@@ -533,7 +535,7 @@ fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) ->
         .create(true)
         .open(path)?;
     let count = request.header("maelstrom-receive-count").to_owned();
-    // A single write per line, so that lines of several instances do not mix.
+    // Use a single write per line, so that lines from concurrent instances do not interleave.
     let mut note = |line: String| log.write_all(line.as_bytes());
     note(format!("begin {count} {body}\n").replace("{\"Records\"", "batch"))?;
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
@@ -611,7 +613,7 @@ fn echo(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) -
             writer.write_all(line.as_bytes())?;
             let size = line.trim().split(';').next().unwrap_or_default();
             let size = u64::from_str_radix(size, 16).map_err(io::Error::other)?;
-            // The chunk and the line end after it.
+            // Copy the chunk data and its trailing CRLF.
             io::copy(&mut reader.take(size + 2), writer)?;
             writer.flush()?;
             if size == 0 {

@@ -1,21 +1,26 @@
-//! The sample function of the tests: a runtime client of AWS Lambda with its function, and an
-//! extension. Needs only std, and must not know anything of maelstrom.
+//! The sample Lambda function of the tests: a Runtime API client with a handler, and an extension.
+//! Depends only on std and must stay independent of Maelstrom.
 //!
-//! The last part of an event's path, or its field `do`, says what happens:
-//! - `state`: answers `PID CALLS`; `event`: answers the event; `context`: the headers that came with
-//!   it, as lines
-//! - `error`: fails, with a stack trace of 900 KB in a header
-//! - `exit`: ends the process with code 3; `slow`: never answers; `big`: answers 7 MB
-//! - `leave`: as `exit`, and a child with a session of its own stays; its id is in the file `left`
-//! - `stuck`: answers, and does not ask for the next event
-//! - `note`: adds a byte to the file `/tmp/maelstrom-test-note` and answers how many it has
-//! - `print`: writes a line that is split by a carriage return
-//! - `stream`: answers in two parts, the second after the file `go-on` exists; `broken`: fails after
-//!   the first part
-//! - `together`: answers once two such events are in this process
+//! The event's `do` field, or the last segment of its path, selects the behavior:
+//! - `state`: returns the PID and the invocation count
+//! - `event`: returns the event
+//! - `context`: returns the invocation's headers
+//! - `error`: fails, with a 900 KB stack trace in a header
+//! - `exit`: exits with code 3
+//! - `slow`: never responds
+//! - `big`: returns 7 MB
+//! - `leave`: like `exit`, but leaves a child running in its own session and writes its PID to the
+//!   file `left`
+//! - `stuck`: responds, then stops polling for events
+//! - `note`: appends a byte to `/tmp/maelstrom-test-note` and returns the file's size
+//! - `print`: prints a line that contains a carriage return
+//! - `stream`: streams two chunks, the second once the file `go-on` exists
+//! - `broken`: fails after the first chunk
+//! - `together`: responds once two such events are in flight in this process
 //!
-//! Environment: `FAIL_INIT` reports an error instead of a start, `ASK_NOTHING` ends at once.
-//! Under the name `watcher` it is an extension, which writes what it hears.
+//! Environment: `FAIL_INIT` reports an initialization error, and `ASK_NOTHING` exits without
+//! polling. When run under the name `watcher`, the binary is an extension that prints the events it
+//! receives.
 
 #![allow(
     clippy::unwrap_used,
@@ -225,7 +230,7 @@ fn header(head: &str, name: &str) -> Option<String> {
     found.map(|(_, value)| value.to_owned())
 }
 
-/// The text of a field of a JSON document without escapes.
+/// Extracts a string field from a JSON document. Escape sequences are not supported.
 fn field(json: &str, name: &str) -> Option<String> {
     let (_, rest) = json.split_once(&format!("\"{name}\":"))?;
     Some(rest.split('"').nth(1)?.to_owned())

@@ -48,7 +48,8 @@ impl Workstation {
         command
     }
 
-    /// The exit code, and stderr followed by stdout.
+    /// Runs `maelctl` against `node` and returns its exit code and combined output (stderr, then
+    /// stdout).
     pub fn run(&self, node: &Daemon, line: &str) -> (i32, String) {
         outcome(self.command(line).env("MAEL_NODE", maelctl::address(node)))
     }

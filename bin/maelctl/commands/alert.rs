@@ -127,7 +127,8 @@ async fn put(args: Put, context: &Context) -> Result<(), Failure> {
         Some(name) => (name, VersionPrecondition::Any),
         None => (format.to_string(), VersionPrecondition::Absent),
     };
-    // Validated here because clap would echo a URL passed in place of the name.
+    // Validate the name here instead of in clap, whose error message would echo a secret URL passed
+    // in place of the name.
     cli::name(&name).map_err(|problem| {
         Failure::usage(format!("the name {problem}")).hint("the name comes before the URL")
     })?;

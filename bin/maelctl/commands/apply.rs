@@ -161,7 +161,8 @@ impl Diff {
             &notes,
             context,
         )?;
-        // Fail only after printing the diagnostics, which are useful even without a node.
+        // Report a failed project lookup only after printing the compose diagnostics, which are
+        // useful even if no node is reachable.
         before?;
         let docker = Docker {
             cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache")

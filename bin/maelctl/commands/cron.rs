@@ -157,7 +157,7 @@ async fn history(args: &History, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The duration of a run.
+/// Formats a run's duration in seconds. Empty if the run has not finished.
 fn run_duration(run: &RunView) -> String {
     let at = |moment: &Option<String>| moment.as_deref().and_then(Wall::parse);
     match (at(&run.started_at), at(&run.ended_at)) {

@@ -103,7 +103,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Formats the subject's kind and name. The kind is omitted for instances, whose ids are
-/// recognisable.
+/// recognizable.
 pub(crate) fn subject(event: &EventView) -> String {
     match event.what.as_str() {
         "instance" | "" => event.subject.clone(),

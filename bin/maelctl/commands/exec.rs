@@ -42,7 +42,7 @@ const HUNG_UP: u8 = 129;
 const BROKEN_PIPE: u8 = 141;
 
 /// Resets terminal modes that a disconnected full-screen application may have left on: alternate
-/// screen, hidden cursor, colours, application cursor keys, mouse reporting and bracketed paste.
+/// screen, hidden cursor, colors, application cursor keys, mouse reporting and bracketed paste.
 /// Then moves to the last line, as the cursor position on the main screen is unknown.
 const RESET: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[m\x1b[?1;1000;1002;1003;1006;2004l\x1b[999B\r\n";
 
@@ -75,7 +75,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Returns the exit code.
+/// Runs the exec session and returns the command's exit code.
 async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
     let is_shell = args.command.is_empty();
     let has_input = args.interactive || is_shell;
@@ -216,7 +216,7 @@ async fn send_input(
         if is_terminal && frame == Frame::Input(Bytes::new()) {
             return;
         }
-        // The read half detects connection loss.
+        // Ignore write errors: the read half detects a lost connection.
         let _ = send.write_all(&frame.encode()).await;
     }
 }

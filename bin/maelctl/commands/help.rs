@@ -20,7 +20,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .collect();
         return context.data(lines.as_bytes());
     }
-    // Prints the help, or an error, and exits.
+    // clap prints the help, or an error for an unknown topic, and exits the process.
     let topic = args.topic.iter().map(String::as_str);
     layout::command().get_matches_from(["maelctl"].into_iter().chain(topic).chain(["--help"]));
     Ok(())

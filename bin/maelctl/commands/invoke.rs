@@ -141,7 +141,8 @@ async fn schedule_once(args: Args, body: Option<Bytes>, context: &Context) -> Re
     if let Some(timeout) = args.timeout {
         once["timeout"] = format!("{}ms", timeout.as_millis()).into();
     }
-    // A name has at most 60 bytes. Time and process id make it unique.
+    // Truncate the component name so that the event source name fits in 60 bytes. The timestamp and
+    // PID make it unique.
     let short: String = args.name.chars().take(32).collect();
     let name = format!("{short}-{}-{}", at.0, std::process::id());
     let document = serde_json::json!({"component": args.name, "once": once});

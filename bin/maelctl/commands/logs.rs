@@ -130,7 +130,8 @@ fn nothing(names: &[String], access: bool) -> String {
 }
 
 fn text(line: &LogLine, raw: bool, timestamps: bool, context: &Context) -> String {
-    // A file gets the original text; for a terminal, control characters are removed.
+    // Strip control characters only when writing to a terminal; files and pipes get the original
+    // text.
     let text = if context.terminal {
         sanitized(&line.text)
     } else {

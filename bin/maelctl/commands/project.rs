@@ -20,7 +20,8 @@ use crate::{interrupt, names};
 /// Number of log lines printed for a failed component.
 const FAILURE_LOG_LINES: u32 = 15;
 
-/// A reason for waiting is printed once it was seen in this many polls, about two seconds.
+/// Number of polls (about two seconds) that must report the same reason for a blocked release
+/// before it is printed.
 const WAITING_POLLS: u32 = 10;
 
 /// Maximum width of the problem column without `-o wide`.

@@ -78,7 +78,7 @@ fn confirm(question: &str, yes: bool, context: &Context) -> Result<(), Failure> 
     }
 }
 
-/// Pluralises a count: `1 message`, `2 messages`.
+/// Pluralizes a count: `1 message`, `2 messages`.
 fn messages(count: u64) -> String {
     format!("{count} message{}", if count == 1 { "" } else { "s" })
 }

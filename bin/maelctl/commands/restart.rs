@@ -10,7 +10,7 @@ use crate::exit::Failure;
 use crate::names;
 use crate::wait::WaitOptions;
 
-/// A new value of this label causes the rollout, as with `kubectl rollout restart`.
+/// Label whose value is changed to trigger a rollout, as `kubectl rollout restart` does.
 const LABEL: &str = "restarted-at";
 
 #[derive(Debug, clap::Args)]

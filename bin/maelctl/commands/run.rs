@@ -31,8 +31,8 @@ const AFTER: &str = "\
 /// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
 pub(super) const OWN_FAILURE: u8 = 125;
 
-/// Poll interval and failure limit for fetching the exit code after a disconnect. A job without a
-/// caller is terminated after 15 seconds.
+/// Interval between polls for the job's exit code after a disconnect. The node terminates a job
+/// that has had no caller for 15 seconds.
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESULT_TRIES: u32 = 40;
 
@@ -98,7 +98,7 @@ async fn print_outputs(
         while let Some((output, piece)) = next_frame(&mut received) {
             match output {
                 1 => context.data(&piece)?,
-                // A closed stderr cannot be reported.
+                // Ignore write errors: if stderr is closed, there is nowhere to report them.
                 2 => drop(std::io::stderr().write_all(&piece)),
                 _ => {
                     let code = std::str::from_utf8(&piece)

@@ -36,7 +36,7 @@ fn changes(text: &str) -> anyhow::Result<Value> {
 }
 
 fn changes_to_none() -> Value {
-    // Set the minimum explicitly, because a worker's defaults to 1.
+    // Set the minimum instance count explicitly, because it defaults to 1 for workers.
     json!({"instances": {"min": 0}, "min": null})
 }
 

@@ -32,8 +32,8 @@ const AFTER: &str = "\
 /// Refresh interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Response time after which the display is marked stale. The node waits half a second for its
-/// peers.
+/// Request latency after which the displayed overview is marked stale. Allows for the half second
+/// that the node waits for its peers.
 const STALE_AFTER: Duration = Duration::from_secs(4);
 
 #[derive(Debug, clap::Args)]
@@ -74,7 +74,7 @@ fn columns(context: &Context) -> usize {
     }
 }
 
-/// Runs the refresh loop.
+/// Fetches and redraws the overview periodically, marking it stale while requests fail.
 async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure> {
     loop {
         draw(&overview, None, context)?;

@@ -160,8 +160,8 @@ type ProxyResponse = Response<Either<Incoming, Full<Bytes>>>;
 struct DashboardProxy {
     client: Client,
     key: String,
-    /// Single-use token that redirects to the key. Passed on the browser's command line, which is
-    /// world-readable.
+    /// Single-use token that redirects to the URL containing `key`. The browser is launched with
+    /// this token instead of the key, because command lines are world-readable.
     ticket: Mutex<Option<String>>,
 }
 
@@ -197,7 +197,8 @@ impl DashboardProxy {
             .is_some()
     }
 
-    /// Redirects to the keyed URL. The browser preserves the fragment, which selects the view.
+    /// Redirects to the URL that contains the access key. The browser preserves the fragment, which
+    /// selects the dashboard view.
     fn redirect(&self) -> ProxyResponse {
         let mut answer = Response::new(Either::Right(Full::default()));
         *answer.status_mut() = StatusCode::SEE_OTHER;

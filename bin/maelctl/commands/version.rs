@@ -25,7 +25,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             ));
         }
         Ok(_) => {}
-        // The version of maelctl was printed, so this is not a failure.
+        // An unreachable node is not a failure, because the client version has been printed.
         Err(error) => context.print_status(&format!("cannot get the version of the node: {error}")),
     }
     Ok(())

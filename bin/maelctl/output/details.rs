@@ -19,7 +19,8 @@ impl DetailView {
         self
     }
 
-    /// Adds a conflict notice. `what` names the winning value shown below it.
+    /// Adds a notice that the object was changed concurrently on two nodes, and that the value
+    /// shown below is in effect.
     pub(crate) fn conflict(&mut self, what: &str, others: &str) -> &mut Self {
         let text = format!(
             "changed on two nodes at the same time. The {what} below is in use; a new put resolves \

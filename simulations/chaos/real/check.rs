@@ -19,9 +19,9 @@ use super::history::{ClientOutcome, Fault, History};
 /// elsewhere.
 pub const RECOVERY_MS: u64 = 5_000;
 
-/// Maximum clock shift (`SHIFT_SECONDS` in `nemesis.rs`). For this long after the clock is
-/// corrected, its future timestamps still win over concurrent writes, and schedules it advanced
-/// stay paused.
+/// Maximum injected clock shift (`SHIFT_SECONDS` in `nemesis.rs`). For this long after a fast clock
+/// is corrected, the timestamps that it produced still win over concurrent writes, and schedules
+/// that fired early stay idle.
 const CLOCK_SKEW_MAX_MS: u64 = 20_000;
 
 /// One violation of a property.
@@ -29,7 +29,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 20_000;
 pub struct Violation {
     /// The name of the property in [`PROPERTIES`].
     pub property: &'static str,
-    /// Evidence, with names and times.
+    /// Description of the violation, including the names and times involved.
     pub text: String,
     /// Time of the violation, in milliseconds since the start of the run.
     pub at_ms: u64,
@@ -44,7 +44,7 @@ impl fmt::Display for Violation {
 /// A property that must hold in every run.
 #[derive(Debug, Clone, Copy)]
 pub struct Property {
-    /// Statement of the property, without a trailing full stop.
+    /// Statement of the property, without a trailing period.
     pub name: &'static str,
     evaluate: fn(&History, &mut Verdict),
 }
@@ -189,7 +189,8 @@ impl Verdict {
     }
 }
 
-/// The faults that were active between two moments, or had ended less than `grace_ms` before.
+/// Returns the faults that were active between `from_ms` and `to_ms`, or ended at most `grace_ms`
+/// before that interval.
 fn active_faults(
     history: &History,
     from_ms: u64,
@@ -202,20 +203,20 @@ fn active_faults(
         .filter(move |fault| overlaps_fault(fault, from_ms, to_ms, grace_ms))
 }
 
-/// Whether no fault was active between two moments, nor ended less than `grace_ms` before.
+/// Whether no fault was active between `from_ms` and `to_ms`, or in the preceding `grace_ms`.
 fn is_fault_free(history: &History, from_ms: u64, to_ms: u64, grace_ms: u64) -> bool {
     active_faults(history, from_ms, to_ms, grace_ms)
         .next()
         .is_none()
 }
 
-/// Whether a fault was active between two moments, or had ended less than `grace_ms` before.
+/// Whether `fault` was active between `from_ms` and `to_ms`, or in the preceding `grace_ms`.
 pub fn overlaps_fault(fault: &Fault, from_ms: u64, to_ms: u64, grace_ms: u64) -> bool {
     fault.from_ms <= to_ms && from_ms <= fault.to_ms.saturating_add(grace_ms)
 }
 
-/// Whether the clock of a node, or of any node, may have been wrong at a moment, or may have left
-/// timestamps that are still in the future.
+/// Whether the clock of `node` (of any node if `None`) may have been skewed at `at_ms`, or may have
+/// left timestamps that were still in the future then.
 fn is_clock_wrong(history: &History, node: Option<usize>, at_ms: u64) -> bool {
     let is_of = |fault: &Fault| {
         node.is_none_or(|node| fault.nodes.is_empty() || fault.nodes.contains(&node))
@@ -232,7 +233,7 @@ pub fn is_good(answer: &ClientOutcome) -> bool {
     matches!(answer, ClientOutcome::Status(200..=299, _))
 }
 
-/// Formats a moment of the run, such as `12.3 s`.
+/// Formats milliseconds since the start of the run as seconds, such as `12.3 s`.
 pub fn seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1000, ms % 1000 / 100)
 }

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     begun: Instant,
-    /// Unix time in milliseconds.
+    /// Start of the run as Unix time in milliseconds.
     pub began: u64,
 }
 
@@ -60,7 +60,7 @@ fn wall() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Waits for this time, or until the run is interrupted.
+/// Sleeps for `time`, or until the run is interrupted.
 pub fn wait(time: Duration) {
     let end = Instant::now() + time;
     while !is_interrupted() && Instant::now() < end {

@@ -11,7 +11,7 @@ use super::history::{CronFiring, History};
 use super::queues;
 use super::workload::SCHEDULES;
 
-/// One line: an event that a component handled.
+/// One line of the test application's event log, describing an event that a component handled.
 struct EventRecord<'a> {
     /// Arrival time in Unix milliseconds.
     came: u64,
@@ -88,8 +88,8 @@ pub fn enter(history: &mut History, notes: &str, clock: &Clock, paused: u64) {
         let step = seconds * 1000;
         let mut planned = first;
         while planned < paused {
-            // Schedules restart at every full minute, but as their steps divide a minute, a
-            // constant step gives the same times.
+            // Record a missed run. Advancing by a constant interval matches the cron times, because
+            // every schedule's interval divides a minute evenly.
             if !fired.contains(&planned) {
                 let at_ms = clock.of_wall(planned);
                 history.fires.push(CronFiring {

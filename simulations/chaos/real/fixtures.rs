@@ -62,7 +62,8 @@ pub fn delete(at_ms: u64, key: &str) -> Write {
     write(at_ms, key, "", ok(""))
 }
 
-/// The value of `component api` on each of the three nodes.
+/// Builds the final registry state of three nodes from each node's value for the key
+/// `component api`. An empty value means deleted.
 pub fn ends(values: [&str; 3]) -> BTreeMap<usize, BTreeMap<String, String>> {
     let end =
         |value: &str| (!value.is_empty()).then(|| ("component api".to_owned(), value.to_owned()));

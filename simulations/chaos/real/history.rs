@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 pub struct History {
     /// Seed of the fault schedule.
     pub seed: u64,
-    /// The options of the command, including the seed.
+    /// Command-line flags that reproduce the run, including the seed.
     #[serde(default)]
     pub options: String,
-    /// The commit of the sources, or empty if unknown.
+    /// Git commit of the code under test, or empty if unknown.
     pub commit: String,
     /// The names of the nodes, by index.
     pub nodes: Vec<String>,
@@ -34,10 +34,12 @@ pub struct History {
     /// Harness findings, e.g. an orphaned container, a node that did not restart or a logged
     /// invariant violation.
     pub found: Vec<String>,
-    /// Start of the run in Unix milliseconds, the unit of scheduled times.
+    /// Start of the run in Unix milliseconds, used to convert cron scheduled times to offsets into
+    /// the run.
     #[serde(default)]
     pub began: u64,
-    /// Final value marker per key on each responding node. Deleted keys are omitted.
+    /// Final registry contents of each responding node, mapping each key to the marker that
+    /// identifies its value. Deleted keys are omitted.
     #[serde(default)]
     pub ends: BTreeMap<usize, BTreeMap<String, String>>,
     /// Expected range of the final cluster-wide instance count.
@@ -48,7 +50,7 @@ pub struct History {
 /// An injected fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// `kill -9`, `partition halves`, `delay` and so on.
+    /// Name of the fault kind, such as `kill -9`, `partition halves` or `delay`.
     pub kind: String,
     /// The indexes of the affected nodes, or empty for all.
     pub nodes: Vec<usize>,
@@ -90,7 +92,7 @@ pub struct Write {
     pub at_ms: u64,
     pub ended_ms: u64,
     pub node: usize,
-    /// `component api`, `setting X` and so on.
+    /// The key that was written, such as `component api` or `setting X`.
     pub key: String,
     /// Unique marker of the value. `None` for a delete.
     pub value: Option<String>,

@@ -54,7 +54,8 @@ pub fn pause_schedules(stage: &Testbed) {
     }
 }
 
-/// Reads the value marker of each key from a node's registry.
+/// Reads a node's components and settings, mapping each key to the marker that identifies its
+/// value.
 pub fn registry_snapshot(node: &Node) -> Option<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for item in node.list("/v1/components", API_TIMEOUT)? {
@@ -88,7 +89,8 @@ pub fn wanted(stage: &Testbed) -> (u32, u32) {
 
 /// Reports orphaned processes, and listed instances that are not running.
 pub fn orphans(stage: &Testbed) {
-    // An instance that is starting or stopping may briefly be in only one of the two lists.
+    // Retry the comparison: an instance that is starting or stopping may briefly be running but
+    // unlisted, or listed but not running.
     let mut found = Vec::new();
     let is_clean = clock::until(Duration::from_secs(10), || {
         found = differences(stage);

@@ -239,15 +239,15 @@ fn fill(node: &Node, lasts: Duration) -> anyhow::Result<()> {
     let mut file = std::fs::File::create(&path)?;
     let block = vec![1; 64 * 1024];
     while file.write_all(&block).is_ok() {}
-    // Fill the rest, which is smaller than a block.
+    // Fill the remaining disk space, which is less than one block, byte by byte.
     while file.write_all(&[1]).is_ok() {}
     wait(lasts);
     drop(file);
     Ok(std::fs::remove_file(path)?)
 }
 
-/// Simulates a machine that is set up from scratch: nothing runs on it, and another node starts at
-/// its address. The old node is removed from the cluster.
+/// Simulates reprovisioning a machine: kills its processes, erases its data, removes the old node
+/// from the cluster and starts a new node at the same address.
 fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
     let id = node
         .get_json("/v1/version")
@@ -274,7 +274,7 @@ fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
         )
     };
     let is_removed = clock::until(REJOIN_TIMEOUT, removed);
-    // Removing the node revoked the previous join token.
+    // Fetch a new join token, because removing the node revoked the previous token.
     node.state().token = Some(other.token()?);
     node.start()?;
     node.spared.store(false, Ordering::Relaxed);

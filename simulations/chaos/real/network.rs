@@ -42,8 +42,8 @@ impl TestNetwork {
             .enter_switch()
             .context("entering the network namespace of the switch")?;
         let (sites, weather) = (hosts.sites(), Arc::default());
-        // Every second node gets a relay, which can delay packets and, like a NAT, hides that a
-        // port is closed. The kernel's netem is often missing.
+        // Put a UDP relay in front of every second node, because the kernel's netem is often
+        // unavailable. A relay can delay packets and, like a NAT, hides that a port is closed.
         let relay = |(index, site): (usize, &NetworkLocation)| {
             let (front, node) = (
                 (site.host, RELAY_PORT).into(),

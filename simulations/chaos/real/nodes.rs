@@ -36,7 +36,7 @@ pub struct Node {
     pub flags: Vec<String>,
     /// Held while starting, stopping or modifying the node. Not needed for API calls.
     pub lifecycle_lock: Mutex<()>,
-    /// While true, writers do not use this node.
+    /// While true, the registry writer threads send no writes to this node.
     pub spared: AtomicBool,
     state: Mutex<State>,
 }
@@ -130,7 +130,7 @@ impl Node {
         Ok(())
     }
 
-    /// A new join token of this node.
+    /// Creates a join token on this node.
     pub fn token(&self) -> anyhow::Result<String> {
         self.run("token", "")
     }

@@ -83,7 +83,8 @@ impl FaultKind {
         }
     }
 
-    /// Network faults must not overlap, because they can only be undone together.
+    /// Whether this is a network fault. Network faults must not overlap, because healing clears all
+    /// of them at once.
     fn is_network_fault(self) -> bool {
         matches!(
             self,
@@ -102,7 +103,8 @@ impl FaultKind {
         match self {
             Self::Kill | Self::Crash | Self::Restart | Self::Docker | Self::Wipe => (0, 6_000),
             Self::Pause => (300, 12_000),
-            // Long enough that most of the fault follows the fallback to a relay.
+            // Keep the link cut long enough that the nodes communicate through a relay for most of
+            // the fault.
             Self::Link => (15_000, 30_000),
             Self::Upgrade | Self::Rotate => (1_000, 3_000),
             _ => (4_000, 16_000),
@@ -119,11 +121,12 @@ impl FaultKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedFault {
     pub kind: FaultKind,
-    /// The affected nodes. For a split network, one side; for a bridge, the node in the middle and
-    /// then one side.
+    /// Indexes of the affected nodes. For a partition, the nodes on one side. For a bridge
+    /// partition, the node that reaches both sides, followed by the nodes on one side.
     pub nodes: Vec<usize>,
     pub lasts: Duration,
-    /// Intensity, uniform in 0 to 999.
+    /// Fault intensity, drawn uniformly from 0 to 999. Scales the packet loss, delay or clock
+    /// shift.
     pub force: u64,
 }
 
@@ -190,12 +193,12 @@ impl FaultPlan {
             .collect();
         let count = match kind {
             FaultKind::Halves => self.nodes / 2,
-            // The node in the middle, and one of the two sides.
+            // Select the bridge node, which reaches both sides of the partition, plus the nodes of
+            // one side.
             FaultKind::Bridge => 1 + (self.nodes - 1) / 2,
             FaultKind::OneWay | FaultKind::Link | FaultKind::Rotate => 2,
             FaultKind::Loss | FaultKind::Delay | FaultKind::Upgrade => free.len(),
-            // Sometimes several nodes, but never more than the smaller half, so that a majority
-            // remains.
+            // One time in four, target the largest minority of nodes, so that a majority remains.
             FaultKind::Kill | FaultKind::Pause if self.rng.below(4) == 0 => (self.nodes - 1) / 2,
             _ => 1,
         };

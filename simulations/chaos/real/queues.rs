@@ -38,7 +38,7 @@ const VISIBILITY: u32 = 10;
 /// backoff, plus a margin.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// One in this many messages fails the first time.
+/// One in this many messages is marked to fail on its first delivery.
 const FAILS: u64 = 10;
 
 /// A queue and its dead-letter queue.

@@ -11,7 +11,8 @@ use super::check::{PROPERTIES, RECOVERY_MS, Violation, is_good, overlaps_fault, 
 use super::history::{Fault, History};
 use impact::{Quantiles, duration, rows};
 
-/// Maximum violations listed per property. The first show the cause; the history has the rest.
+/// Maximum violations listed per property. The first few usually reveal the cause; the recorded
+/// history contains the rest.
 const SHOWN: usize = 5;
 
 /// The report as Markdown. It refers to an image `timeline.svg` in the same directory.
@@ -55,7 +56,8 @@ fn verdict(out: &mut String, history: &History, violations: &[Violation]) {
     );
 }
 
-/// Lists unavailable features before the findings, since they weaken the result.
+/// Lists the features that the test machine lacks. They precede the violations in the report,
+/// because they reduce the run's coverage.
 fn missing(out: &mut String, history: &History) {
     if !history.missing.is_empty() {
         let _ = writeln!(
@@ -96,7 +98,8 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
     }
 }
 
-/// The faults near a given time, or else the last one before it.
+/// Describes the faults that were active or had just ended at `at_ms` or, if there are none, the
+/// last earlier fault.
 fn around(history: &History, at_ms: u64) -> String {
     let active: Vec<String> = history
         .faults
@@ -173,7 +176,8 @@ fn workload_table(out: &mut String, history: &History) {
     );
 }
 
-/// One line for each kind of fault, the one with the most failures first.
+/// Writes the fault impact table: one row per fault kind, sorted by failed requests in descending
+/// order.
 fn faults(out: &mut String, history: &History) {
     if history.faults.is_empty() {
         return;

@@ -10,14 +10,15 @@ use super::load::{IngressPool, OpenLoop, RequestResult};
 use super::testbed::Testbed;
 use super::workload::{BOX, CALLER, FUNCTION, WEB};
 
-/// First request id for [`BOX`]. The range below it holds an hour of other requests.
+/// First request ID for the container component, [`BOX`]. The IDs below it suffice for an hour of
+/// requests to the process component.
 const BOXES: u64 = 10_000_000;
 
 /// The first id of the requests to [`FUNCTION`].
 const FUNCTIONS: u64 = 20_000_000;
 
-/// First request id for [`CALLER`], which gets one per second. All are POSTs, since a GET could be
-/// retried on both hops.
+/// First request ID for the service mesh caller, [`CALLER`], which receives one request per second.
+/// All are POSTs, because a GET could be retried by both the ingress and the mesh.
 const CALLS: u64 = 30_000_000;
 
 /// One in this many requests is a POST, which the cluster must not retry.
@@ -27,7 +28,8 @@ const POSTS: u64 = 4;
 const HANDLING_MS: u64 = 20;
 
 pub struct Load {
-    /// One pool per generator, because connections close with the thread that opened them.
+    /// One ingress connection pool per load generator. Pools are not shared, because connections
+    /// close when the thread that opened them exits.
     entrances: Vec<Arc<IngressPool>>,
     parts: Vec<OpenLoop>,
     nodes: usize,

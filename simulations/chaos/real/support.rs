@@ -3,7 +3,8 @@
 use super::cluster::sample;
 
 pub mod contract {
-    /// Each engine has a single image, so its name need not be unique.
+    /// Stub for the unique suffix of image names. A constant suffices, because each Docker engine
+    /// holds a single image.
     pub fn unique() -> u64 {
         0
     }

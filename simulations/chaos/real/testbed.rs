@@ -19,10 +19,10 @@ use super::support::engine::Engine;
 use super::support::image;
 use super::workload::{self, RecordDir};
 
-/// The prefix of the directory of every run. The process id follows.
+/// Name prefix of each run's temporary directory, followed by the process ID.
 const PREFIX: &str = "maelstrom-chaos-";
 
-/// The size of the separate file system of a data directory: several times what a node needs in ten
+/// Size of the tmpfs mounted on each node's data directory: several times what a node needs in ten
 /// minutes.
 const DISK: &str = "256m";
 
@@ -158,7 +158,7 @@ impl Testbed {
             "--advertise".to_owned(),
             self.ground.peer(index).to_string(),
         ]);
-        // Enough memory for all instances of a run on one node.
+        // Give each node enough memory to host all instances of the run.
         flags.extend(["--memory", "1GiB", "--drain-timeout", "10s"].map(str::to_owned));
         if let Some(socket) = engine {
             flags.extend([
@@ -235,8 +235,8 @@ impl Testbed {
         Ok(())
     }
 
-    /// Puts a definition via the first node. Components carry version markers, so they are recorded
-    /// as writes.
+    /// Creates or updates a definition through the first node. Component definitions carry a
+    /// version marker and are recorded as writes in the history.
     pub fn put(&self, path: &str, document: &Value) -> anyhow::Result<()> {
         let at_ms = self.clock.ms();
         match self.nodes[0].call(
@@ -284,7 +284,8 @@ impl Testbed {
         lock(&self.history)
     }
 
-    /// Records a harness finding.
+    /// Prints and records an anomaly that the test harness detected. It is later reported as a
+    /// violation.
     pub fn find(&self, what: String) {
         self.clock.print_status(&format!("!!!! {what}"));
         self.history().found.push(what);
@@ -329,7 +330,8 @@ impl Testbed {
             line.trim().parse::<u32>().ok()
         };
         let is_first = |pid: &u32| parent(*pid).is_none_or(|parent| !all.contains(&parent));
-        // A socket holder is not a child of its instance. Leaked ones show up in `processes`.
+        // Exclude socket holder processes, which look like root processes because they are not
+        // children of their instance. `processes` still detects leaked holders.
         let is_keeper = |pid: &u32| {
             let command = std::fs::read(format!("/proc/{pid}/cmdline"));
             command.is_ok_and(|command| command.starts_with(b"maelstrom-keeper\0"))

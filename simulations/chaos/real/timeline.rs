@@ -24,7 +24,8 @@ pub fn svg(history: &History) -> String {
     let top = headline(&mut canvas, history, &violations) + 46.0;
     // Place the labels above the violation markers.
     axis.labels(&mut canvas, top - 19.0);
-    // The background must be drawn first, but its height is only known at the end.
+    // Draw the foreground on a separate canvas: the background must come first in the SVG, but its
+    // height is known only after layout.
     let mut front = Canvas::default();
     let rows_top = faults::draw(&mut front, history, &axis, top + 4.0) + GAP;
     let mut bottom = rows_top;
@@ -41,8 +42,8 @@ pub fn svg(history: &History) -> String {
     canvas.finish(bottom + 28.0)
 }
 
-/// Draws the verdict, the amount of work and the violated properties. Returns the y coordinate of
-/// its end.
+/// Draws the headline: the result, run statistics and violated properties. Returns the y coordinate
+/// of its bottom edge.
 fn headline(canvas: &mut Canvas, history: &History, violations: &[Violation]) -> f64 {
     let (colour, verdict) = match violations.len() {
         0 => (GOOD, "Nothing was violated".to_owned()),

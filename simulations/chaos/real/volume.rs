@@ -22,8 +22,9 @@ pub fn move_repeatedly(stage: &Testbed, is_over: impl Fn() -> bool) {
     let places: Vec<_> = places.collect();
     let (mut longest, mut moves) = (Vec::new(), 0);
     for (node, _) in places.iter().cycle().take_while(|_| !is_over()) {
-        // Both calls are safe for any target: the node refuses to delete the live copy or to move a
-        // volume to its current location.
+        // Delete this node's stale copy, then move the volume here. Both calls are safe for any
+        // target: a node refuses to delete the live copy or to move a volume to its current
+        // location.
         let (name, path) = (&node.name, format!("/v1/volumes/{VOLUME}"));
         let removed = node.call("DELETE", &format!("{path}?node={name}"), "", API_TIMEOUT);
         moves += u32::from(matches!(removed, Ok((200, _))));

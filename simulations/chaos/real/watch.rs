@@ -43,7 +43,7 @@ pub fn take_sample(stage: &Testbed, waiting: &AtomicU32) -> Sample {
     let instances = alive
         .keys()
         .filter_map(|index| stage.nodes[*index].list("/v1/instances", SAMPLE_TIMEOUT));
-    // An instance with a handle has a process or a container.
+    // Count only instances that have a runtime handle, that is, a process or a container.
     let instances = instances
         .map(|all| all.iter().filter(|one| one["handle"].is_string()).count())
         .max()

@@ -28,7 +28,7 @@ pub const CALLEE: &str = "callee";
 /// The strict singleton.
 pub const SINGLE: &str = "single";
 
-/// The container that appends to a file in a named volume, and that volume.
+/// Names of the container component that appends to a file in a named volume, and of that volume.
 pub const VOLUME_WRITER: &str = "keeper";
 pub const VOLUME: &str = "kept";
 
@@ -41,8 +41,8 @@ pub const SCALE: [(&str, u32, u32); 8] = [
     (JOBS, 0, 4),
     (TASK, 0, 4),
     (FUNCTION, 0, 4),
-    // The volume writer has a minimum of 1, but waits for an operator if its node was wiped during
-    // a move.
+    // Allow zero instances although the volume writer's minimum is 1: it waits for an operator if
+    // its node was wiped during a volume move.
     (VOLUME_WRITER, 0, 1),
 ];
 

@@ -12,8 +12,8 @@ use super::nodes::{API_TIMEOUT, Node};
 use super::testbed::Testbed;
 use super::workload::{self, BOX, WEB};
 
-/// The number of unused components and of settings that are written. It is small, so that writes
-/// conflict.
+/// Number of distinct dummy components, and of settings, that the writers modify. Kept small so
+/// that writes conflict.
 const SPARES: u64 = 6;
 
 /// Range of the delay between one writer's writes, in milliseconds.
@@ -42,7 +42,8 @@ pub fn write(stage: &Testbed, writer: usize, seed: u64, is_over: impl Fn() -> bo
     }
 }
 
-/// A planned write: its key in the history, its API path, and the mark and document of the value.
+/// A planned registry write: its key in the history, its API path and, unless it is a delete, the
+/// value's unique marker and the request body.
 struct PlannedWrite {
     key: String,
     path: String,

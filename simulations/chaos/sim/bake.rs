@@ -50,7 +50,8 @@ impl Simulation {
         !is_answered
     }
 
-    /// Checks a bake verdict against the ground truth.
+    /// Checks the rollout controller's bake time decision against whether the simulated revision
+    /// really returns errors.
     pub fn check_bake_decision(&mut self, host: Host, current: &Revision, decision: &Decision) {
         let is_erring = self.erring.as_ref() == Some(&current.fingerprint);
         let property = match decision.outcome {

@@ -21,7 +21,7 @@ use super::simulation::{SimTask, Simulation};
 use super::wire::Message;
 use crate::net::Host;
 
-/// Documented maximum wait for the sticky instance.
+/// Documented maximum time that a request waits for the instance of its sticky session.
 const AFFINITY_WAIT: Duration = Duration::from_secs(10);
 
 /// Maximum one-second sweeps that a WebSocket may stay open on a draining instance; the documented
@@ -34,7 +34,7 @@ const IDLE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Browser {
     component: ComponentName,
-    /// End of the session.
+    /// Time at which the browser's session ends.
     until: Mono,
     pause_ms: u64,
     has_websocket: bool,
@@ -54,7 +54,8 @@ pub struct BrowserRequestState {
     has_arrived: bool,
     /// Whether this mesh call had to wait for an unavailable callee.
     pub has_waited: bool,
-    /// The host and process whose instance must get the request. `None` if a fault may prevent that.
+    /// Host and daemon start ID of the sticky instance that must receive the request. `None` if a
+    /// fault may prevent that.
     pub expected: Option<(Host, u64)>,
 }
 
@@ -69,11 +70,11 @@ impl BrowserRequestState {
 #[derive(Debug)]
 pub struct WebSocket {
     browser: usize,
-    /// Ingress host and process.
+    /// The ingress host and the start ID of its daemon process.
     entrance: (Host, u64),
     pub permit: Permit,
     grace: GracePeriod,
-    /// Number of sweeps that found its instance draining.
+    /// Number of once-per-second sweeps that found the WebSocket's instance draining.
     sweeps: u32,
 }
 
@@ -188,7 +189,8 @@ impl Simulation {
         (serves && !process.stops).then_some((host, process.start))
     }
 
-    /// Records that a new request must reach its cookie's instance, if that is in this host's view.
+    /// Records that a new request must reach the instance named in its affinity cookie, provided
+    /// the ingress host's view includes that instance.
     pub fn expect_return(&self, host: Host, request: &mut Request) {
         let Some(visit) = request.visit.as_mut().filter(|visit| !visit.has_arrived) else {
             return;
@@ -357,7 +359,7 @@ impl Simulation {
         }
     }
 
-    /// Checks that no browser will send anything more.
+    /// Checks that all browser sessions have ended and all WebSockets are closed.
     pub fn check_visits(&self) -> Result<(), String> {
         let is_open = self.browsers.iter().any(|one| self.net.now() < one.until)
             || self.machines.iter().any(|one| !one.websockets.is_empty());

@@ -31,15 +31,16 @@ const CLOCK_RECOVERY: Duration = Duration::from_secs(30);
 /// (30 s), a schedule retry (30 s) and message redelivery.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Deadline extension after each deleted message. A single permit takes minutes to clear a backlog,
-/// and a message may time out and be redelivered.
+/// Extension of the convergence deadline after each deleted queue message. A component with one
+/// permit takes minutes to clear a backlog, and a message may time out and be redelivered.
 const BACKLOG_GRACE: Duration = Duration::from_secs(30);
 
-/// At-least-once schedules must have run after this long with all disks full. Exceeds the maximum
-/// retry backoff.
+/// Time within which at-least-once schedules must fire even though all disks are full. Exceeds the
+/// maximum retry backoff.
 const DISK_FULL_DEADLINE: Duration = Duration::from_secs(45);
 
-/// After this time without another loss, a mass failure is accepted as real: a minute, and a margin.
+/// Time after the last node loss by which nodes must treat a mass failure as real and stop waiting
+/// for the lost nodes: one minute plus a margin.
 const FREEZE_DEADLINE: Duration = Duration::from_secs(62);
 
 /// Response deadline in a healthy cluster: the maximum start backoff plus one successful start.
@@ -59,7 +60,8 @@ pub struct Outcome {
     pub log: Vec<Vec<String>>,
 }
 
-/// Starts caused by probing a scaled-to-zero component through every host.
+/// Instance starts caused by sending a probe request for a scaled-to-zero component through every
+/// host.
 #[derive(Debug, Default)]
 pub struct ColdStartStats {
     starts: usize,
@@ -236,7 +238,7 @@ impl Simulation {
         }
     }
 
-    /// Checks that no mass-failure freeze outlasts its deadline.
+    /// Checks that no node waits longer than `FREEZE_DEADLINE` for peers lost in a mass failure.
     fn check_freeze(&mut self) {
         let now = self.net.now();
         let waits = |machine: &super::simulation::Machine| {
@@ -286,7 +288,8 @@ impl Simulation {
             }
         }
         self.probe();
-        // A component whose starts failed during the faults may still be in backoff.
+        // Give the probe requests time to complete: a component whose starts failed during the
+        // faults may still be in backoff.
         let end = self.net.now().after(PROBE_TIMEOUT);
         while self.failure.is_none() && !self.book.open.is_empty() && self.net.now() < end {
             let next = self.net.now().after(Duration::from_millis(200));
@@ -299,8 +302,8 @@ impl Simulation {
         }
     }
 
-    /// Resumes the first component, which all event sources use. A stop issued during a partition
-    /// may surface only now.
+    /// Resumes the first component, which all event sources use, if it is stopped. A stop issued
+    /// during a network partition may replicate only after healing.
     fn start_first(&mut self) {
         let name = component(0);
         for host in 0..self.machines.len() {
@@ -311,7 +314,8 @@ impl Simulation {
         }
     }
 
-    /// Reactivates nodes whose drain was issued during a partition and surfaced late.
+    /// Reactivates inactive nodes. A drain issued during a network partition may replicate only
+    /// after healing.
     fn activate(&mut self) {
         for host in 0..self.machines.len() {
             let process = self.machines[host].process.as_ref();
@@ -377,7 +381,8 @@ impl Simulation {
             if machine.hangs.is_some() {
                 return Err(format!("the disk of host {host} hangs"));
             }
-            // Rows awaiting persistence are in the registry but not yet effective.
+            // The cluster has not converged while replicated rows await persistence: they are in
+            // the registry but not yet in effect.
             if process.writer.is_blocked() {
                 return Err(format!("rows of peers wait for the disk of host {host}"));
             }
@@ -390,7 +395,8 @@ impl Simulation {
                 };
                 let (mut sent, mut received) = (other.status_of(*id), process.status_of(*id));
                 if self.has_schedules {
-                    // This component serves the event sources, so its load changes all the time.
+                    // Exclude the first component from the comparison: it serves the event sources,
+                    // so its load changes constantly.
                     let busy = component(0);
                     for status in [&mut sent, &mut received] {
                         status.loads.remove(&busy);
@@ -401,8 +407,8 @@ impl Simulation {
                     let [own, mut heard] =
                         [other, process].map(|one| one.node.view().status().counters(name, *id));
                     if process.node.owner(name) != Some(process.id) {
-                        // Only the owner receives bake counters. After convergence no node may have
-                        // events counted.
+                        // Ignore the bake time counters on this node, because only the component's
+                        // owner receives them. All other counters must match.
                         heard.trial.clone_from(&own.trial);
                     }
                     if own != heard {
@@ -501,8 +507,8 @@ impl Simulation {
             let keys: BTreeSet<_> = first.keys().chain(other.keys()).collect();
             if let Some(key) = keys
                 .into_iter()
-                // Run history changes every second, and without a direct link only arrives by
-                // anti-entropy.
+                // Ignore run history rows unless all hosts are directly linked: these rows change
+                // every second and would otherwise arrive only by anti-entropy.
                 .filter(|key| has_all_links || key.kind() != RowKind::RUNS)
                 .find(|key| first.get(*key) != other.get(*key))
             {
@@ -579,8 +585,8 @@ impl Simulation {
                     component.min_instances
                 },
             );
-            // Event sources keep the first component busy. If memory is scarce, not all minimums
-            // fit.
+            // Allow extra instances of the first component, which event sources keep busy. Allow
+            // fewer than the minimum if memory is scarce.
             let is_busy = *name == self::component(0) && self.has_schedules;
             if (count > min && !is_busy) || (count < min && !is_scarce) {
                 let views = self
@@ -636,7 +642,8 @@ impl Simulation {
         let Some(process) = &self.machines[0].process else {
             return Ok(());
         };
-        // Later runs may still be in progress.
+        // Check only runs scheduled at least six seconds ago, because later runs may still be in
+        // progress.
         let last = Wall(START_WALL_MS + self.net.now().0 / 1_000_000 - 6_000);
         // A clock that is hours ahead makes every run overdue, so check only after its correction.
         let right = Wall(START_WALL_MS + self.calm_from.0 / 1_000_000).after(CLOCK_RECOVERY);
@@ -665,7 +672,8 @@ impl Simulation {
                     is_manual: false,
                 };
                 let run = (name.clone(), id);
-                // The latest scheduled time falls after the faults.
+                // The latest scheduled time falls after the faults, so they do not excuse skipping
+                // it.
                 let is_newest = times.peek().is_none();
                 let is_skipped = |(of, from, to): &(_, Wall, Wall)| {
                     *of == *name && *from < planned && planned < *to
@@ -673,9 +681,11 @@ impl Simulation {
                 let may_be_skipped = planned <= right
                     && (self.noted.contains(&run) || self.skipped.iter().any(is_skipped))
                     && (!is_newest || self.lacks_capacity(&source.component));
-                // Runs queue when memory is scarce.
+                // Excuse a recent run that is recorded but has not fired: it may be queued because
+                // memory is scarce.
                 let may_wait = planned.after(CLIENT_TIMEOUT) > last && ledger.run(id).is_some();
-                // A slow component needs longer than `CLOCK_RECOVERY` to process catch-up runs.
+                // Excuse runs skipped because too many were pending: a slow component needs longer
+                // than `CLOCK_RECOVERY` to process catch-up runs.
                 let has_overflowed = !is_newest && self.overflowed.contains(&run);
                 let is_excused = may_be_skipped || may_wait || has_overflowed;
                 if !self.book.fired.contains_key(&run) && !is_excused {
@@ -703,8 +713,8 @@ impl Simulation {
             .iter()
             .flat_map(|one| one.components.all().keys().cloned().collect::<Vec<_>>())
             .collect();
-        // If memory is scarce, a cold component's instance may be displaced by other components
-        // starting at the same time.
+        // Check cold starts only if every machine can fit all components. Otherwise a new instance
+        // may be displaced by other components starting at the same time.
         let shapes = self.script.mix.components.iter();
         let all = shapes
             .map(|shape| u64::from(shape.min.max(1)) * shape.memory_mib * MIB)

@@ -28,14 +28,14 @@ use crate::net::Host;
 pub const FUTURE_KIND: Kind = Kind(200);
 pub const OPAQUE_KIND: Kind = Kind(100);
 
-/// How long a stopping daemon waits for requests in flight.
+/// Maximum time that a stopping daemon waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Time to fall back to a relay, in milliseconds: a dead connection times out after 5 s, and relay
 /// discovery needs 10 s of uptime.
 pub const ROUTE_MS: u64 = 20_000;
 
-/// A write that takes longer counts as failed, as in `src/daemon/registry`.
+/// Timeout after which a disk write counts as failed, as in `src/daemon/registry`.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lower bound when shrinking a machine's memory: enough for the largest instance.
@@ -82,12 +82,12 @@ impl Simulation {
                 }
             }
             ScriptAction::Stop { host, back_ms } => self.stop(host, back_ms),
-            // Messages for a paused host are deferred to the end of the pause. A longer pause would
-            // change their order.
+            // Ignore a pause of an already paused host. Its messages are deferred to the end of the
+            // current pause, and extending the pause would reorder them.
             ScriptAction::Pause { host, .. } if self.machines[host].paused.is_some() => {}
             ScriptAction::Pause { host, ms } => {
-                // Offset by 1 ns so that events due exactly at the end do not overtake deferred
-                // ones.
+                // End the pause 1 ns late, so that events due exactly at its nominal end do not
+                // overtake deferred events.
                 let until = after(ms).after(Duration::from_nanos(1));
                 self.machines[host].paused = Some(until);
                 self.machines[host].resumed = Some(until);
@@ -163,7 +163,8 @@ impl Simulation {
                 self.seen.note("memory lost");
             }
             ScriptAction::Hang { host, ms } => {
-                // Extend any ongoing hang, on which writes are already blocked.
+                // If the disk already hangs, extend that hang instead of replacing it, because
+                // writes are already blocked on it.
                 let before = self.machines[host].hangs;
                 let (since, until) = before.unwrap_or((now, now));
                 let until = until.max(after(ms));
@@ -375,7 +376,8 @@ impl Simulation {
             .later(host, at, Message::SimTask(None, SimTask::Boot.into()));
     }
 
-    /// Cuts the power now if that was planned for this point of a write. Returns whether it did.
+    /// Cuts the host's power if the script planned a power failure at this stage of a disk write
+    /// (before or after the data is written). Returns whether it did.
     pub fn tear(&mut self, host: Host, is_written: bool) -> bool {
         let Some((_, back_ms)) = self.machines[host]
             .tears
@@ -660,8 +662,8 @@ impl Simulation {
         if process.homes.contains_key(name) {
             return Some(None);
         }
-        // A disk rollback may have lost the binding. While partitioned, the node unavoidably treats
-        // the component as new.
+        // Skip the put if a disk rollback may have lost the node binding: while partitioned, the
+        // node would unavoidably treat the component as new.
         if may_have_forgotten {
             return None;
         }

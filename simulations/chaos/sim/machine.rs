@@ -27,16 +27,16 @@ use super::wire::Message;
 use crate::net::Host;
 use crate::registry::disk::Disk as Rows;
 
-/// In a working network, a host that has been undisturbed for this long must not be declared down.
-/// Rejoining takes some time.
+/// Time that a host is given to rejoin after a fault. Afterward it must not be declared down as
+/// long as the network works.
 pub const SETTLED: Duration = Duration::from_secs(10);
 
 /// Time after the last fault from which no healthy host may be declared down. Longer than any
 /// pending suspicion; see also `SETTLED`.
 const CALM: Duration = Duration::from_secs(5);
 
-/// Hosts behind NAT miss each other's leave messages and rely on anti-entropy, which takes this
-/// long. Until then a newly joined node may report a failure.
+/// Time for anti-entropy to propagate a graceful leave between hosts behind NAT, which miss each
+/// other's leave messages. Until then a newly joined node may report the leave as a failure.
 const VIEW_SYNC_DELAY: Duration = Duration::from_secs(2);
 
 /// Durable state of a node.
@@ -46,7 +46,8 @@ pub struct Disk {
     /// Start id, increased on every daemon start.
     start: u64,
     pub known: KnownNodes,
-    /// Latest granted scheduled time per schedule, tracked separately for manual runs.
+    /// For each schedule, the latest scheduled time for which this node granted permission to fire.
+    /// Manual runs are tracked separately.
     pub granted: BTreeMap<(SourceName, bool), Wall>,
     /// The content of the disk at the last start of the daemon.
     pub before: Option<Box<Self>>,
@@ -418,7 +419,8 @@ impl Simulation {
         let now = self.net.now();
         self.last_down = now;
         let about = self.at[&peer.node];
-        // A resumed node replays declarations made during its pause, which were already checked.
+        // Skip duplicate down events from a recently resumed node: it replays those declared during
+        // its pause, which were already checked.
         let has_woken = (self.machines[by].resumed).is_some_and(|at| now.since(at) < SETTLED);
         if !self.declared_down.contains(&peer) {
             self.declared_down.push(peer);
@@ -436,7 +438,8 @@ impl Simulation {
         // Failure detection must be accurate only without partitions, at up to 10 % loss and 20 ms
         // delay. `--scenario churn` measures worse networks.
         let is_fair = !self.is_partitioned && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
-        // A pause may extend into the recovery phase.
+        // Count fault-free time from the end of the host's last pause if that pause extended into
+        // the recovery phase.
         let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());
         let is_calm = now.since(calm_from) > CALM;
         // A node that leaves right after a pause may have been declared down during the pause.
@@ -486,7 +489,8 @@ impl Simulation {
                 .is_some_and(|since| now.since(since) > SETTLED)
         };
         let leaves = |process: &Process| {
-            // After the drain timeout a node leaves regardless of in-flight work.
+            // Exempt a node that has already left: after the drain timeout it leaves regardless of
+            // in-flight work.
             if self
                 .graceful_leaves
                 .contains_key(&(process.id, process.start))

@@ -80,7 +80,7 @@ pub struct Process {
     pub detours: BTreeMap<NodeId, RelayPolicy>,
     /// Connected peers and their start ids.
     pub met: BTreeMap<NodeId, u64>,
-    /// For each node, the epoch of the status rows that are held.
+    /// Epoch of the status rows that this process has received from each node.
     pub epochs: BTreeMap<NodeId, u64>,
     /// Times of recent peer failures.
     pub losses: VecDeque<Mono>,
@@ -199,8 +199,8 @@ impl Process {
         }
     }
 
-    /// Records that a peer was declared down. If more than a third are lost at once, the network is
-    /// the likelier cause.
+    /// Records that a peer was declared down, to check mass failure detection. If more than a third
+    /// of the nodes are lost at once, a network fault is the likelier cause.
     pub fn lose(&mut self, now: Mono) {
         self.losses.push_back(now);
         while self
@@ -212,7 +212,8 @@ impl Process {
         }
         let membership = self.node.membership();
         let (lost, left) = (self.losses.len(), membership.alive_count() + 1);
-        // `left` is counted at the end of the tick, so allow for one more member.
+        // Allow for one more live member, because the remaining members (`left`) are counted only
+        // at the end of the tick.
         self.shortfall = if lost >= 2 && !membership.is_frozen() {
             (lost * 3).saturating_sub(lost + left + 1)
         } else {
@@ -318,7 +319,8 @@ impl Process {
         self.node.handle_input(name, fact, now);
     }
 
-    /// Gets a permit or a connection for a request if one is free at once, as the proxy does.
+    /// Tries to acquire a permit or connection slot for a request without waiting, as the proxy
+    /// does.
     pub fn claim(&mut self, request: &Request) -> Option<Permit> {
         let endpoints = self.endpoint_sets.get(&request.component);
         let limit = request

@@ -67,7 +67,7 @@ pub struct Queue {
     next: u64,
     /// Messages from lost responses, returned again to a receive with the same attempt id.
     attempts: BTreeMap<(SourceName, u64, u64), Vec<u64>>,
-    /// End of the service outage.
+    /// Time until which the simulated SQS service does not respond.
     pub silent_until: Mono,
 }
 
@@ -263,7 +263,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
-        // Timeouts are shorter than validation allows, to exercise more behaviour per run.
+        // Use shorter timeouts than validation allows, to exercise more behavior per run.
         let settings = Sqs {
             queue: "jobs".to_owned(),
             prefix: true,
@@ -371,7 +371,7 @@ impl Simulation {
             Effect::Deliver { delivery, messages } => {
                 self.deliver_messages(host, source, at, join(position, delivery), &messages);
             }
-            // The component keeps processing the cancelled delivery.
+            // Ignore the cancellation: the simulated component keeps processing the delivery.
             Effect::Cancel(_) => {}
             Effect::Delete { call, receipts } => {
                 let delete = |queue: &mut Queue, at: usize| {

@@ -32,7 +32,7 @@ pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Tolerated deadline overrun. Deadlines are checked on every event, and at least this often.
 const DEADLINE_SLACK: Duration = Duration::from_secs(1);
 
-/// How long a node holds a permit for a body that does not arrive.
+/// Maximum time that a node holds a permit while waiting for the body of a forwarded request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before routing is retried, as in the proxy.
@@ -53,7 +53,7 @@ pub enum RequestKind {
 pub struct Request {
     pub id: u64,
     pub component: ComponentName,
-    /// The ingress host and process.
+    /// The ingress host and the start ID of its daemon process.
     pub entrance: (Host, u64),
     pub takes: Duration,
     /// Whether the component will respond with an error.
@@ -70,7 +70,8 @@ pub struct Request {
     pub may_wait: bool,
     /// Nodes that rejected the request since the last backoff.
     refused_by: Vec<NodeId>,
-    /// Identifies the stream to the other node. Each attempt has a new one.
+    /// ID of the stream on which the request is forwarded to another node. Each attempt gets a new
+    /// ID.
     hop: u64,
     /// Whether the ingress node redirected the request, which counts as demand there until it is
     /// requeued or completes.
@@ -113,7 +114,7 @@ pub enum RequestOutcome {
     },
     /// It is unknown whether the request was handled.
     Broken,
-    /// Indeterminate, because the handling node was lost.
+    /// The handling node was lost, so it is unknown whether the request was handled.
     Lost,
     /// The request was not handled.
     Rejected,
@@ -193,7 +194,8 @@ impl Simulation {
             return self.finish(request, RequestOutcome::Rejected);
         }
         if !process.is_serving {
-            // The connection waits until the daemon accepts it.
+            // The daemon is not serving yet, so retry shortly, as if the connection were waiting in
+            // the listen backlog.
             return self.later(host, now.after(MS * 10), SimTask::RequestArrival(request));
         }
         self.note_first(host, &name);
@@ -217,7 +219,8 @@ impl Simulation {
             ),
         };
         let Some(step) = step else {
-            // The sticky instance is gone.
+            // The sticky session's instance no longer exists, so route the request again without
+            // affinity.
             return self.arrive(host, request);
         };
         match step {
@@ -291,7 +294,8 @@ impl Simulation {
         self.tick(host);
     }
 
-    /// Starts a request under a permit. A non-retryable request's body is sent only now.
+    /// Starts a request that has acquired a permit. For a forwarded non-retryable request, first
+    /// requests the body from the ingress node.
     pub fn begin(&mut self, host: Host, permit: Permit, request: Request) {
         // An abandoned attempt may bring the same request here twice, so each attempt gets its own
         // id.
@@ -322,7 +326,8 @@ impl Simulation {
         }
     }
 
-    /// Sends the body once the peer holds a permit.
+    /// Sends the body of a forwarded request once the receiving peer reports that it holds a
+    /// permit.
     pub fn go(&mut self, host: Host, from: NodeId, id: u64, flight: u64) {
         let Some(process) = self.process(host) else {
             return;
@@ -334,7 +339,7 @@ impl Simulation {
         self.stream(host, from, Message::Body(flight));
     }
 
-    /// Releases a permit that is held for a body that will not come.
+    /// Releases the permit of a forwarded request whose body never arrived.
     pub fn no_body(&mut self, host: Host, id: u64) {
         if self.machines[host]
             .flights
@@ -376,7 +381,8 @@ impl Simulation {
         instance.woken = 0;
         instance.handled += 1;
         self.book.handles(&flight.request, instance, now);
-        // A job that receives its event after the deadline is terminated immediately.
+        // Track the job only if its event arrived before the deadline; otherwise the job is
+        // terminated immediately.
         if instance.kind == ComponentKind::Job
             && now < flight.request.deadline
             && let RequestKind::Run(source, run) = &flight.request.kind
@@ -520,7 +526,8 @@ impl Simulation {
                 self.note(host, || {
                     format!("{}: {from} does not take it", away.request.id)
                 });
-                // A node that lost the sticky instance may still have another one.
+                // Do not record the rejection for sticky requests: a node that lost the session's
+                // instance may still have another instance.
                 if away.request.dispatch.instance().is_none() {
                     away.request.refused_by.push(from);
                 }

@@ -28,7 +28,7 @@ pub const DEADLINE: Duration = Duration::from_secs(15);
 /// Readiness timeout of the runtime; longer than the rollout deadline.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// After this many failed starts a revision fails, according to the documentation.
+/// Number of failed starts after which a revision is considered failed, as documented.
 const FAILED_STARTS: u32 = 3;
 
 /// The revisions of a component on one node, and the current one.
@@ -118,7 +118,8 @@ impl Simulation {
 
     /// Evaluates the rollout and schedules the next evaluation.
     pub fn watch_rollouts(&mut self, host: Host) {
-        // The final checks need a quiescent registry.
+        // Stop evaluating rollouts once the final probes have been sent, because the final checks
+        // need a quiescent registry.
         let Some(index) = self.watched().filter(|_| self.probed.is_empty()) else {
             return;
         };
@@ -208,14 +209,15 @@ impl Simulation {
             status.evidence(name, &current.fingerprint),
             now.wall.since(current.at()),
         );
-        // Settings are not simulated.
+        // Pass predicates that accept every revision, because settings are not simulated.
         let decision = evidence
             .decide(&all, (current.number, age), rollout, |_| true)
             .or_else(|| decide(&all, current.number, &observed?, rollout, |_| true))?;
         Some((all, current, decision))
     }
 
-    /// Checks a rollout decision against the ground truth.
+    /// Checks a rollout decision against the defects and crashes that the simulation actually
+    /// injected.
     fn check_decision(
         &mut self,
         host: Host,
@@ -251,8 +253,8 @@ impl Simulation {
                 "a rollback goes to a revision that worked"
             }
             (Outcome::Failed { problem }, _) if works(current) => {
-                // The owner may have missed the readiness report, or the only instance may have
-                // crashed.
+                // A working revision may legitimately miss the deadline if the owner missed its
+                // readiness report or its only instance crashed.
                 let may_be_late = now.since(self.put_at[version]) >= DEADLINE
                     && (crashes > 0 || !self.machines.iter().all(is_healthy));
                 if crashes >= FAILED_STARTS || (problem.starts_with("not ready") && may_be_late) {

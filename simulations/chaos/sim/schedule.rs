@@ -107,7 +107,8 @@ impl Simulation {
                     self.note(host, || format!("{name}: sends {}", run.id()));
                     self.check_send(host, name, &run);
                     self.book.sent.insert(name.clone(), now.mono);
-                    // Longer jobs are more likely to outlive a restart.
+                    // Give jobs longer run times, so that they are more likely to outlive a daemon
+                    // restart.
                     let longest = if facts.kind == ComponentKind::Job {
                         2_500
                     } else {
@@ -133,7 +134,7 @@ impl Simulation {
                         RequestOutcome::Lost,
                     );
                 }
-                // The component keeps processing the cancelled run.
+                // Ignore the cancellation: the simulated component keeps processing the run.
                 Output::Cancel(_) => {}
                 Output::Report { text, .. } => {
                     if text.contains("gave permission") {
@@ -256,7 +257,7 @@ impl Simulation {
                 let ask = RpcRequest::Grant(source.clone(), id);
                 self.submit_request(host, node, ask, PendingCall::Grant(source, id));
             }
-            // The run's request starts an instance anyway.
+            // No need to start an instance ahead of time, because the run's request will start one.
             AsyncOperation::StartInstance => {}
         }
     }
@@ -278,7 +279,8 @@ impl Simulation {
         self.work_schedule(host, name, input);
     }
 
-    /// Grants a scheduled time if allowed. The grant is durable on return.
+    /// Votes on a request to fire the run `id`. Returns whether permission was granted, in which
+    /// case the grant is already durable.
     pub fn grants(&mut self, host: Host, name: &SourceName, id: RunId) -> bool {
         let now = self.now(host).wall;
         let Some(ledger) = self
@@ -374,7 +376,8 @@ impl Simulation {
             format: 1,
             bytes: ledger.encode().into(),
         };
-        // The history retains only the latest outcomes, and many runs may finish at once.
+        // Also count runs that drop out of the history as finished: it retains only the latest
+        // outcomes, and many runs may finish at once.
         let before = self
             .process(host)
             .and_then(|process| process.run_history(name));
@@ -384,7 +387,8 @@ impl Simulation {
         let dropped = dropped.filter(|id| is_full && ledger.run(*id).is_none());
         let ended = ledger.ended().iter().map(FinishedAttempt::id);
         let ends: Vec<_> = dropped.chain(ended).map(|id| (name.clone(), id)).collect();
-        // If many runs are skipped at once, the history retains only the latest.
+        // Record the time range of skipped runs, because the history retains only the latest when
+        // many are skipped at once.
         let is_new =
             |end: &&FinishedAttempt| before.is_some_and(|before| !before.is_done(end.id()));
         let skipped = ledger

@@ -22,8 +22,8 @@ pub struct Script {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ScenarioConfig {
     pub weather: NetworkProfile,
-    /// Hosts with odd and even numbers are in different zones, this many milliseconds apart. With 0
-    /// all are in one zone.
+    /// Extra latency in milliseconds between two zones, which contain the odd- and even-numbered
+    /// hosts. 0 means a single zone.
     pub zones_ms: u64,
     /// The maximum initial clock skew, in milliseconds.
     pub skew_ms: u64,
@@ -148,7 +148,7 @@ pub enum ScriptAction {
     Move {
         host: usize,
     },
-    /// Partitions the other hosts into two halves that both still reach this one.
+    /// Partitions the other hosts into two halves, both of which can still reach `host`.
     Bridge {
         host: usize,
     },
@@ -317,7 +317,7 @@ const FULL_MS: u64 = 90_000;
 const MEAN_STEP_INTERVAL_MS: u64 = 450;
 
 impl ScriptAction {
-    /// Whether a healthy cluster survives this action without losing a run.
+    /// Whether a healthy cluster tolerates this action without losing a cron run.
     pub fn is_harmless(&self) -> bool {
         matches!(
             self,
@@ -384,7 +384,8 @@ impl Script {
         if rng.below(3) == 0 {
             steps.extend(draw_gray_failures(hosts, end, &mut rng));
         }
-        // The first two hosts are the seeds, so they stay reachable.
+        // Never put the first two hosts behind NAT: they are the seed nodes and must stay
+        // reachable.
         let mut mix = mix;
         if rng.below(4) == 0 {
             mix.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
@@ -401,7 +402,8 @@ impl Script {
         let mut rng = root.child("data");
         if rng.below(4) == 0 {
             steps.extend(draw_data(&mut mix, hosts, end, &mut rng));
-            // A wipe would destroy the volume.
+            // Drop disk wipes from the script, because they would destroy the node-bound
+            // component's volume.
             steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
         }
         let mut rng = root.child("quiet");
@@ -422,7 +424,8 @@ impl Script {
             steps.extend(draw_calls(&mix, hosts, end, &mut rng));
         }
         let mut rng = root.child("moves");
-        // A rolled-back node would mistake a stale volume copy for the latest.
+        // Generate volume moves only if the script has no disk rollback: a rolled-back node would
+        // mistake a stale volume copy for the latest.
         let is_rollback = |step: &Step| matches!(step.act, ScriptAction::Rollback { .. });
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_moves(&mix, hosts, end, &mut rng));
@@ -530,7 +533,8 @@ impl ScenarioConfig {
         };
         let mut components: Vec<ComponentProfile> =
             (0..1 + rng.below(4)).map(|_| shape(rng)).collect();
-        // All event sources need the first component, and a job starts anew for each event.
+        // Raise the instance limit if the first component is a job: it serves all event sources and
+        // needs a new instance for each event.
         if components[0].kind == Kind::Job {
             components[0].max = 8;
         }
@@ -557,7 +561,8 @@ impl ScenarioConfig {
 /// Number of fault kinds for [`draw_fault`].
 const KINDS: u64 = 19;
 
-/// The multi-step fault kind; see [`sleep`].
+/// Index of the fault kind that isolates and suspends a machine. It expands to several steps; see
+/// [`sleep`].
 const SLEEP: u64 = 18;
 
 fn pick(weights: &[u64], rng: &mut Rng) -> Option<u64> {
@@ -628,7 +633,8 @@ fn draw_fault(
             },
         },
         12 | 13 => ScriptAction::Heal,
-        // A machine may boot with any date until NTP corrects it.
+        // Occasionally jump the clock up to 30 days ahead: a machine may boot with any date until
+        // NTP corrects it.
         14 if rng.below(4) == 0 => ScriptAction::Clock {
             host,
             by_ms: HOUR_MS * (1 + rng.below(720) as i64),
@@ -648,7 +654,8 @@ fn draw_fault(
     })
 }
 
-/// Generates faults that should be masked: cut links, address changes and hung disks.
+/// Generates gray failures that the cluster should tolerate transparently: cut links, address
+/// changes and hung disks.
 fn draw_gray_failures(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let kind = rng.below(4);
     let draw = |rng: &mut Rng| {

@@ -70,7 +70,7 @@ pub enum SimTask {
     NoBody(u64),
     Overdue(u64),
     ScheduleTick(SourceName),
-    /// Polls for a run's job until the given time.
+    /// Polls for the result of the job that executes a cron run, until the given deadline.
     AwaitJob(SourceName, Run, Mono, RequestOutcome),
     /// Deferred compare-and-swap of a schedule's run history.
     RecordRuns(SourceName, RunHistory, RunHistory),
@@ -112,7 +112,8 @@ pub struct Machine {
     pub resumed: Option<Mono>,
     /// Wall clock offset in milliseconds.
     pub skew: i64,
-    /// Number of address changes.
+    /// Number of times the host's IP address has changed, from which its current address is
+    /// derived.
     pub address: u8,
     /// Last source address seen from each other host.
     pub heard: BTreeMap<Host, u8>,
@@ -124,8 +125,8 @@ pub struct Machine {
     pub websockets: Vec<WebSocket>,
     pub memory: u64,
     pub is_next_release: bool,
-    /// Power fails at the next write: before it is durable (`false`) or after. Then the machine
-    /// stays off for this many milliseconds.
+    /// A power failure planned for the next disk write: whether it occurs after (`true`) or before
+    /// the write is durable, and the downtime in milliseconds.
     pub tears: Option<(bool, u64)>,
     /// Start of the current fault-free period. `None` during a fault.
     pub healthy_since: Option<Mono>,
@@ -183,11 +184,11 @@ pub struct Simulation {
     pub began: Wall,
     /// Job instances by cron run.
     pub jobs: BTreeMap<(SourceName, RunKey), RunningJob>,
-    /// The attempts that a host decided to send during a partition.
+    /// Cron run attempts that a host decided to dispatch during a network partition.
     pub decided_apart: BTreeSet<(Host, SourceName, RunKey)>,
     /// Runs with a recorded outcome.
     pub noted: BTreeSet<(SourceName, RunId)>,
-    /// Runs skipped because the open-run limit was reached.
+    /// Cron runs skipped because their schedule had reached the limit of unfinished runs.
     pub overflowed: BTreeSet<(SourceName, RunId)>,
     /// Time ranges in which more runs were skipped at once than the history retains.
     pub skipped: Vec<(SourceName, Wall, Wall)>,
@@ -212,8 +213,8 @@ pub struct Simulation {
     pub deferred_turns: Option<BTreeSet<Host>>,
 }
 
-/// The replica's `vouch_after` in scenarios with a disk restore. Long enough that a missing member
-/// is awaited until the run ends.
+/// Value of the registry replica's `vouch_after` option in scenarios with a disk restore. Long
+/// enough that the replica waits for a missing member until the run ends.
 const VOUCH_AFTER_MS: u64 = 10_000;
 
 /// Initial name of a host.
@@ -375,7 +376,7 @@ impl Simulation {
 
     // ---- time ----
 
-    /// Continues until the given time, or until a property fails.
+    /// Runs the simulation until virtual time `end`, or until a property is violated.
     pub fn run_until(&mut self, end: Mono) {
         // Scale the limit with cluster size: above 130 nodes, a few calls between each pair exceed
         // `PENDING_EVENTS_MAX`.
@@ -487,7 +488,7 @@ impl Simulation {
             }
             SimTask::RequestDone(id) => self.ends(host, id),
             SimTask::BrowserRequest(browser) => self.browse(browser),
-            // The task belongs to a process that has ended.
+            // Drop tasks that were scheduled by a daemon process that has since exited.
             _ if !is_there => {}
             SimTask::Buffered(message) => self.deliver(host, *message),
             SimTask::Resend(to, message) => self.send(host, to, *message),
@@ -645,8 +646,8 @@ impl Simulation {
         self.sweep_websockets(host);
         self.repair_moves(host);
         if let Some(process) = self.process(host) {
-            // The first two hosts are the seeds of every node. A node without live peers also tries
-            // all others that it knew.
+            // Every node uses the first two hosts as seeds. A node without live peers also dials
+            // all other hosts in turn.
             let is_alone = process.node.membership().alive_count() == 0;
             let given = if is_alone {
                 seeds.len()

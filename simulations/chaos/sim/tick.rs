@@ -61,7 +61,8 @@ impl Simulation {
             };
             process.node.settle(now);
             let start = process.start;
-            // Power may have failed since the previous output.
+            // Look up the process again for each output, because executing the previous output may
+            // have triggered a power failure.
             while let Some(process) = self.process(host).filter(|one| one.start == start)
                 && let Some(output) = process.node.poll_output()
             {
@@ -239,7 +240,8 @@ impl Simulation {
                     self.hangs_at_start(host, id);
                 } else if defect.is_some() || (!self.is_calm && self.chance.below(100) < bad) {
                     let (phase, reason) = (Phase::Start, "it does not start".to_owned());
-                    // The exit is also visible to a restarted daemon.
+                    // Schedule the exit on the host rather than the daemon process, so that a
+                    // restarted daemon also observes it.
                     let exits = SimTask::InstanceExit(id.clone(), false);
                     self.net
                         .later(host, ready, Message::SimTask(None, exits.into()));

@@ -19,10 +19,10 @@ use super::faults::row;
 use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
 
-/// Interval at which the source advances a move.
+/// Interval at which the source node advances a volume move.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Move timeout, modelling the daemon's timeouts.
+/// Overall timeout of a volume move, modeling the daemon's timeouts.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The copies of one volume.
@@ -42,7 +42,7 @@ pub struct VolumeTransfer {
     until: Mono,
     /// Remaining copy time.
     left: Duration,
-    /// Write count when the source started reading.
+    /// Number of writes in the source copy when the transfer started reading it. `None` until then.
     read: Option<u64>,
 }
 
@@ -68,8 +68,8 @@ impl Simulation {
         Some(volume.or_insert(Volume { writes: 0, copies }))
     }
 
-    /// Requests the move on every node, so that each that considers itself the bound node may start
-    /// it.
+    /// Requests a volume move on every node, so that any node that considers itself the bound node
+    /// may start the move.
     pub fn move_volume(&mut self, name: &ComponentName, to: Host, takes: Duration) {
         let Some(receiver) = self.process(to).map(|process| process.start) else {
             return;
@@ -185,7 +185,8 @@ impl Simulation {
         }
     }
 
-    /// Writes a move, and updates the node binding if it does not point at the data.
+    /// Writes a volume move to the registry, and updates the node binding if it does not name the
+    /// node that holds the data.
     fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
         self.note(host, || format!("writes {last:?}"));
         let key = |kind| Key::new(kind, name.as_str()).expect("a name");

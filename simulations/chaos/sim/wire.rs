@@ -19,7 +19,8 @@ use super::request::{Request, RequestOutcome};
 use super::simulation::{SimTask, Simulation, address};
 use crate::net::Host;
 
-/// Retransmission limit for stream messages, equal to the connection idle timeout.
+/// Time for which a stream message is retransmitted before the connection times out. Equal to the
+/// connection idle timeout.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RESEND: Duration = Duration::from_millis(250);
@@ -46,7 +47,8 @@ pub enum Message {
     /// The ingress node abandoned the request and reset its stream. Carries the in-flight request
     /// id.
     Reset(u64),
-    /// The result of a hop, with the piggybacked load if there is a response.
+    /// The result of a forwarded request: the hop ID, the outcome or rejection and, with a
+    /// response, the peer's piggybacked load.
     Done(u64, Result<RequestOutcome, PeerRejection>, Option<u32>),
     /// A task for the given process incarnation, or for the host itself.
     SimTask(Option<u64>, Box<SimTask>),
@@ -142,7 +144,8 @@ impl Simulation {
 
     fn goes_directly(&self, host: Host, to: Host, message: &Message) -> bool {
         if matches!(message, Message::Hello) && !self.script.mix.behind_routers.contains(&to) {
-            // A hello re-resolves the host name.
+            // A hello message resolves the host name again, so it needs only a working link, not a
+            // previously learned address.
             return !self.net.is_cut(host, to);
         }
         // Hops and RPCs also need the reverse path, because the response uses the same connection.
@@ -306,7 +309,8 @@ impl Simulation {
             return;
         };
         if process.met.remove(&node).is_none() {
-            // Requests to this node are relayed.
+            // There was no direct connection to close. Any requests to this node go through a relay
+            // and are unaffected.
             return;
         }
         process
@@ -353,7 +357,8 @@ impl Simulation {
                     .as_ref()
                     .is_some_and(|one| one.start == line.from.1)
             {
-                // The handshake is refused.
+                // The target host is up but its daemon is not running, so the sender's connection
+                // is refused.
                 self.net.later(
                     sender,
                     now.mono.after(Duration::from_millis(1)),

@@ -23,7 +23,8 @@ impl Simulation {
         };
         let before = process.acknowledged;
         for rows in edits {
-            // The edit fails if the writer is blocked on the disk or the clock is implausible.
+            // Ignore errors: an edit is expected to fail if the writer is blocked on the disk or
+            // the clock is implausible.
             _ = model::edit(&mut process.writer, rows, now);
         }
         self.run_writer(host);

@@ -36,7 +36,8 @@ const RETIRING: u32 = 1 << 30;
 
 const LIMIT_MAX: u32 = RETIRING - 1;
 
-/// Concurrency limit of the standby. Retrying every error would double the load during an outage.
+/// Concurrency limit of the standby instance. Kept low because retrying every failed request would
+/// double the load during an outage.
 const STANDBY_MAX: u32 = 5;
 
 /// The permits of one live instance.
@@ -376,7 +377,7 @@ impl EndpointSet {
         }
     }
 
-    /// The meter of the revision with this fingerprint.
+    /// Returns the metrics recorder of the revision with this fingerprint, creating it if needed.
     pub fn meter(&self, fingerprint: &str) -> Arc<Meter> {
         let mut meters = self.meters.lock();
         if let Some(known) = meters.iter().find(|one| one.fingerprint == fingerprint) {

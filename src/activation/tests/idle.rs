@@ -109,7 +109,7 @@ fn needed_instance_is_not_refrozen_repeatedly() {
     let ids = world.starts();
     ids.iter().for_each(|id| world.up(id));
     world.target(2, 0);
-    // All remaining events are on a single instance.
+    // Put all remaining in-flight events on a single instance.
     let claimed: Vec<_> = (0..6)
         .map(|_| {
             world

@@ -11,7 +11,7 @@ fn ordered(world: &Harness, overrides: OperatorOverrides) -> ActivationInput {
     ActivationInput::Define(Arc::new(component), fingerprint)
 }
 
-/// Reports full use of one CPU without a request.
+/// Reports a usage sample in which the instance saturates one CPU while serving no request.
 fn busy(world: &mut Harness, id: &InstanceId) {
     let usage = ResourceUsage {
         processor: Duration::from_nanos(world.now.mono.0),
@@ -34,7 +34,7 @@ fn stopped_component_terminates_despite_cpu_activity_and_stays_stopped() {
         matches!(&refusals[..], [(7, Failure::Stopped(_))]),
         "{refusals:?}"
     );
-    // The placement plan is updated shortly afterwards.
+    // No instance starts, even though the placement plan does not reflect the stop yet.
     world.pass(Duration::from_secs(5));
     assert_eq!((world.starts(), world.states()), (vec![], vec![]));
     world.handle_input(ordered(&world, OperatorOverrides::default()));

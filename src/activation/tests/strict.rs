@@ -1,8 +1,8 @@
-//! Strict singletons: never two at once, and none without a lease.
+//! Tests that a strict singleton never has two instances at once and never runs without a lease.
 
 use super::*;
 
-/// A strict singleton that is placed here and has a lease for five seconds.
+/// Creates a harness with a running strict singleton that holds a five-second lease.
 fn strict() -> (Harness, InstanceId) {
     let mut world = Harness::new(strictly);
     world.target(1, 0);

@@ -234,7 +234,7 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
         let (_, endpoint) = world.grants().pop().expect("a permit");
         endpoint.release(world.now.mono);
         world.handle_input(target(after));
-        // The planned instance is ready.
+        // The instance that the plan placed on another node becomes ready.
         world.handle_input(target(1));
         world.pass(Duration::from_secs(25));
         assert_eq!(

@@ -136,7 +136,7 @@ pub struct RotationSpec {
 /// Progress of the latest secret rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RotationView {
-    /// The number of the newest secret; 0 before the first rotation.
+    /// The generation number of the newest cluster secret; 0 before the first rotation.
     pub number: u32,
     /// Latest expiry time of the old secret. Absent once it has expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -28,7 +28,7 @@ pub struct AlertSpec {
     pub quiet_ms: Option<u64>,
 }
 
-/// Redacts the URL.
+/// Omits the receiver URL, which is secret, from debug output.
 impl fmt::Debug for AlertSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AlertSpec").finish_non_exhaustive()
@@ -50,10 +50,10 @@ pub struct AlertView {
     /// Time of the last successful delivery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delivered_at: Option<String>,
-    /// When the last attempt failed. Missing if it succeeded.
+    /// Time of the last delivery attempt, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_at: Option<String>,
-    /// The error of the last attempt.
+    /// The error of the last delivery attempt, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// The name of the node currently responsible for sending notifications.

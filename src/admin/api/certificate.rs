@@ -15,7 +15,7 @@ pub struct CertificateSpec {
     pub key: String,
 }
 
-/// Redacts the key.
+/// Omits the private key from debug output.
 impl fmt::Debug for CertificateSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CertificateSpec").finish_non_exhaustive()
@@ -45,7 +45,8 @@ pub struct CertificateView {
     pub node: Option<String>,
 }
 
-/// The state of a certificate: `unused` if no event source has its name, `missing` if no node orders it.
+/// The state of a certificate: `unused` if no event source uses its host name, `missing` if there
+/// is no certificate and no node is ordering one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]

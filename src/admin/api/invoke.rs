@@ -11,7 +11,8 @@ use utoipa::ToSchema;
 
 use crate::admin::api::ApiError;
 
-/// Carries one header of the event or response.
+/// Wrapper header that carries one header of the invocation's request or response, as
+/// `name: value`.
 const HEADER: HeaderName = HeaderName::from_static("maelstrom-header");
 /// Carries the component's response status.
 pub(crate) const STATUS: HeaderName = HeaderName::from_static("maelstrom-status");
@@ -21,7 +22,8 @@ pub(crate) const TIMING: HeaderName = HeaderName::from_static("maelstrom-timing"
 /// Carries a job's command arguments as an ASCII-only JSON array of strings.
 pub(crate) const ARGUMENTS: HeaderName = HeaderName::from_static("maelstrom-arguments");
 
-/// Carries the id that the client has chosen for a call: `[a-z0-9][a-z0-9_-]*`, at most 60 bytes.
+/// Header that carries the client-chosen ID of an invocation: `[a-z0-9][a-z0-9_-]*`, at most 60
+/// bytes.
 pub(crate) const CALL: HeaderName = HeaderName::from_static("maelstrom-call");
 
 /// Media type of Docker's multiplexed stream, in which a job can send both stdout and stderr. Each
@@ -29,7 +31,7 @@ pub(crate) const CALL: HeaderName = HeaderName::from_static("maelstrom-call");
 /// length and the payload.
 pub const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
 
-/// The value of [`ARGUMENTS`].
+/// Encodes a job's command arguments as the value of the [`ARGUMENTS`] header.
 pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
     let json = serde_json::Value::from(arguments).to_string();
     let mut text = String::with_capacity(json.len());
@@ -43,7 +45,7 @@ pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
             }
         }
     }
-    // Visible ASCII is always a valid value.
+    // The fallback is unreachable, because printable ASCII is always a valid header value.
     HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static("[]"))
 }
 
@@ -54,7 +56,7 @@ pub struct InvokeRequest {
     /// Path and query, starts with `/`.
     pub path: String,
     pub headers: HeaderMap,
-    /// At most [`super::INVOKE_BODY_MAX`] bytes.
+    /// The request body, at most [`super::INVOKE_BODY_MAX`] bytes.
     pub body: Bytes,
     /// Timeout for the response head. Defaults to the component's `request_timeout`.
     pub timeout: Option<std::time::Duration>,

@@ -49,7 +49,8 @@ pub struct NodeSummary {
     pub mode: NodeMode,
     /// Time of the last state change.
     pub since: u64,
-    /// Whether the node's requests are included in `rates`.
+    /// Whether the node responded to the overview query, so that its requests are included in
+    /// `rates`.
     pub answered: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
@@ -126,9 +127,9 @@ pub struct Rates {
     pub p95_ms: f64,
     /// Number of instances started while a request was waiting.
     pub cold_starts: u64,
-    /// Requests in flight. In a history, the peak value.
+    /// Number of requests in flight. In a time series, the peak during the step.
     pub in_flight: u64,
-    /// Requests queued for an instance. In a history, the peak value.
+    /// Number of requests queued for an instance. In a time series, the peak during the step.
     pub waiting: u64,
 }
 
@@ -265,7 +266,7 @@ pub struct EventSummary {
 /// Metrics time series for one component or the aggregate of all.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MetricsHistory {
-    /// The step length, which may exceed the requested one.
+    /// Interval between data points in milliseconds, which may exceed the requested step.
     pub step_ms: u64,
     /// Data points, oldest first. Intervals in which nothing ran are omitted.
     pub points: Vec<HistoryPoint>,

@@ -69,7 +69,7 @@ pub struct ReleaseQuery {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectPlan {
     pub name: String,
-    /// Empty if the project is up to date.
+    /// The planned changes. Empty if the project is up to date.
     pub changes: Vec<PlannedChange>,
     pub warnings: Vec<String>,
     /// Images not found in any image registry.
@@ -153,7 +153,7 @@ pub struct ReleaseView {
     pub problem: Option<String>,
 }
 
-/// Blobs by their digests.
+/// A set of blobs, identified by digest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BlobList {

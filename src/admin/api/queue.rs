@@ -40,7 +40,7 @@ pub struct QueueView {
     /// Number of receives before a message moves to the dead-letter queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_receives: Option<u32>,
-    /// Explains any missing fields and suggests a fix.
+    /// The reason that some of the queue's details could not be fetched, with a suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

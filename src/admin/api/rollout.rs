@@ -16,7 +16,7 @@ pub struct RolloutView {
     pub message: String,
     /// The number of the current revision.
     pub revision: u32,
-    /// The cause of this revision.
+    /// The operation that created this revision, such as a put, an undo or a rollback.
     pub reason: String,
     /// The version of this revision's instances.
     pub version: String,
@@ -128,8 +128,8 @@ pub struct PlanNode {
     pub coming: u32,
     /// Number of events in flight or queued.
     pub events: u32,
-    /// The reason the node gets no more instances, phrased to follow its name. Absent if no more
-    /// are needed.
+    /// The reason the node gets no more instances, as a sentence fragment whose subject is the
+    /// node. Absent if no more instances are needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     /// The reason the node has not reached its target yet.

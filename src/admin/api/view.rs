@@ -30,7 +30,7 @@ pub struct List<T> {
 }
 
 impl<T> List<T> {
-    /// A list that is up to date.
+    /// Creates a list response that reports no staleness and no missing nodes.
     pub fn new(items: Vec<T>) -> Self {
         Self {
             api_version: API_VERSION.to_owned(),
@@ -71,7 +71,7 @@ pub struct DeleteResponse {
     /// The name of the component.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
-    /// The names of the event sources.
+    /// The names of the deleted event sources.
     pub sources: Vec<String>,
     /// The names of the deleted settings. Deleting a component also deletes its settings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -431,7 +431,7 @@ pub struct LogLine {
     /// The log stream: `stdout`, `stderr`, `system` or `access`.
     pub stream: String,
     pub text: String,
-    /// Marks a notice that a node's lines are missing.
+    /// Whether this entry is a notice that a node's log lines are missing from the response.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub missing: bool,
 }

@@ -1,6 +1,4 @@
-//! Connects to a node, with a timeout.
-//!
-//! Independent of the request being sent.
+//! Opens a connection to a node's admin API over TCP, TLS, a Unix socket or SSH, with a timeout.
 
 use std::io;
 use std::time::Duration;
@@ -108,7 +106,8 @@ pub(super) async fn exchange(
     request: Request<impl RequestBody>,
 ) -> hyper::Result<Response<Incoming>> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Connection errors surface through the response.
+    // Drive the connection in the background and ignore its result, because errors also surface
+    // through the response.
     spawn(connection.with_upgrades());
     sender.send_request(request).await
 }

@@ -57,7 +57,7 @@ impl<B> RequestBody for B where
 pub struct Client {
     /// The node addresses in failover order. Never empty.
     targets: Arc<[Target]>,
-    /// Per-target state shared by SSH connections.
+    /// One SSH session per target, shared by all connections to that target.
     sessions: Arc<[ssh::Session]>,
     /// Index of the target that last responded.
     current: Arc<AtomicUsize>,
@@ -225,7 +225,7 @@ impl Client {
                 .insert(http::header::AUTHORIZATION, value);
         }
         if let Some(call) = &self.call {
-            // Names are visible ASCII, so they are valid header values.
+            // The conversion cannot fail, because a call ID is printable ASCII.
             let id = HeaderValue::from_str(call.as_str());
             request.headers_mut().extend(id.ok().map(|id| (CALL, id)));
         }

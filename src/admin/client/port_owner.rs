@@ -27,7 +27,8 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
             "a program of user {user} listens there, and only one of root or of your own is trusted; \
              for the node of another user, name its socket: --node unix:PATH"
         ),
-        // The listener closed after accepting the connection.
+        // Reject the connection if the listener closed after accepting it, since its owner cannot
+        // be verified.
         None if owners.is_empty() => "no program of this machine listens there".to_owned(),
         None => return Ok(()),
     };

@@ -126,7 +126,7 @@ impl Client {
 /// The body of an upload.
 struct Upload<R> {
     from: R,
-    /// Bytes remaining.
+    /// Number of bytes left to upload, watched for progress reporting and stall detection.
     left: watch::Sender<u64>,
 }
 

@@ -20,9 +20,9 @@ pub enum Target {
     },
     Unix(PathBuf),
     Ssh {
-        /// `HOST` or `USER@HOST`, as `ssh` takes it.
+        /// The `ssh` destination argument: `HOST` or `USER@HOST`.
         destination: String,
-        /// Defaults to the port in the `ssh` configuration.
+        /// The SSH port. Defaults to the port in the user's `ssh` configuration.
         port: Option<u16>,
         /// Path of the node's socket on the remote host, if not the default.
         socket: Option<String>,

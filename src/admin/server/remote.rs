@@ -11,8 +11,8 @@ use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOw
 #[derive(Debug, Clone)]
 pub struct RemoteConnection {
     pub origin: Origin,
-    /// Cancel to abort the connection, even after an upgrade. Also cancelled when the connection
-    /// closes.
+    /// Cancellation token that aborts the connection, even after an upgrade. Also canceled when the
+    /// connection closes.
     pub end: CancellationToken,
 }
 

@@ -16,7 +16,7 @@ use utoipa::{IntoParams, PartialSchema as _};
 
 use crate::admin::api::{ApiError, BODY_MAX, ErrorCode, VersionPrecondition};
 
-/// The `{name}` in the path.
+/// Extractor that parses the `{name}` path parameter.
 #[derive(Debug)]
 pub struct Name<N>(pub N);
 
@@ -37,7 +37,7 @@ where
     }
 }
 
-/// A body of at most `MAX` bytes.
+/// Extractor for a request body of at most `MAX` bytes.
 #[derive(Debug)]
 pub struct LimitedBody<const MAX: usize>(pub Bytes);
 
@@ -58,7 +58,7 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
     }
 }
 
-/// A body that is a JSON document.
+/// Extractor for a JSON request body.
 #[derive(Debug)]
 pub struct JsonBody(pub Value);
 

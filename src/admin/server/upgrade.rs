@@ -75,7 +75,7 @@ impl PendingUpgrade {
     }
 
     pub fn reject(self, error: ApiError) {
-        // Fails only if the client has disconnected.
+        // Ignore a send error, which only means that the client has disconnected.
         let _ = self.answer.send(Err(error));
     }
 }

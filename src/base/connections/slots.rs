@@ -52,7 +52,7 @@ impl ConnectionActivity {
     }
 }
 
-/// A request in progress.
+/// Guard that counts a request as active on its connection until dropped.
 #[derive(Debug)]
 pub struct ActiveRequest(Arc<ConnectionActivity>);
 

@@ -22,7 +22,8 @@ pub(crate) async fn task_panicked() -> TaskFailure {
     TaskFailure::Panicked(PANICKED.wait().await)
 }
 
-/// Waits until a critical task has exited. All of them do at shutdown, so stop waiting before that.
+/// Waits until a critical task has exited. Drop this future before shutdown, when all critical
+/// tasks exit normally.
 pub(crate) async fn task_exited() -> TaskFailure {
     TaskFailure::Exited(EXITED.wait().await)
 }
@@ -77,7 +78,7 @@ impl TaskGuard {
         }
     }
 
-    /// From now on only a panic is reported.
+    /// Allows the task to exit normally from now on; only a panic is still reported.
     pub(crate) fn allow_exit(&mut self) {
         self.may_exit = true;
     }
@@ -85,7 +86,7 @@ impl TaskGuard {
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        // Later failures are usually consequences of the first.
+        // Record only the first failure, because later ones are usually its consequences.
         if std::thread::panicking() {
             let _ = PANICKED.set(self.name);
         } else if !self.may_exit {

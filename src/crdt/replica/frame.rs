@@ -38,7 +38,7 @@ pub enum FrameError {
     Invalid(&'static str),
 }
 
-/// One message. New variants may only be added at the end.
+/// A replication protocol message. Append new variants only at the end, for wire compatibility.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Frame {
     /// The sender's root hash and version vector digest. `answer` marks a response, which gets no
@@ -56,7 +56,8 @@ pub(super) enum Frame {
         depth: u8,
         rows: Bytes,
     },
-    /// Opens a fetch: the group sums of the requester, or nothing if it has no rows.
+    /// Starts an anti-entropy fetch. `groups` holds the requester's top-level hash tree sums, and
+    /// is empty if the requester has no rows.
     Ask { session: u64, groups: Vec<u64> },
     /// Response to `Ask`: the row count, the version vector, a mask of differing groups and their
     /// bucket sums. The sums are omitted if either side is empty. `process` changes when the
@@ -235,6 +236,8 @@ impl SyncState {
         wire::encode(&(self.synced.0, version_vector_to_wire(&self.context))).unwrap_or_default()
     }
 
+    /// Decodes the persisted sync state.
+    ///
     /// # Errors
     /// The bytes are invalid. The node must not start in that case, as deleted rows could be
     /// resurrected.

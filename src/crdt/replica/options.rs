@@ -26,7 +26,8 @@ pub struct Options {
     /// Initial backoff before refetching from a peer that still differs; doubles each time. 100 ms
     /// covers a push, a commit and a relay hop on a slow disk.
     pub retry_min: Duration,
-    /// Maximum backoff while fetches yield changes, as they always do under constant writes.
+    /// Maximum backoff between fetches from a peer while they keep yielding changes, as under a
+    /// constant write load.
     pub retry_busy: Duration,
     /// Maximum backoff while fetches yield nothing, for example because the peer's rows cannot be
     /// decoded.
@@ -46,8 +47,8 @@ pub struct Options {
     /// Largest cluster in which the origin pushes directly to every member: one hop is fastest, and
     /// sending a row 32 times is cheap.
     pub flat: usize,
-    /// The number of children of a relay in a larger cluster: 1,000 members in four hops, 73 in
-    /// two.
+    /// Fan-out of the broadcast tree in clusters larger than `flat`. The default reaches 73 members
+    /// in two hops and 1,000 in four.
     pub fan_out: usize,
     /// Send queue capacity in bytes: eight full windows. The caller sends immediately, so only a
     /// burst or a stalled disk fills it.

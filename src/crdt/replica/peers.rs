@@ -14,8 +14,8 @@ use crate::crdt::replica::pull::PullSession;
 /// Maximum number of tracked peers; well above the largest simulated cluster.
 const PEERS_MAX: usize = 16 * 1024;
 
-/// Multiplier for `vouch_after` while some members have not been synced with: a day instead of an
-/// hour.
+/// Factor by which `vouch_after` is extended while this node has not yet synced with every member:
+/// by default, from an hour to a day.
 const ABSENCE_FACTOR: u32 = 24;
 
 /// Replication status relative to one peer.
@@ -40,7 +40,8 @@ pub(super) struct Peer {
     differs: bool,
     /// Time of the next root hash exchange.
     check: Option<Mono>,
-    /// Time of the next fetch, and the generation in which the mismatch was found.
+    /// Time of the next fetch from this peer, and the replica's `generation` when the root hash
+    /// mismatch was found.
     pull: Option<(Mono, u64)>,
     /// Number of fetches since the replicas were last in sync.
     step: u32,

@@ -81,8 +81,8 @@ impl PullSession {
         self.context = Some(context);
         self.rows = rows.into();
         if rows == 0 {
-            // Nothing to fetch, but unless the peer is new, it may have seen deletes for all local
-            // rows.
+            // The peer has no rows to fetch. Unless it is new, it may have seen local rows deleted,
+            // so check them against its version vector.
             if !is_new {
                 registry
                     .registers()
@@ -180,7 +180,8 @@ impl PullSession {
         };
         let Some(next) = next else { return true };
         if ranges.first().is_none_or(|(first, _)| next <= *first) {
-            // The response made no progress, so continuing would loop forever.
+            // The response made no progress. Mark the fetch incomplete instead of requesting the
+            // same ranges forever.
             self.is_clean = false;
             return true;
         }

@@ -18,7 +18,8 @@ const RECENT_MAX: usize = 256;
 /// Bytes of rows buffered for resending to a dead relay's children.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// Resend window for a dead relay's children; anti-entropy covers the rest.
+/// Maximum age of pushes that are resent to a failed relay's children. Anti-entropy repairs older
+/// ones.
 const RESEND_WINDOW: Duration = Duration::from_secs(5);
 
 /// The children of `node` in the broadcast tree rooted at `origin`. `members` includes both.

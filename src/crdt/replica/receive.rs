@@ -246,9 +246,9 @@ impl Replica {
         }
     }
 
-    /// Completes a fetch. If it was clean, local state now includes everything the peer had at the
-    /// start, so adopts the peer's version vector and drops the local values that it had seen
-    /// overwritten.
+    /// Completes a fetch. If `is_clean` holds, local state now includes everything the peer had
+    /// when the fetch began, so this adopts the peer's version vector and drops the local values
+    /// that the peer had seen overwritten.
     fn finish_pull(&mut self) {
         let Some(mut pull) = self.pull.take() else {
             return;

@@ -52,8 +52,8 @@ pub(super) fn rows(
             if items.binary_search(&(hash, digest)).is_ok() {
                 continue;
             }
-            // Every register in the registry can be encoded. If one could not, the requester would
-            // ask for it again.
+            // Encoding a stored register should never fail. If it does, skip the row; the requester
+            // will ask for it again.
             if let Ok(register) = register.encode() {
                 add_row(&mut rows, key, &register);
                 count += 1;

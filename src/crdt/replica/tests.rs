@@ -287,7 +287,7 @@ fn node_rejoining_after_tombstone_gc_drops_stale_rows_and_keeps_new_ones() {
     let mut cluster = Cluster::of(3);
     cluster.put(0, "old", Some("x"));
     cluster.put(2, "mine", Some("before"));
-    // Long enough for each node's version vector to cover its own writes.
+    // Run long enough for each node's version vector to cover its own writes.
     cluster.run_for(Duration::from_secs(2 * 3600));
     assert!(cluster.is_equal());
     cluster.cut.insert(NodeId(3));
@@ -429,9 +429,9 @@ fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
     );
 }
 
-/// Fetches from node 1, whose version vector covers node 99, optionally with a stale push from node
-/// 99 in between. Peer process 1 sends the digests and `process` sends the rows. Returns the
-/// resulting version vector entry for node 99.
+/// Runs a fetch from node 1, whose version vector covers node 99, and returns the resulting local
+/// version vector entry for node 99. `with_push` injects a stale push from node 99 mid-fetch. A
+/// `process` other than 1 simulates a restart of node 1 mid-fetch.
 fn seen_after_a_fetch(with_push: bool, process: u64) -> Hlc {
     let mut node = replica(3, []);
     let seen = Hlc::from_wall(Wall(WALL));
@@ -551,8 +551,8 @@ fn five_idle_nodes_send_little() {
     assert!(cluster.is_equal());
     cluster.frames.clear();
     cluster.run_for(Duration::from_secs(1000));
-    // The overhead of a frame: a short QUIC packet with its acknowledgement, UDP and IP, in both
-    // directions.
+    // Add 150 bytes of overhead per frame: QUIC, UDP and IP headers, plus the acknowledgment
+    // packet.
     let wire = cluster.bytes() + cluster.frames.len() * 150;
     let per_second = wire / 5 / 1000;
     println!(
@@ -666,7 +666,7 @@ fn frame_encoding_is_stable_across_releases() {
     assert_eq!(&rows.encode()[..], [1, 5, 1, 2, 1, 7, 0, 1, 8, 3]);
 }
 
-/// All frames of a fetch and a push.
+/// Records the frames that two nodes exchange during an anti-entropy fetch and a push.
 fn frames() -> Vec<(NodeId, NodeId, Bytes)> {
     let mut cluster = Cluster::new(vec![replica(1, rows(300, 40)), replica(2, rows(280, 30))]);
     cluster.put(0, "api", Some("v1"));

@@ -77,6 +77,8 @@ impl Register {
         Ok(bytes)
     }
 
+    /// Decodes and validates a register.
+    ///
     /// # Errors
     /// The bytes are malformed or violate a register invariant. Never panics.
     pub fn decode(bytes: &[u8]) -> Result<Self, RowError> {

@@ -63,9 +63,11 @@ impl AdmissionHandle {
         }
     }
 
-    /// An event may wait here only if this node runs an instance or could run one.
+    /// Fails unless this node runs or could run an instance of the component, which is required to
+    /// queue an event here.
     fn check_can_run(&self, component: &Component) -> Result<(), Failure> {
-        // The component's volume may have moved to this node since the event arrived.
+        // Also check the latest definition, because the component's volume may have moved to this
+        // node since the event arrived.
         let can_now = || {
             let live = self.catalog.live(&component.name);
             live.is_some_and(|(current, _)| self.view.can_wait(&current))
@@ -113,8 +115,8 @@ impl Drop for QueuedRequest<'_> {
             }
             Ok(Ok(None)) => self.core.forward_ended(self.component),
             Ok(Err(_)) => {}
-            // If the node task's queue is full, a later grant finds no receiver, and the
-            // node task takes the permit back.
+            // Cancel the queued request. If this message is dropped, a later grant finds no
+            // receiver and the node task releases the permit.
             Err(_) => self
                 .core
                 .send(self.component, ActivationInput::Cancel(self.ticket)),

@@ -64,7 +64,8 @@ pub(crate) enum TransferError {
     Io(#[from] std::io::Error),
 }
 
-/// The replicated blob store. Holds no registry writer handle. Errors are user-facing messages.
+/// This node's interface to the replicated blob store. It never writes to the registry, and its
+/// errors are user-facing.
 #[derive(Debug)]
 pub(crate) struct ClusterBlobs {
     store: BlobStore,

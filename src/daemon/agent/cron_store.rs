@@ -47,7 +47,8 @@ pub(crate) struct CronStore {
 }
 
 impl CronStore {
-    /// Grants a scheduled run, if this node is eligible to vote and has not granted it before.
+    /// Votes for a node's claim to execute a scheduled run, if this node is eligible to vote and
+    /// has not already granted that run.
     pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
         let members = self.cluster.members.load();
         let may_grant = members.known.may_grant(claim.planned, Clock::wall());
@@ -89,8 +90,8 @@ impl CronStore {
             Destination::Node(node) | Destination::First(node) => {
                 let request = WarmUp(component.clone());
                 let call = async {
-                    // Retry once: on a simultaneous dial, one connection is closed along with its
-                    // request.
+                    // Retry once: if two nodes dial each other simultaneously, one connection is
+                    // closed and its request is lost.
                     match self.cluster.call(node, &request).await {
                         Err(RpcError::Unreachable(_)) => self.cluster.call(node, &request).await,
                         result => result,

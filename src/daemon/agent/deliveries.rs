@@ -90,7 +90,8 @@ impl JobSearch {
         }
         let (members, now) = (self.cluster.members.load_full(), self.clock.mono());
         let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
-        // Shortly after startup, some known nodes may not be connected yet.
+        // Shortly after startup, treat the result as inconclusive if some known nodes are not
+        // connected yet.
         let mut is_unclear = now.since(Mono(0)) < SEARCH
             && members
                 .known
@@ -125,7 +126,8 @@ impl DeliveryLookup for JobSearch {
                 (None, true) => DeliveryStatus::Unknown,
                 (None, false) => DeliveryStatus::NotFound,
                 (Some(found), _) => match found.state {
-                    // A terminated job may still have succeeded.
+                    // Report exit code 0 as a normal completion, even if an operator terminated the
+                    // job.
                     JobState::Ended(code, output) if code == 0 || !found.is_stopped => {
                         DeliveryStatus::Ended(Box::new(job_response(found.instance, code, output)))
                     }

@@ -111,7 +111,7 @@ impl FencingWatchdogs {
         let Some(input) = child.stdin.take() else {
             return Err(std::io::Error::other("it has no stdin"));
         };
-        // The daemon must not block on a stuck watchdog.
+        // Make the pipe non-blocking, so that a stuck watchdog cannot block the daemon.
         rustix::io::ioctl_fionbio(&input, true)?;
         let mut state = self.state.lock();
         let until = state
@@ -147,7 +147,7 @@ impl FencingWatchdogs {
     pub(crate) fn end(&self, id: &InstanceId) {
         if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
             drop(input);
-            // The watchdog has already exited if it fenced the instance.
+            // Ignore errors, because the watchdog has already exited if it fenced the instance.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -28,7 +28,8 @@ pub(crate) struct HostPorts {
     wildcard_binders: Mutex<BTreeSet<ComponentName>>,
     /// The last externally reachable address of each component.
     exposed: Mutex<BTreeMap<ComponentName, SocketAddr>>,
-    /// Instances for which the node has released their component's port.
+    /// Instances for which the node has closed its service mesh listeners on the component's port,
+    /// so that the instance can bind it.
     pub(crate) yielded: watch::Sender<BTreeSet<InstanceId>>,
 }
 
@@ -68,14 +69,15 @@ pub(crate) async fn inspect(
     if component.named_port().is_none() {
         context.runtime.restrict_port(id).await;
     }
-    // For a host-network container, only the main port is known.
+    // Fall back to inspecting only the main port if the runtime cannot list the sockets, as for a
+    // host-network container.
     let main = || match component.kind {
         Kind::Service => listening::on_port(address.port()),
         Kind::Job | Kind::Function | Kind::Worker => Vec::new(),
     };
     let listening = context.runtime.listening(id).await.unwrap_or_else(main);
     if listening.is_empty() && component.kind == Kind::Service {
-        // The instance has already exited.
+        // A service without listening sockets has already exited, so there is nothing to inspect.
         return;
     }
     let open = listening.iter().filter(|at| at.ip().is_unspecified());
@@ -105,7 +107,7 @@ pub(crate) async fn inspect(
             .record_instance_event(EventKind::Exposed, id, &text);
     }
     let change = InfoChange(Box::new(|info| info.exposed = exposed));
-    // The channel is only closed when the daemon stops.
+    // Ignore a send error: the node task's channel closes only on daemon shutdown.
     let _ = context.messages.send(Message::UpdateInfo(change)).await;
 }
 

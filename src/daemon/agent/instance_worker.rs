@@ -63,8 +63,8 @@ const MAX_LINE_LENGTH: usize = 500;
 /// no events in flight.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 
-/// Retry delay for stopping an instance that is still being created. With `CLEAR_TRIES`, outlasts
-/// the create call, which takes at most a minute.
+/// Retry delay for stopping an instance that is still being created. `CLEAR_TRIES` attempts at this
+/// interval outlast the create call, which takes at most a minute.
 const CLEAR_RETRY: Duration = Duration::from_millis(250);
 const CLEAR_TRIES: u32 = 300;
 
@@ -120,8 +120,8 @@ enum HealthError {
     /// The probe failed. Carries a user-facing hint about the instance's port.
     #[error("{0}; {1}")]
     WrongPort(probe::ProbeError, String),
-    /// A function's probe failed. Carries only a user-facing hint, because the probe error concerns
-    /// the supervisor.
+    /// A function's readiness probe failed. Carries only a user-facing hint, because the raw probe
+    /// error would describe the supervisor process instead of the user's code.
     #[error("{0}")]
     FunctionPort(String),
     #[error("the program listens on {0}, but accepts no connection")]
@@ -155,7 +155,7 @@ impl WorkerContext {
     /// Sends an input to the node task. Waits if the queue is full, because inputs must not be
     /// dropped.
     pub(crate) async fn report(&self, id: &InstanceId, fact: ActivationInput) {
-        // The channel is only closed when the daemon stops.
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self
             .messages
             .send(Message::Input(id.component(), fact))
@@ -443,13 +443,14 @@ impl InstanceTask {
 
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
         if !self.worker_context.may_mount(&component) {
-            // The node task will reconcile when it sees the volume move.
+            // Report the instance as stopped without starting it. The node task reconciles once it
+            // observes the volume move.
             return self
                 .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
                 .await;
         }
-        // These settings are at least as new as the fingerprint. If they are newer, the next
-        // fingerprint replaces this instance.
+        // The settings may have changed since the fingerprint was computed. That is safe, because
+        // the resulting new fingerprint causes this instance to be replaced.
         let cfg = match self.worker_context.catalog.decrypted_settings(&component) {
             Ok(cfg) => cfg,
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
@@ -470,7 +471,8 @@ impl InstanceTask {
             .with_login(Arc::clone(&component));
         let spec = InstanceSpec::new(self.id.clone(), with_login, fingerprint, cfg);
         self.worker_context.host_ports.starts(&self.id);
-        // Spawned, so the node task gets a result even if the runtime panics.
+        // Run the start in its own task, so that the node task gets a result even if the runtime
+        // panics.
         let (context, progress) = (Arc::clone(&self.worker_context), self.progress());
         let mut starting = telemetry::spawn("start", async move {
             context.volume_guard.check(&spec.component).await?;
@@ -554,7 +556,7 @@ impl InstanceTask {
                     host_ports::inspect(&context, &id, &component, address).await;
                 });
             }
-            // The node task responds with a stop command.
+            // Only report the failure; the node task then sends the command to stop the instance.
             Some(Err(error)) => self.start_failed(Phase::Ready, error.to_string()).await,
             None => {
                 // A worker may be mid-task even before it is ready, so give it the full stop grace
@@ -582,7 +584,8 @@ impl InstanceTask {
         let seen = loop {
             let subject = || self.worker_context.subject(component, address);
             let tell = |error: &probe::ProbeError| {
-                // `detect_listen_address` gives a better diagnosis for a closed port.
+                // Report the probe error only for HTTP health checks; `detect_listen_address` gives
+                // a better diagnosis for a closed port.
                 if component.health.path.is_some() {
                     let fact = ActivationInput::NotReady(self.id.clone(), error.to_string());
                     // The report is informational, so dropping it is harmless.
@@ -625,7 +628,8 @@ impl InstanceTask {
                 Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
             });
         }
-        // Jobs and functions run behind the supervisor, which accepts connections immediately.
+        // Check the accept backlog only for services: jobs and functions run behind the supervisor,
+        // which accepts connections immediately.
         let is_server = component.kind == Kind::Service && component.health.path.is_none();
         if is_server && self.has_other_ready(component) {
             self.until_accepting(address, &left).await?;
@@ -701,8 +705,8 @@ impl InstanceTask {
     /// server, reclassifies it in the definition.
     async fn is_worker(&self, component: &Component) -> bool {
         let context = &self.worker_context;
-        // If the instance's sockets cannot be inspected, it may be a slow server or listen on
-        // another port.
+        // Reclassify only a service that is confirmed to have no listening sockets. Otherwise it
+        // may be a slow server or listen on another port.
         if component.kind != Kind::Service
             || context.runtime.listening(&self.id).await != Some(Vec::new())
         {
@@ -746,9 +750,10 @@ impl InstanceTask {
             let runtime = &self.worker_context.runtime;
             match runtime.queued(&self.id, address.port()).await {
                 Some(0) => return Ok(()),
-                // The runtime cannot inspect the instance's sockets.
+                // Assume readiness if the runtime cannot inspect the instance's sockets.
                 None if !is_held => return Ok(()),
-                // The instance is exiting, which is reported elsewhere.
+                // The socket disappeared because the instance is exiting. Keep waiting, since the
+                // exit is reported separately.
                 None => {}
                 Some(_) => is_held = true,
             }
@@ -796,7 +801,8 @@ impl InstanceTask {
                     self.report(ActivationInput::NotReady(self.id.clone(), text))
                         .await;
                 }
-                // The port does not speak HTTP; it may be a database.
+                // The detected port does not speak HTTP and may belong to a database, so warn
+                // instead of switching to it.
                 PortDiagnosis::Use(found) if waited >= WARN_AFTER && !is_told => {
                     is_told = true;
                     let text = other_port(found, address);
@@ -834,7 +840,8 @@ impl InstanceTask {
 
     async fn advise(&self, component: &Component, address: SocketAddr) -> PortDiagnosis {
         if component.kind == Kind::Function {
-            // The supervisor only listens once the function has polled for an event.
+            // For a function, a closed port means that it has not polled for an event, since its
+            // supervisor listens only after the first poll.
             return PortDiagnosis::Warn(
                 "it runs, but has asked for no event: start it with a Lambda runtime client, or \
                  leave out kind: function"
@@ -844,7 +851,7 @@ impl InstanceTask {
         let listening = self.worker_context.runtime.listening(&self.id).await;
         let listening = listening.unwrap_or_default();
         let is_container = matches!(component.workload, Workload::Image(_));
-        // If `PORT` is also set, the intended port is ambiguous.
+        // Treat the configured port as authoritative only if the `PORT` variable is not also set.
         let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
         advise(address, &listening, is_chosen, is_container)
     }

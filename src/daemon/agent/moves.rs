@@ -46,7 +46,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Poll interval for conditions that a move waits on.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// State shared by the source and target sides. Holds no registry writer handle.
+/// Volume move state shared by the sending and receiving sides on this node. Never writes to the
+/// registry.
 #[derive(Debug)]
 pub(crate) struct VolumeMover {
     catalog: Arc<Catalog>,
@@ -103,7 +104,7 @@ impl VolumeMover {
         }
         let file = tokio::fs::File::open(archive).await?;
         let parts = ReaderStream::with_capacity(file, FRAME_MAX);
-        // A read error truncates the archive, which Docker reports.
+        // End the stream on a read error; Docker then reports the truncated archive.
         let parts = parts.scan((), |(), part| std::future::ready(part.ok()));
         let filled = async {
             copier

@@ -38,8 +38,10 @@ pub(crate) struct OpenRuntime {
     pub(super) shared_for: Duration,
 }
 
+/// Opens the log store and the runtime, and lists the instances left by the previous daemon.
+///
 /// # Errors
-/// The logs or the runtime cannot be used.
+/// The log store or the runtime is unusable.
 pub(crate) async fn open_runtime(
     config: &Config,
     owner: InstanceOwner,
@@ -166,21 +168,21 @@ pub(crate) async fn follow_runtime(
 /// Publishes whether this node's runtime is unavailable.
 async fn set_lost(worker_context: &WorkerContext, is_lost: bool) {
     let change = InfoChange(Box::new(move |info| info.is_runtime_lost = is_lost));
-    // The channel is only closed when the daemon stops.
+    // Ignore a send error: the node task's channel closes only on daemon shutdown.
     let _ = worker_context
         .messages
         .send(Message::UpdateInfo(change))
         .await;
 }
 
-/// Retries until the runtime lists its instances.
+/// Adopts the runtime's instances after a reconnect, retrying if they cannot be listed yet.
 async fn adopt_again(worker_context: Arc<WorkerContext>) {
     // Retries are bounded because this task is respawned whenever the runtime reconnects.
     for _ in 0..30 {
         match sessions::adopt(&worker_context.runtime).await {
             Ok(found) => {
                 let found = Message::Adopt(adopted(found, Mono(0)));
-                // The channel is only closed when the daemon stops.
+                // Ignore a send error: the node task's channel closes only on daemon shutdown.
                 let _ = worker_context.messages.send(found).await;
                 return;
             }

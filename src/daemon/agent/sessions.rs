@@ -125,7 +125,7 @@ impl Sessions {
     /// cancelled.
     pub(crate) async fn serve(self: &Arc<Self>, request: ExecRequest, client: Pipes) {
         let session = Arc::clone(self).run(request, client);
-        // Any panic has already been logged.
+        // Ignore the join error, because `telemetry::spawn` has already logged any panic.
         let _ = telemetry::spawn("exec", self.tasks.track_future(session)).await;
     }
 
@@ -166,7 +166,8 @@ impl Sessions {
         if let Some(id) = temporary {
             remove(&*self.runtime, &id).await;
         }
-        // The client waits for EOF, so cleanup is complete when `maelctl` exits.
+        // Close the stream only after cleanup. The client waits for EOF, so cleanup is complete
+        // when `maelctl` exits.
         let _ = client.send.shutdown().await;
     }
 
@@ -353,7 +354,7 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
 /// Sends a failure frame to the client.
 pub(crate) async fn reject(client: &mut Pipes, component: &ComponentName, reason: &str) {
     let frame = Frame::Failed(format!("cannot run the command in {component}: {reason}"));
-    // The write fails if the client has disconnected.
+    // Ignore a write error, which means that the client has disconnected.
     let _ = client.send.write_all(&frame.encode()).await;
 }
 
@@ -391,7 +392,7 @@ pub(crate) async fn relay(
 /// Removes a temporary instance.
 async fn remove(runtime: &dyn Runtime, id: &InstanceId) {
     if let Err(error) = runtime.stop(id, "SIGKILL", Duration::ZERO).await {
-        // The instance is also cleaned up by a cancelled start or by the next `adopt`.
+        // Only log the error: the canceled start or the next `adopt` removes the instance.
         tracing::info!(instance = %id, %error, "a temporary instance is removed later");
     }
 }

@@ -45,7 +45,8 @@ pub(crate) enum WorkerReport {
 
 /// A partition that this node owns.
 struct RunningPartition {
-    /// The source worker index, stored because a source's kind can change.
+    /// Index into `workers` of the implementation that runs this partition. Used to detect a change
+    /// of the source's kind.
     kind: usize,
     stop: CancellationToken,
     source: watch::Sender<Arc<Source>>,
@@ -134,7 +135,8 @@ impl SourceWorkers {
                         is_new
                     });
                 }
-                // The worker for the previous source kind must exit first.
+                // The source was removed or changed kind. Exclude it until its current worker has
+                // exited.
                 _ => drop(wanted.remove(name)),
             }
         }

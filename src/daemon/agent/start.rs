@@ -100,7 +100,7 @@ pub(crate) struct Services {
     pub(crate) stopping: CancellationToken,
 }
 
-/// The running node.
+/// Handle to the running node agent, used to await its startup and shut it down.
 #[derive(Debug)]
 pub(crate) struct AgentHandle {
     pub(crate) services: Arc<Services>,
@@ -109,7 +109,7 @@ pub(crate) struct AgentHandle {
     pub(crate) is_planned: oneshot::Receiver<()>,
     /// Set to the reason when a fatal error requires shutdown.
     pub(crate) fatal: watch::Receiver<Option<String>>,
-    /// The requests that other nodes have forwarded.
+    /// Tracks the in-flight requests that other nodes have forwarded to this one.
     pub(crate) peer_requests: TaskTracker,
     pub(crate) source_workers: SourceDrainHandle,
 }

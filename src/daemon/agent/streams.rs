@@ -95,7 +95,8 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, reque
     }
 }
 
-/// Serves a stream that carries no event.
+/// Serves a peer stream that starts with a `StreamRequest`: logs, exec, a volume move or a blob
+/// transfer.
 async fn handle_stream_request(
     server: Arc<PeerStreamServer>,
     question: IncomingRpc<impl Future<Output = ()>>,

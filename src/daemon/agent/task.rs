@@ -66,7 +66,7 @@ const REGISTRY_RETRY: Duration = Duration::from_millis(10);
 pub(crate) enum Message {
     /// An input for a component's activation.
     Input(ComponentName, ActivationInput),
-    /// An event waits for a permit.
+    /// Queues an event for a permit. The outcome is sent on `reply`.
     Wait {
         component: ComponentName,
         waiter: Waiter,
@@ -74,7 +74,7 @@ pub(crate) enum Message {
     },
     /// A peer's response to the request with this id.
     PeerResponse(u64, Option<NodeResponse>),
-    /// These known nodes have been persisted.
+    /// Confirms that this set of known nodes has been persisted.
     KnownSaved(KnownNodes),
     /// Adopts instances found after a daemon restart or a runtime outage.
     Adopt(Vec<(InstanceId, ActivationInput)>),
@@ -200,7 +200,7 @@ pub(crate) struct NodeContext {
     pub(crate) is_alone: bool,
 }
 
-/// Drives the node.
+/// The event loop that feeds inputs to the `Node` state machine and executes its outputs.
 pub(crate) struct NodeTask {
     node: Node,
     context: NodeContext,
@@ -387,7 +387,8 @@ impl NodeTask {
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
             Message::UpdateInfo(InfoChange(change)) => self.node.update_info(change),
-            // Here and below, a dropped reply receiver is ignored.
+            // Ignore send errors on query replies: they only mean that the caller is no longer
+            // waiting.
             Message::GetStatus { component, reply } => {
                 let instances = self.node.instances();
                 let _ = reply.send(match &component {

@@ -86,11 +86,12 @@ impl VolumeGuard {
             .await
     }
 
-    /// Fails if a foreign container writes to a volume that `component` would take over.
+    /// Fails if a container not managed by this node writes to a volume that `component` would take
+    /// over.
     ///
-    /// While its claim is bound, other writers are assumed to be deliberate, such as backup
-    /// sidecars, and must not turn a restart into an outage. The exception is docker compose running
-    /// the same service.
+    /// Once the node has claimed the volume, other writers are assumed to be deliberate, such as
+    /// backup sidecars, and are allowed so that a restart does not become an outage. The exception
+    /// is Docker Compose running the same service.
     pub(crate) async fn check_writers(
         &self,
         component: &ComponentName,
@@ -111,7 +112,7 @@ impl VolumeGuard {
         Ok(())
     }
 
-    /// Fails if a claimed volume was removed, even if another one has its name by now.
+    /// Fails if a claimed volume was removed, even if a new volume with the same name now exists.
     pub(crate) async fn check_not_missing(&self, volume: &str) -> Result<(), MountError> {
         // Read the expected state before inspecting the volume, or a concurrent claim would make it
         // look missing.
@@ -151,10 +152,11 @@ impl VolumeGuard {
         }
     }
 
-    /// Claims each given volume that a running instance writes to. An adopted instance may have
-    /// been started by a daemon that crashed before the claim, or by an older version.
+    /// Claims each given volume that a running instance writes to. The claim may be missing if the
+    /// instance was started by an older version, or by a daemon that crashed before recording it.
     ///
-    /// Also marks accepted volumes, whose components may be scaled to zero for a long time.
+    /// Also marks volumes that an operator accepted with `maelctl volume accept`, since their
+    /// components may stay scaled to zero for a long time.
     pub(crate) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
         let accepted = volumes
             .iter()
@@ -193,8 +195,8 @@ impl VolumeGuard {
     }
 }
 
-/// Whether a component is named `SERVICE` or `PROJECT-SERVICE`. Any project matches, because the two
-/// tools can use the same volume under different project names.
+/// Whether a component is named `SERVICE` or `PROJECT-SERVICE`. Any project matches, because
+/// Maelstrom and Docker Compose can use the same volume under different project names.
 fn is_same_service(component: &ComponentName, service: &str) -> bool {
     let service = service.to_ascii_lowercase().replace('.', "-");
     component

@@ -183,7 +183,8 @@ fn identify(
                 Err(refuse(message)
                     .hint("use sudo, a token, or the socket of the node as a member of its group"))
             }
-            // Already authorized by socket file permissions or the uid check above.
+            // Local callers need no token: the socket's file permissions or the uid check above
+            // have already authorized them.
             Origin::Socket(_) | Origin::Tcp { .. } => Ok((Caller { token: None }, from)),
         };
     };

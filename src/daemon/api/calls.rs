@@ -104,7 +104,7 @@ impl ApiContext {
     }
 }
 
-/// The open release that a call has begun, and its job.
+/// Finds the in-progress release started by the API call `id`, and its pre-deploy job.
 fn release_of(definitions: &Definitions, id: &CallId) -> Option<(ObservedRelease, ComponentName)> {
     definitions.projects.open().find_map(|(name, project)| {
         let target = definitions

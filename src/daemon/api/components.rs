@@ -33,7 +33,7 @@ use crate::registry::workers;
 
 mod release;
 
-/// Timeout for the advisory check for files that the process cannot read.
+/// Timeout for the advisory check that warns about files the component's process cannot read.
 const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Lists components.
@@ -262,7 +262,8 @@ async fn put(
     })
 }
 
-/// Validates the target of `before`. `kind` is `None` if there is no such component.
+/// Checks that the component named as a pre-deploy job (`before`) exists and is a job. `kind` is
+/// `None` if it does not exist.
 pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(), ApiError> {
     let problem = match kind {
         Some(Kind::Job) => return Ok(()),

@@ -35,7 +35,7 @@ pub(super) async fn get_history(
         sum.revisions.extend(&step.revisions);
     }
     let point = |(at, step): (Wall, StepMetrics)| {
-        // The last step may be partial.
+        // Compute rates over the elapsed part of the step, since the latest step may be incomplete.
         let length = now
             .0
             .checked_sub(at.0)

@@ -84,8 +84,8 @@ pub(super) async fn gather(
         .await
 }
 
-/// Fetches a component's counters from its hosts, because only its owner receives updates. Falls back to
-/// the last known values of a host that does not respond.
+/// Fetches a component's load counters from the nodes that run it, because only its owner node
+/// receives them continuously. Uses the last known values for a node that does not respond.
 pub(super) async fn counters(
     context: &ApiContext,
     component: &ComponentName,

@@ -180,8 +180,8 @@ pub(super) struct MergedLogs {
     rest: Option<(ClusterLogFollower, LogSubscription, PeerStreams)>,
 }
 
-/// Queries all nodes concurrently. Event results are not truncated, because they still contain
-/// duplicates.
+/// Queries the logs of all nodes concurrently and merges the results. Event log results are not
+/// truncated to `tail`, because the caller must deduplicate them first.
 pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: bool) -> MergedLogs {
     let there = named_peers(&context.cluster);
     let down = context.cluster.names(&context.cluster.down_nodes());

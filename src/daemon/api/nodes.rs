@@ -150,7 +150,8 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         let said = views.remove(&member.peer.node);
         nodes.push(peer_view(context, member, said, &view, lags.next()));
     }
-    // Nodes known before the restart but not seen since.
+    // Add placeholders for nodes that were known before this daemon restarted but have not been
+    // seen since.
     let is_met = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
     let known = view.known.others.iter();
     for node in known.filter(|node| **node != context.node && !is_met(node)) {
@@ -161,7 +162,8 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
             ..placeholder_view(name.unwrap_or_else(|| node.to_string()))
         });
     }
-    // After a restore, lost nodes are no longer members but components are still bound to them.
+    // Add placeholders for non-members that components are still bound to, as happens after a
+    // restore from backup.
     let node_bindings = context.catalog.read().node_bindings.by_node();
     for (node, name) in node_bindings {
         let id = node.to_string();
@@ -235,7 +237,7 @@ async fn set_mode(
     }))
 }
 
-/// The components that only this node could run.
+/// Returns the names of the components that can run only on `node`.
 fn bound_components(catalog: &Catalog, view: &ClusterView, node: NodeId) -> Vec<String> {
     let (placement, definitions) = (view.placement(), catalog.read());
     let components = definitions.components().map(|entry| &entry.value);

@@ -80,7 +80,8 @@ async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
     }
 }
 
-/// The merge patch that turns `old` into `new`, which has no `null`. `None` if they are equal.
+/// Computes the JSON merge patch from `old` to `new`, or `None` if they are equal. `new` must not
+/// contain `null`.
 fn patch(old: &Value, new: &Value) -> Option<Value> {
     let (Value::Object(old), Value::Object(new)) = (old, new) else {
         return (old != new).then(|| new.clone());

@@ -187,7 +187,8 @@ pub(super) async fn delete_project(
     context.may_release(&project.members, &ProjectSnapshot::default())?;
     let view = context.project_view(&name, &project);
     if project.release.is_open() {
-        // Fail the release first, so its controller recreates nothing.
+        // Mark the release as failed first, so that the release controller does not recreate the
+        // deleted resources.
         let seen = ObservedRelease {
             name: Owner::Project(name.clone()),
             project: Arc::clone(&project),
@@ -353,7 +354,8 @@ impl ApiContext {
         }
         let conflicts = self.plan_conflicts(&plan, &target).await;
         if query.dry_run || plan.changes.is_empty() {
-            // Only a warning, so that a migration can be previewed while docker compose still serves.
+            // Report volume conflicts only as warnings here, so that a migration can be previewed
+            // while Docker Compose still runs the project.
             plan.warnings.extend(conflicts);
             return Ok(plan);
         }

@@ -35,7 +35,7 @@ const MAX_LISTED: usize = 200;
 /// The SQS limit on queue name length, in bytes.
 const NAME_MAX: usize = 80;
 
-/// A queue and its dead-letter queue, as the service describes them.
+/// An SQS queue and its dead-letter queue, with the attributes that SQS reports.
 pub(super) struct Queue {
     pub(super) client: Client,
     pub(super) found: ResolvedQueue,
@@ -146,7 +146,8 @@ pub(super) async fn queues_of(
         });
         Ok(views.collect::<Vec<_>>())
     };
-    // The service does not report message age, so use that of the pollers' in-flight messages.
+    // SQS does not report message age, so also query the pollers for the age of their in-flight
+    // messages.
     let (looked, (pollers, missing)) = tokio::join!(
         tokio::time::timeout(INSPECT_TIMEOUT, look),
         super::pollers::list(context, &source.name)

@@ -18,10 +18,10 @@ use crate::source::sqs::error::SqsError;
 use crate::source::sqs::inspect::{self, attribute};
 use crate::source::sqs::maintenance;
 
-/// Default peek size: one receive batch.
+/// Default number of messages to peek at, equal to one SQS receive batch.
 const PEEK: u32 = 10;
 
-/// Total timeout for a request's receives; half the request deadline.
+/// Total timeout for the SQS receive calls of one peek; half the admin API's request deadline.
 const RECEIVE: Duration = Duration::from_secs(15);
 
 /// Lists the queues that event sources consume.
@@ -93,8 +93,9 @@ pub(super) async fn redrive_queue(
 ) -> ApiResult<RedriveResponse> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (client, dead, home) = (&queue.client, queue.dead()?, &queue.found);
-    // The service's redrive only moves all messages, and fails for those dead-lettered directly by
-    // the event source, which lack a source queue attribute.
+    // Use SQS's native redrive only where it works: it cannot limit the message count, and it fails
+    // for messages that the event source dead-lettered directly, which lack a source queue
+    // attribute.
     let started = match &queue.facts.redrive {
         Some(redrive) if max.is_none() && !queue.has_direct_dead_letters => {
             let started = maintenance::start_move(client, dead, &redrive.target).await;

@@ -75,7 +75,8 @@ pub(super) async fn undo_component(
     Name(name): Name<ComponentName>,
     Query(UndoQuery { to }): Query<UndoQuery>,
 ) -> Result<PutResponse, ApiError> {
-    // An unreadable revision is reported by the edit below.
+    // Authorize the target revision's definition. If it is unreadable, the edit below reports the
+    // error.
     let earlier = revisions::rollback_target(&context.catalog.read(), &name, to).ok();
     if let Some(earlier) =
         earlier.and_then(|(_, doc)| crate::model::Component::parse_stored(&name, &doc, &[]).ok())

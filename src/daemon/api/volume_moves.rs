@@ -55,7 +55,7 @@ pub(super) async fn get_move(
     _: Query<()>,
 ) -> ApiResult<MoveView> {
     let last = context.catalog.read().volume_moves.get(&name).cloned();
-    // Only the source node tracks transfer progress.
+    // Query the move's source node, since only that node tracks transfer progress.
     if let Some(last) = last
         && let Ok(Some(view)) = context
             .cluster

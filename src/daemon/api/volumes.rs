@@ -234,7 +234,8 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
         let instances = context.cluster.call(node, &ListInstances(None)).await;
         let is_user = |one: &InstanceView| volume.components.contains(&one.component);
         let user = instances.map(|all| all.into_iter().find(is_user));
-        // Container removal lags slightly behind instance exit.
+        // Also wait until no container uses the volume, because container removal lags behind
+        // instance exit.
         let has_container = |one: &VolumeView| one.in_use && one.name == volume.name;
         match (user, context.clock.mono() >= deadline) {
             (Ok(Some(user)), true) => {
@@ -243,7 +244,8 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
             (Err(error), true) => return Err(removal_failed(volume, &error)),
-            // Let Docker reject the removal: its error names the container.
+            // At the deadline, proceed even if a container remains: Docker then rejects the removal
+            // with an error that names the container.
             (Ok(None), true) => return Ok(()),
             (Ok(None), false) => {
                 let volumes = context.cluster.call(node, &ListVolumes).await;

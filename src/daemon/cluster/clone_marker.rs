@@ -1,8 +1,8 @@
-//! Marks a data directory as a clone, after another live process was found with its node ID. The
-//! process that already responds under an ID keeps it.
+//! Marks a data directory as a clone when another live process is found with the same node ID. The
+//! process that was running first keeps the ID.
 //!
-//! A rejected clone gets a marker file and no longer starts, because it would otherwise replace the
-//! original during a reboot.
+//! The rejected clone gets a marker file that prevents it from starting, because it could otherwise
+//! take over the ID while the original reboots.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub(crate) fn check_marker(data_dir: &Path, takes_new_id: bool) -> Result<bool, 
         }
     };
     if !Store::exists(data_dir) {
-        // Without a store there is no node ID, and so no conflict.
+        // Discard the marker if the store is gone, since the conflicting node ID was stored there.
         let _ = remove_marker(data_dir);
         return Ok(false);
     }

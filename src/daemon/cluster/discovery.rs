@@ -38,7 +38,7 @@ const SEEDS_PER_ROUND: usize = 4;
 pub(crate) struct Discovery {
     /// Identifies the seed nodes for bootstrap. Polled only until this node is a cluster member.
     pub(crate) probe: SeedProbe,
-    /// Seeds from the user: if one fails, a warning is logged.
+    /// The user-configured seed addresses. A failure to dial one is logged as a warning.
     given: Vec<(String, Seed)>,
     /// The addresses at which nodes of the cluster were last seen, in this run or the one before.
     addresses: BTreeMap<SocketAddr, Seed>,
@@ -66,8 +66,8 @@ impl Default for Seed {
 }
 
 impl Discovery {
-    /// `given` are the configured seeds, `last` the previous run's peers. `fatal` receives the
-    /// reason if the daemon must exit.
+    /// Creates the discovery state from the configured seeds (`given`) and the previous run's peers
+    /// (`last`). `fatal` receives the reason if the daemon must exit.
     pub(crate) fn new(
         given: Vec<String>,
         last: Vec<SocketAddr>,
@@ -202,7 +202,8 @@ async fn dial(
     for address in found.into_iter().filter(|address| *address != me) {
         match transport.dial(address, DIAL_TIMEOUT).await {
             Ok(peer) => return Some(peer.hello.node),
-            // This node was removed. Continuing would run the cluster's jobs twice.
+            // The peer reports that this node was removed from the cluster. Exit, because
+            // continuing would run the cluster's jobs twice.
             Err(DialError::BannedLocally) => {
                 fatal.send_replace(Some(super::REMOVED.to_owned()));
                 return None;

@@ -27,7 +27,7 @@ pub(super) const NEEDS_MEMBER: &str = "A join token needs a running member of it
     or create a new cluster: run `maelstromd token --new` once, put its output into the token file of \
     every host, and restart them with all hosts in --join";
 
-/// The configured identity cannot be used. Nothing was sent or changed.
+/// An error from establishing this node's cluster identity at startup. Nothing was sent or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The token is for another cluster.
@@ -196,8 +196,9 @@ pub(crate) fn address(
         .iter()
         .filter_map(|seed| seed.to_socket_addrs().ok())
         .flatten();
-    // Addresses for documentation (RFC 5737 and RFC 3849), which no host has. Connecting a UDP
-    // socket only consults the routing table and sends nothing.
+    // To find the default route's source address, use reserved documentation addresses (RFC 5737
+    // and RFC 3849) as fallback targets. Connecting a UDP socket only consults the routing table
+    // and sends nothing.
     let v4: SocketAddr = (Ipv4Addr::new(192, 0, 2, 1), 9).into();
     let v6: SocketAddr = (Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9).into();
     let unassigned = [v4, v6]

@@ -77,8 +77,9 @@ pub(super) fn joined(data_dir: &Path) -> Option<Token> {
     join_token::read(data_dir, JOINED).ok()
 }
 
-/// Deletes the file written by `maelstromd join` once it is stored or rejected. A new secret for
-/// `cluster` that arrived during startup is kept for the reload.
+/// Deletes the token file written by `maelstromd join` once its secret has been stored or rejected.
+/// Keeps the file if it holds a different secret for `cluster`, written during startup, so that the
+/// next reload applies it.
 pub(super) fn forget_joined(data_dir: &Path, cluster: ClusterId, taken: &Secret) {
     if joined(data_dir).is_none_or(|token| token.cluster != cluster || token.secret == *taken) {
         let _ = std::fs::remove_file(data_dir.join(JOINED));

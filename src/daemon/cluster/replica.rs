@@ -22,7 +22,7 @@ const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Poll interval for the initial registry sync.
 const INITIAL_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The running registry.
+/// Handles to this node's running registry replica: its catalog, writer and disk health.
 #[derive(Debug)]
 pub(crate) struct Registry {
     pub(crate) catalog: Arc<Catalog>,
@@ -38,7 +38,7 @@ pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng
     let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
     let (options, now) = (Options::default(), clock.now());
     let mut replica = Replica::new(saved.registry, saved.node, saved.synced, options, rng, now);
-    // Nodes that were known before the start count as members at once.
+    // Register the persisted known nodes as members immediately, before any of them connects.
     replica.set_members(Default::default(), saved.known.others, now);
     let (works, mut disk) = watch::channel(saved.disk_works);
     // The node assumes a healthy disk until notified, so force a notification.

@@ -69,7 +69,8 @@ impl SavedState {
         let damage = match Self::read(config, rng).await {
             Err(error) if is_corruption(&error) && join_token::last_cluster(dir).is_some() => error,
             Ok(mut opened) => {
-                // Cloned volumes must not be mistaken for the original node's volumes.
+                // Record the original as a distinct node, so that the cloned volumes are not
+                // mistaken for the original's.
                 if let Some(original) = original {
                     opened.known.met.insert(original);
                 }
@@ -178,7 +179,8 @@ async fn token(
             store.set_metadata(identity::SECRET, Some(token.secret.as_bytes()))?;
             return Ok(Some(token));
         }
-        // Stay in the current cluster.
+        // The token is for another cluster and the data directory is in use, so log an error and
+        // stay in the current cluster.
         Some(Token { cluster: other, .. }) => {
             tracing::error!(error = %IdentityError::OtherCluster { own, other }, "cannot join");
         }

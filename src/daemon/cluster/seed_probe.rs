@@ -22,7 +22,8 @@ use crate::transport::{DialError, Transport};
 /// found.
 const PROBE_BACKOFF: Backoff = Backoff::new(std::time::Duration::from_millis(250), DIAL_TIMEOUT);
 
-/// The nodes behind each seed; `None` if any of them does not respond.
+/// The IDs of the nodes at each seed address, or `None` if any of that seed's nodes did not
+/// respond.
 type ProbeResults = BTreeMap<String, Option<BTreeSet<NodeId>>>;
 
 #[derive(Debug)]
@@ -89,8 +90,9 @@ impl SeedProbe {
     }
 }
 
-/// A name may resolve to several nodes, so all its addresses must respond. One address family is
-/// enough, because a dual-stack host may listen on only one.
+/// Returns the IDs of the nodes at a seed, or `None` unless all its addresses respond, since a host
+/// name may resolve to several nodes. One address family suffices, because a dual-stack host may
+/// listen on only one.
 async fn identify(
     seed: &str,
     me: NodeId,

@@ -29,7 +29,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// responds at startup.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of peers queried. One response suffices, and most peers are usually up.
+/// Maximum number of peers queried at startup to check that they accept this node. One response
+/// suffices, and most peers are usually up.
 const QUERIED_PEERS_MAX: usize = 16;
 
 /// Inputs the node task needs to discover and join the cluster.
@@ -118,7 +119,8 @@ async fn check_with_peers(
         }
         // Free the port for the next attempt under a new node ID.
         let _ = transport.release_port();
-        // The token lets this node rejoin under a new ID, through the peer that rejected it.
+        // Write a token that lets this node rejoin under a new ID, through the peer that rejected
+        // it.
         let doing = format!("write to {}", config.data_dir.display());
         write_token(config, saved, by.to_string()).map_err(DaemonError::io(doing))?;
         return Err(clone_marker::write_marker(
@@ -128,7 +130,8 @@ async fn check_with_peers(
         ));
     }
     if saved.last_own != Some(address) && saved.disk_works {
-        // The stored address is needed to detect a clone of a single-node cluster.
+        // Persist this node's address, so that a clone of a single-node cluster can detect the
+        // original there.
         let bytes = crate::base::wire::encode(&Some(address)).unwrap_or_default();
         saved.store.set_metadata(ADDRESS, Some(&bytes))?;
     }
@@ -160,12 +163,14 @@ async fn find_rejection(
             Err(why @ DialError::DuplicateNodeId) => return Some((place, why)),
             Err(why @ DialError::SecretExpired) if is_peer => {
                 (refusal, may_accept) = (Some((place, why)), may_accept - 1);
-                // The remaining responses cannot change the outcome.
+                // Stop waiting once so many peers have rejected the secret that the remaining
+                // responses cannot change the outcome.
                 if keyring::must_stop(may_accept, peers.len()) {
                     break;
                 }
             }
-            // One accepting peer suffices: it has already probed the last process with this ID.
+            // One accepting peer suffices, because it has already checked that no other live
+            // process uses this node ID.
             Ok(()) if is_peer => return None,
             Ok(()) | Err(_) => {}
         }
@@ -184,8 +189,8 @@ fn start_transport(
     // Peers can use the HTTP listener only if it listens on the address at which they reach this
     // node.
     let is_reachable = http.ip().is_unspecified() || http.ip() == config.peer.ip();
-    // The address must be known before a peer can connect: a peer that sees two addresses for one
-    // node id takes them for two processes.
+    // Determine the advertised address before any peer can connect, because a peer that sees two
+    // addresses for one node ID treats them as two processes.
     let last_peers = saved.last_peers.iter().map(ToString::to_string);
     let targets: Vec<String> = saved.seeds.iter().cloned().chain(last_peers).collect();
     let mut address = identity::address(config.peer, config.advertise.as_deref(), &targets)?;

@@ -34,7 +34,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one ACME step. The order can be resumed afterwards.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Backoff after failing to persist a result, since the record's own retry time was not updated.
+/// Retry backoff for when an ACME result cannot be persisted, which leaves the certificate record's
+/// own retry time unchanged.
 const SAVE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(1800));
 
 /// The node that orders certificates, if any has a CA configured.
@@ -55,7 +56,7 @@ pub(super) struct AcmeController {
     writer: AuditedWriter,
     view: Arc<ClusterView>,
     clock: Clock,
-    /// Without a CA, only the session ticket keys are rotated.
+    /// The ACME certificate authority. If `None`, the controller only rotates session ticket keys.
     authority: Option<AcmeConfig>,
     wanted: BTreeSet<String>,
     made_progress: bool,

@@ -111,7 +111,7 @@ impl GlobalJobController {
             tracing::warn!(%error, "global jobs will run again after a restart of this daemon");
         }
         let change = InfoChange(Box::new(move |info| info.ran = results));
-        // The channel is only closed when the daemon stops.
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
     }
 }

@@ -25,8 +25,8 @@ pub(crate) enum ClientError {
     Build(#[from] reqwest::Error),
 }
 
-/// A client for `url` that trusts `roots`, or else the system's root certificates. It honours the proxy
-/// variables, except for loopback. The caller sets deadlines.
+/// Builds a client for `url` that trusts `roots`, or else the system's root certificates. Honors
+/// proxy environment variables, except for loopback. The caller must apply timeouts.
 pub(crate) async fn for_url(
     url: &Url,
     roots: Option<Vec<CertificateDer<'static>>>,

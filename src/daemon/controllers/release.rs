@@ -44,8 +44,8 @@ mod health;
 
 use health::HealthTracker;
 
-/// Poll interval for open releases. A new release waits one interval, so a concurrent release from
-/// another node is detected before anything changes.
+/// Poll interval for in-progress releases. A new release waits one interval, so that a concurrent
+/// release from another node is detected before anything changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for a release's definition rows to replicate. Covers one anti-entropy round in case a
@@ -92,7 +92,7 @@ pub(super) struct ReleaseController {
     clock: Clock,
     event_sender: EventSender,
     cron_store: Arc<CronStore>,
-    /// The open releases at the start of this pass.
+    /// The releases that were in progress at the start of this reconciliation pass.
     open: BTreeMap<ReleaseKey, Arc<Project>>,
 }
 
@@ -151,7 +151,7 @@ impl Controller for ReleaseController {
             self.writer.edit(take_over).await.map(drop)
         };
         match result {
-            // After a conflict, the next pass starts from the new row.
+            // A write conflict is not an error: the next pass rereads the updated release.
             Ok(()) | Err(EditError::Conflict) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -447,7 +447,8 @@ impl ReleaseController {
             .node_bindings
             .bind(&self.catalog, new, &coming)
             .map_err(|error| EditError::Rejected(error.to_string()))?;
-        // Recorded as an undo, so that neither failed requests nor a later undo bring the bad revision back.
+        // Record a rollback's write as an undo, so that neither an automatic rollback nor a later
+        // undo restores the bad revision.
         let restored = revisions::matching(&self.catalog.read(), &component)
             .filter(|_| seen.project.release.stage != Stage::Rolling);
         let put = components::PutComponent {
@@ -489,8 +490,8 @@ impl ReleaseController {
             let source = Source::parse(name, doc).map_err(EditError::Invalid)?;
             let put = || self.edit_in(seen, sources::put(source.clone(), WritePrecondition::Any));
             match put().await {
-                // Two sources are swapping hosts. Remove the other one; it is recreated later in
-                // this loop.
+                // Two event sources are swapping hosts. Remove the source that holds the route; it
+                // is recreated later in this loop.
                 Err(EditError::RouteInUse { other })
                     if other > *name && content.sources.contains_key(&other) =>
                 {

@@ -100,7 +100,8 @@ impl RolloutController {
         drop(status);
         let is_other =
             |good: &Revision| revisions::is_other(&self.catalog.read(), name, good, fingerprint);
-        // After the bake time a failed start is an outage, which an old definition would not fix.
+        // Disable automatic rollback after the bake time: a start failure then indicates an outage,
+        // which an older definition would not fix.
         let mut rollout = component.rollout;
         rollout.rollback &= age < BAKE_TIME_MAX;
         let Decision { outcome, back_to } = evidence

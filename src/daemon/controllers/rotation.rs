@@ -120,7 +120,8 @@ impl RotationController {
 
     /// The ID of each node's newest secret, or `None` for a node that is not live.
     fn holders(&self) -> Vec<Option<String>> {
-        // After a restore, bindings are the only record of the nodes that were lost.
+        // Include the nodes in node bindings, which after a restore from backup are the only record
+        // of lost nodes.
         let mut nodes =
             BTreeSet::from_iter(self.catalog.read().node_bindings.by_node().into_keys());
         nodes.retain(|node| !self.catalog.removed.borrow().contains(node));

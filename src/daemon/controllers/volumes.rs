@@ -77,7 +77,7 @@ impl Controller for VolumeController {
             former_nodes(&*self.runtime, &self.catalog, &self.node_bindings, &volumes).await;
         let report = (volumes.clone(), former);
         let change = InfoChange(Box::new(move |info| (info.volumes, info.formerly) = report));
-        // The channel is only closed when the daemon stops.
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
         self.guard.reconcile(&volumes, &self.registry).await;
         Ok(())
@@ -94,8 +94,8 @@ impl Controller for VolumeController {
     }
 }
 
-/// The removed node IDs that this machine appears to have had. Removes their containers first, as
-/// they may still use the volumes.
+/// Infers this machine's previous node IDs from its volumes. Removes the containers left by those
+/// removed nodes before returning, as they may still use the volumes.
 async fn former_nodes(
     runtime: &dyn Runtime,
     catalog: &Catalog,

@@ -107,8 +107,8 @@ pub(crate) fn restore_as(
     Ok(restored)
 }
 
-/// Stops all workers until they are started manually, because they would consume from the
-/// original's queues.
+/// Builds the writes that stop all workers until they are started manually. In a standalone copy,
+/// they would otherwise consume from the original cluster's queues.
 fn stop_workers(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
     let workers = definitions.components().map(|entry| &entry.value);
     let mut writes = Vec::new();

@@ -425,7 +425,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// Starts to queue connections. A socket that already listens keeps its waiting connections.
+/// Puts a bound socket into listening mode. A socket that is already listening keeps its backlog.
 fn listen(socket: OwnedFd) -> io::Result<TcpListener> {
     net::listen(&socket, BACKLOG)?;
     TcpListener::from_std(socket.into())

@@ -106,7 +106,8 @@ async fn run(config: Config) -> Result<(), ServeError> {
     let mut signals = Signals::new()?;
     let mut sockets = Sockets::inherited(&config)?;
     let mut daemon = match Daemon::build(config.clone(), &mut sockets).await {
-        // The clone marker now exists, so the retry takes a new ID.
+        // Retry the startup: the failed attempt wrote the clone marker, so the node now takes a new
+        // ID.
         Err(DaemonError::ClonedDataDir { .. }) if config.new_id => {
             Daemon::build(config, &mut sockets).await?
         }
@@ -189,8 +190,8 @@ async fn start_successor(input: OwnedFd) -> Result<u32, ServeError> {
         .arg(program())
         .args(std::env::args_os().skip(1));
     if sd_notify::watchdog_enabled().is_some() {
-        // `WATCHDOG_PID` refers to this process, so the successor would consider the watchdog
-        // disabled.
+        // Unset `WATCHDOG_PID`, which names this process and would make the successor consider the
+        // watchdog disabled.
         command.env_remove("WATCHDOG_PID");
         // Ping the systemd watchdog now, so the successor has the full watchdog timeout to start
         // its node task.

@@ -18,8 +18,9 @@ pub(crate) fn prepare(config: Config) -> Result<Config, DaemonError> {
     let (data_dir, folder) = (&config.data_dir, config.data_dir.join(SUBDIRECTORY));
     let _lock = Store::lock(data_dir)?;
     Store::remove(&folder)?;
-    // The ID is deterministic, so that the node finds its instances after a crash. It differs from
-    // that of the original, whose instances may run on this host.
+    // Derive the node ID deterministically, so that the standalone node can adopt its instances
+    // after a crash. The ID must differ from that of the original node, whose instances may run on
+    // this host.
     let node = |original: NodeId| NodeId(hash64(&original.0.to_be_bytes()));
     backup::restore_as(node, true, &Store::database(data_dir), &folder)?;
     Ok(config.cut_off(folder))

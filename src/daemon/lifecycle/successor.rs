@@ -82,7 +82,8 @@ impl Daemon {
         self.shutdown.sources.cancel();
         self.node.source_workers.wait(limit).await;
         if has_peers {
-            // Leaving the cluster closes peer connections and aborts their in-flight requests.
+            // Let peers learn of the drain and finish their requests first, because leaving the
+            // cluster closes peer connections and aborts in-flight requests.
             tokio::time::sleep(ANNOUNCE_TIME).await;
             self.finish_peer_requests().await;
             let ended = async {

@@ -1,8 +1,8 @@
 //! Persists event log entries as JSON lines in three logs of the log store, which bounds their age
 //! and size.
 //!
-//! A node stores its own entries and its peers' low-volume entries, so that those outlive their
-//! origin node.
+//! A node stores its own entries and its peers' low-volume entries, so that the latter survive the
+//! loss of the node that wrote them.
 
 use std::sync::Arc;
 

@@ -58,7 +58,7 @@ const REPORTERS: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PublishMode {
     Now,
-    /// Piggybacked on the next published entry.
+    /// Replicated later, together with the next entry that is published immediately.
     Deferred,
 }
 
@@ -234,8 +234,8 @@ impl EventLog {
         self.contents.lock().timeline.read(filter)
     }
 
-    /// Returns the matching entries and a receiver for all later ones, without gap or duplicate.
-    /// The caller must filter those from the receiver.
+    /// Returns the matching entries and a receiver for all later entries, without gaps or
+    /// duplicates. The filter is not applied to the receiver.
     pub(crate) fn follow(
         &self,
         filter: &Filter,

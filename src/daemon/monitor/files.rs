@@ -20,7 +20,7 @@ use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, MetricsRange, Step
 /// Hours retained at minute resolution: two days plus a partial hour at each end.
 pub(crate) const HOURS_BY_MINUTES: usize = 50;
 
-/// Older hours retained at hour resolution.
+/// Number of older hours for which metrics are retained at one-hour resolution.
 const HOURS: usize = 31 * 24;
 
 /// Maximum total file size per resolution, in bytes.

@@ -32,7 +32,7 @@ const MIN_FREE_BYTES: u64 = 10 << 30;
 const BACKLOG: u64 = 100;
 const FILL_TIME: Duration = Duration::from_secs(35);
 
-/// Time a problem stays open after a dead letter.
+/// How long a dead-letter problem stays open after the last message was dead-lettered.
 const DEAD_LETTER_TIME: Duration = Duration::from_secs(300);
 
 /// Interval between clock skew checks against up to `CLOCK_PEERS` peers.
@@ -217,7 +217,8 @@ impl Monitor {
     async fn clock_offset(&self, node: NodeId) -> Option<i64> {
         let asked = Clock::wall().0;
         let theirs = i64::try_from(self.cluster.call(node, &GetTime).await.ok()?.0).ok()?;
-        // Discard slow samples; this process may have stalled.
+        // Discard round trips of a second or more: this process may have stalled, which would
+        // distort the offset.
         let took = Clock::wall()
             .0
             .checked_sub(asked)
@@ -226,7 +227,8 @@ impl Monitor {
     }
 }
 
-/// Periodically checks clock skew against a few peers. In a two-node cluster, both nodes report it.
+/// Periodically measures clock skew against a few peers. In a two-node cluster, both nodes report
+/// the skew.
 pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) {
     let mut pause = CLOCK_INTERVAL / 6;
     while stop

@@ -73,7 +73,8 @@ impl Monitor {
         all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
         let lasting = all.iter().filter(|one| one.until.is_none()).count();
         all.truncate(lasting + PAST_MAX);
-        // Measure age relative to the newest problem, because the clock may be wrong.
+        // Expire resolved problems relative to the latest resolution time instead of the current
+        // time, because the clock may be wrong.
         let newest = all.iter().find_map(|one| one.until).unwrap_or_default();
         all.retain(|one| {
             one.until
@@ -207,7 +208,8 @@ impl Monitor {
         dead.collect()
     }
 
-    /// The last change of a component, or of a setting for all components, before a time.
+    /// Returns the most recent change to the component, or to a global setting, that preceded
+    /// `time`.
     fn change_before(&self, component: &str, time: Wall) -> Option<EventSummary> {
         let records = self.event_log.read(&since(time, CHANGE_LOOKBACK));
         let change = records.iter().rfind(|record| {

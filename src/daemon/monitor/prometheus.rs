@@ -99,7 +99,8 @@ impl Monitor {
         for (label, sums, _) in &all {
             for limit in LIMITS {
                 let count = sums.times.count_up_to(Duration::from_micros(limit));
-                // Format as `1.0`, matching the normalization in Prometheus 3.
+                // Format whole-number bucket bounds as `1.0` instead of `1`, as Prometheus 3
+                // normalizes them.
                 text.sample(
                     format_args!("_bucket{{{label},le=\"{:?}\"}}", seconds(limit)),
                     count,

@@ -205,7 +205,8 @@ fn problem(
         |run: &&FinishedAttempt| run.outcome.status == Status::Ok || run.outcome.is_stopped;
     let usual = ledger.ended().iter().filter(is_done).map(took).max();
     if usual.is_none() && ledger.open().iter().any(|run| run.held.is_some()) {
-        // There is no duration baseline for the first run.
+        // Do not report the first run as missed while it is running, because its usual duration is
+        // not known yet.
         return None;
     }
     // Runs skipped during a long run do not count as missed.

@@ -14,7 +14,7 @@ use crate::daemon::cluster::Cluster;
 use crate::gossip::Peer;
 use crate::node;
 
-/// A cluster-wide result that may lack some nodes.
+/// The responses to a cluster-wide query, in which some nodes may have failed to respond.
 #[derive(Debug)]
 pub(crate) struct PartialResult<T> {
     pub(crate) responses: BTreeMap<NodeId, T>,
@@ -82,7 +82,7 @@ impl Cluster {
         PartialResult { responses, missing }
     }
 
-    /// [`Self::gather`] from every node.
+    /// Calls every live node and collects the responses. See [`Self::gather`].
     pub(crate) async fn gather_all<R: Rpc>(&self, request: &R) -> PartialResult<R::Response> {
         self.gather(self.live_nodes(), request).await
     }

@@ -55,8 +55,8 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
     serde_json::from_slice(bytes).map_err(RpcError::codec)
 }
 
-/// An error response, which is valid for every method.
+/// Encodes an error response. The encoding is the same for every RPC method.
 pub(crate) fn encode_error(error: RpcError) -> Bytes {
-    // An enum of strings always encodes.
+    // Serializing `RpcError` cannot fail, because it contains only strings.
     encode(&Err::<(), _>(error)).unwrap_or_default()
 }

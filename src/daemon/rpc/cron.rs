@@ -28,7 +28,7 @@ impl Rpc for GetRuns {
     }
 }
 
-/// Requests the node's vote for a scheduled time. Returns whether it was granted.
+/// Requests the node's vote to execute one scheduled run. Returns whether the vote was granted.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GrantRun(pub(crate) RunClaim);
 
@@ -50,7 +50,8 @@ pub(crate) struct WarmUp(pub(crate) ComponentName);
 
 impl Rpc for WarmUp {
     const METHOD: &'static str = "warm_up";
-    /// Outlasts the handler's own timeout, whose error is more specific.
+    /// Longer than the handler's own timeout, so that the caller receives the handler's more
+    /// specific error.
     const TIMEOUT: Duration = Duration::from_secs(PREWARM_TIMEOUT.as_secs() + 5);
     type Response = ();
     type State = CronStore;

@@ -16,7 +16,7 @@ use crate::daemon::config::Config;
 use crate::daemon::monitor::{Monitor, load};
 use crate::model::node_mode::NodeMode;
 
-/// The state behind [`DescribeNode`].
+/// Handler state for the [`DescribeNode`] RPC.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     services: Arc<Services>,
@@ -102,7 +102,8 @@ impl Rpc for DescribeNode {
     }
 }
 
-/// During a drain, returns the components kept here and the number of other instances remaining.
+/// If this node is draining, returns the components that stay on it and the number of instances
+/// that have yet to leave.
 async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcError> {
     let is_drained = {
         let status = services.view.status();
@@ -112,7 +113,8 @@ async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcErro
     if !is_drained {
         return Ok(Default::default());
     }
-    // The node task has already replanned for the new mode when it responds.
+    // The statuses reflect the drain, because the node task replans for the new mode before it
+    // responds to this query.
     let statuses = ComponentStatus::query(&services.messages, None).await;
     let statuses = statuses.ok_or(RpcError::Stopping)?;
     let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| status.is_kept);

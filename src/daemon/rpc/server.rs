@@ -43,7 +43,8 @@ impl RequestQueue {
         (Self(sender), receiver)
     }
 
-    /// Sheds the request if the queue is full, because the node task must not wait.
+    /// Enqueues a request. Responds with `Overloaded` if the queue is full, because the node task
+    /// must not block.
     pub(crate) fn submit(&self, request: Request, responder: Responder) {
         match self.0.try_reserve() {
             Ok(slot) => slot.send((request, responder)),
@@ -51,7 +52,8 @@ impl RequestQueue {
         }
     }
 
-    /// A local call gets backpressure and no timeout: a busy node must not report itself as missing.
+    /// Executes an RPC on the local node. Waits for queue capacity and has no timeout, so that a
+    /// busy node does not report itself as missing.
     pub(super) async fn call(&self, request: Request) -> Result<Bytes, RpcError> {
         let (reply, response) = oneshot::channel();
         let sent = self.0.send((request, Responder::Local(reply))).await;
@@ -62,7 +64,7 @@ impl RequestQueue {
 
 type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> + Send>;
 
-/// The handlers by method.
+/// Maps RPC method names to their handlers.
 #[derive(Default)]
 pub(crate) struct Router(BTreeMap<&'static str, Handler>);
 

@@ -50,7 +50,7 @@ impl Rpc for GetMove {
     }
 }
 
-/// Begins a move from this node.
+/// Starts moving the volume `name` from this node to node `to`.
 async fn begin_move(
     services: &Arc<Services>,
     name: &str,
@@ -91,7 +91,7 @@ async fn begin_move(
     move_view(services, name).ok_or_else(|| refused("the move was not recorded".to_owned()))
 }
 
-/// The last move of a volume, as far as this node knows.
+/// Returns the most recent move of a volume, according to the local registry replica.
 pub(crate) fn move_view(services: &Services, name: &str) -> Option<MoveView> {
     let (last, group) = {
         let definitions = services.catalog.read();

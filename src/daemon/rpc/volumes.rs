@@ -71,7 +71,8 @@ impl Rpc for ListVolumes {
     }
 }
 
-/// Describes the foreign container, if any, that keeps a component from writing to these volumes.
+/// Describes the unmanaged container, if any, whose use of these volumes prevents a component from
+/// writing to them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FindConflict {
     pub(crate) component: ComponentName,
@@ -128,7 +129,8 @@ pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
             add(volume, node_bindings::component_of(name));
         }
     }
-    // A failed release may have seeded a volume for a component that never ran.
+    // Include volumes seeded by releases, because a failed release may have seeded one for a
+    // component that never ran.
     for content in definitions.releases.all() {
         for (name, wanted) in &content.components {
             let mounts = wanted.doc["volumes"].as_array().into_iter().flatten();

@@ -53,7 +53,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
                 Ok(secret)
             }
             Err(EditError::Rejected(why)) => Err(JoinError::Rejected(why)),
-            // The joining node retries, possibly with another peer.
+            // Send no reply on other errors. The joining node retries, possibly with another peer.
             Err(_) => continue,
         };
         let _ = reply.send(answer);

@@ -44,7 +44,7 @@ const LOG_RESULT: HeaderName = HeaderName::from_static("x-amz-log-result");
 const CLIENT_CONTEXT: HeaderName = HeaderName::from_static("x-amz-client-context");
 const LOG_TYPE: HeaderName = HeaderName::from_static("x-amz-log-type");
 
-/// The only version of a function.
+/// The version reported for every function, since Lambda function versioning is not supported.
 const VERSION: HeaderValue = HeaderValue::from_static("$LATEST");
 
 /// Retry window of an asynchronous invocation, matching AWS.
@@ -225,7 +225,7 @@ async fn list_functions(State(context): Context) -> Json<Value> {
     Json(json!({"Functions": functions}))
 }
 
-/// Used by functions as a connectivity check.
+/// Handles Lambda's `GetAccountSettings` action, which functions use as a connectivity check.
 async fn get_account_settings(State(context): Context) -> Json<Value> {
     let definitions = context.catalog.read();
     let functions = definitions
@@ -254,8 +254,8 @@ fn configuration(function: &Component) -> Value {
     })
 }
 
-/// The name in `NAME`, `NAME:QUALIFIER`, `ACCOUNT:function:NAME` or a whole ARN. Names on AWS may have
-/// upper case letters.
+/// Extracts the function name from `NAME`, `NAME:QUALIFIER`, `ACCOUNT:function:NAME` or a full ARN.
+/// The result is lowercased, because AWS names may contain uppercase letters.
 fn function_name(text: &str) -> String {
     let mut parts = text.split(':');
     let first = parts.next().unwrap_or_default();

@@ -4,8 +4,8 @@
 //! Each socket belongs to one name in one instance, which identifies both caller and callee.
 //! `mesh/caller.rs` obtains an instance's sockets.
 //!
-//! Each instance gets a dedicated thread. It holds duplicates of its sockets and can make `accept`
-//! or `close` block indefinitely, which must stall only its own calls.
+//! Each instance gets a dedicated thread, because an instance holds duplicates of its sockets and
+//! can make `accept` or `close` block indefinitely. That must not stall calls from other instances.
 
 mod caller;
 mod redirect;
@@ -48,7 +48,8 @@ const RETRY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct MeshServer {
     shared: Arc<MeshState>,
-    /// HTTP connections. Raw TCP connections are tracked by the proxy.
+    /// Server for the mesh's HTTP connections. Raw TCP connections are tracked by the proxy
+    /// instead.
     requests: Server,
 }
 
@@ -61,7 +62,8 @@ struct MeshState {
     options: ingress::Options,
     connection_limit: Arc<Semaphore>,
     requests: Arc<Connections>,
-    /// Cancelled to stop accepting. New connections then queue for the next process.
+    /// Canceled to stop accepting connections. New connections then wait in the listen backlog for
+    /// the next daemon process.
     stop: CancellationToken,
 }
 
@@ -114,7 +116,8 @@ impl MeshServer {
         );
     }
 
-    /// Stops accepting. New connections queue for the next process.
+    /// Stops accepting connections. New connections wait in the listen backlog for the next daemon
+    /// process.
     pub(crate) fn stop_accepting(&self) {
         self.shared.stop.cancel();
     }
@@ -169,7 +172,8 @@ impl MeshState {
         is_redirected: bool,
     ) {
         let serve = |stream: TcpStream, client, permit| {
-            // The stream inherits the listener's options, and `SO_LINGER` could make `close` block.
+            // Clear `SO_LINGER`, which the stream inherits from the listener and which could make
+            // `close` block.
             tcp::set_reset(&stream, false);
             let _workers = self.workers.enter();
             let Ok(stream) = stream.into_std().and_then(TcpStream::from_std) else {

@@ -88,7 +88,8 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
     let port = settings.port.map(u16::from);
     let has_logged = Arc::new(AtomicBool::new(false));
     let serve = |mut stream: TcpStream, _, permit| {
-        // A call to a mesh address landed on this source's wildcard listener.
+        // Reset connections that were meant for a service mesh address but reached this source's
+        // wildcard listener.
         if stream
             .local_addr()
             .is_ok_and(|local| mesh_names::is_mesh_address(&local))
@@ -102,7 +103,8 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
                 Some(live) => proxy_connection(&services.forwarder, &mut stream, live, port).await,
                 None => Err(Failure::NoComponent(component)),
             };
-            // Log only the first of consecutive failures, since anyone can connect.
+            // Log only the first of consecutive failures, so that arbitrary clients cannot flood
+            // the event log.
             let is_news = !has_logged.swap(passed.is_err(), Ordering::Relaxed);
             if let Err(failure) = passed {
                 tcp::set_reset(&stream, true);

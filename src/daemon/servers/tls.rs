@@ -46,7 +46,8 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         let wildcard = name
             .split_once('.')
             .and_then(|(_, domain)| records.get(&format!("*.{domain}")));
-        // A certificate superseded by a user-supplied wildcard is no longer renewed.
+        // Skip a certificate that a user-supplied wildcard certificate supersedes, because it is no
+        // longer renewed.
         let is_replaced = !record.is_own() && wildcard.is_some();
         let Some(certificate) = record.certificate.as_ref().filter(|_| !is_replaced) else {
             continue;

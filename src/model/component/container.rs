@@ -101,11 +101,11 @@ fields! { ContainerOptions {
     sysctls: "sysctls" pairs(|key| values::key(key, "a name"), |_| Ok(())) = BTreeMap::new(),
     /// Size of /dev/shm [default: 64MiB]
     #[flag(Resources, 5, "SIZE")]
-    // At least one page; a smaller value suggests a missing unit.
+    // The minimum is one memory page; a smaller value suggests that the user omitted the unit.
     shm_size: "shm_size" bytes(4096..=1 << 40),
     /// Maximum number of processes and threads in a container [default: 4096]
     #[flag(Resources, 4, "N")]
-    // Linux's maximum PID.
+    // The upper bound is Linux's maximum PID.
     pids_limit: "pids_limit" whole(1..=4_194_304),
     /// Add an entry to the container's /etc/hosts file
     #[flag(Networking, 6, "NAME:ADDRESS", long = "add-host")]

@@ -60,11 +60,11 @@ impl Component {
         })
     }
 
-    /// Parses a stored definition that [`Self::parse`] accepted before. Checks everything again
-    /// except the size, because a start may parse a hundred thousand definitions.
+    /// Parses a stored definition that [`Self::parse`] accepted before. Skips only the costly size
+    /// check, because daemon startup may parse a hundred thousand definitions.
     ///
     /// # Errors
-    /// As [`Self::parse`].
+    /// Same as [`Self::parse`].
     pub fn parse_stored(
         name: &ComponentName,
         doc: &Value,
@@ -141,7 +141,7 @@ impl Component {
     /// Strips defaults from the output of [`Self::redacted`], for editing and resubmitting. Returns
     /// `None` if this version cannot parse it.
     pub fn brief(name: &ComponentName, shown: &Value) -> Option<Value> {
-        // Parsing would reject the mask, so substitute it temporarily.
+        // Temporary replacement for the `***` password mask, which parsing would reject.
         const READABLE: &str = "-";
         let mut doc = shown.clone();
         let is_masked = replace_password(&mut doc, MASK, READABLE);
@@ -191,11 +191,13 @@ impl Component {
             doc.remove("kind");
         }
         if self.singleton == Singleton::Strict {
-            // A strict singleton's fencing watchdog starts with the instance.
+            // Include strict singleton mode in the hash, because the fencing watchdog can only be
+            // started together with the instance.
             doc.insert("singleton".to_owned(), true.into());
         }
         if self.kind == Kind::Function {
-            // A function's supervisor receives these values only at startup.
+            // Include these fields in the hash, because a function's supervisor receives them only
+            // at startup.
             let set = self.to_doc();
             for field in ["/concurrency/limit", "/idle/freeze", "/max_body"] {
                 let value = set.pointer(field).cloned();
@@ -235,7 +237,7 @@ impl Component {
         if let (Some(fields), Some(changes)) = (doc.as_object_mut(), changes.as_object())
             && changes.contains_key("image")
         {
-            // The pinned digest belongs to the previous image.
+            // Drop the pinned digest, which belongs to the previous image.
             fields.remove("pinned");
             fields.retain(|name, value| name != "pull" || value != "cluster");
         }

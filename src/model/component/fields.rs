@@ -26,12 +26,13 @@ pub const PORT: u16 = 8080;
 /// Environment variable that holds an instance's port.
 pub const PORT_VARIABLE: &str = "PORT";
 
-/// Allowed range of timeouts. Below it, timer and network jitter dominate; no startup takes a day.
+/// Allowed range of timeouts. Shorter values would be dominated by timer and network jitter, and no
+/// startup takes longer than a day.
 const TIMEOUTS: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
 
-/// Allowed range of idle times. Below it, an instance would freeze and thaw within one page load.
-/// Beyond a year, use `instances.min`.
+/// Allowed range of idle times. With shorter values, an instance would freeze and thaw within one
+/// page load. For more than a year, use `instances.min`.
 const IDLE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 24 * 3600);
 
@@ -147,14 +148,15 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Autoscaling target for concurrent requests per instance [default: 70% of the concurrency
     /// limit]
     #[flag(Scaling, 4, "N")]
-    // 70 %, as in Knative. The headroom absorbs events that arrive while scaling up.
+    // Defaults to 70% of the concurrency limit, as in Knative. The headroom absorbs events that
+    // arrive while scaling up.
     concurrency_target: live "concurrency.target" whole(1..=100_000)
         = at_least_one(u32::from(concurrency) * 70 / 100),
     /// Maximum WebSocket and server-sent event connections per instance, counted separately from
     /// requests [default: 10000]
     #[flag(Requests, 5, "N", long = "connections")]
-    // WebSockets and event streams cost memory rather than CPU. The ephemeral ports of one address
-    // pair allow 28,000.
+    // The default is high because WebSockets and event streams cost memory rather than CPU. It
+    // stays below the 28,000 ephemeral ports of one address pair.
     connections: live "concurrency.connections" whole(1..=100_000) = at_least_one(10_000),
     /// Sticky sessions: `cookie` pins every client to an instance, and `none` disables pinning
     /// [default: a client is pinned after its first client-specific response]
@@ -206,7 +208,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
         = if kind == Kind::Job { JOB_IDLE } else { Duration::from_secs(300) },
     /// Maximum time for a new instance to become ready [default: 5m]
     #[flag(Health, 8, "DURATION")]
-    // Slow programs (JVM, migrations at start, machine learning) take a minute on a busy machine.
+    // The default is generous because slow applications (JVM, startup migrations, machine learning)
+    // take a minute to start on a busy machine.
     start_timeout: live "start_timeout" duration(TIMEOUTS) = START_TIMEOUT,
     /// Maximum time until the response headers arrive, including queueing and any cold start
     /// [default: 5m; one year for jobs; at least the event timeout plus 1m for functions]
@@ -217,7 +220,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
         = match kind {
             Kind::Service | Kind::Worker => Duration::from_secs(300),
             Kind::Job => *REQUEST_TIMEOUTS.end(),
-            // An event may also wait for a cold start.
+            // Allow more than the function's own timeout, because an event may also wait for a cold
+            // start.
             Kind::Function => Duration::from_secs(300).max(event_timeout + Duration::from_secs(60)),
         },
     /// Maximum number of requests that can wait for an instance. Additional requests receive status
@@ -312,11 +316,11 @@ fields! { StopConfig {
     /// Signal that starts the graceful shutdown of an instance [default: the image's stop signal,
     /// otherwise SIGTERM]
     #[flag(Rollouts, 7, "SIGNAL")]
-    // The signal that Docker, systemd and Kubernetes send.
+    // Defaults to SIGTERM, as in Docker, systemd and Kubernetes.
     signal: "stop.signal" parsed(values::signal) = STOP_SIGNAL.to_owned(),
     /// Grace period between the stop signal and SIGKILL [default: 10s; 1m for workers]
     #[flag(Rollouts, 8, "DURATION")]
-    // Capped at an hour to bound drains.
+    // The grace period is capped at one hour, so that draining takes bounded time.
     grace: "stop.grace" duration(Duration::ZERO..=HOUR),
 }}
 
@@ -338,13 +342,14 @@ fields! { Health {
     command: live "health.command" command_line() = Vec::new(),
     /// Interval between health checks [default: 10s]
     #[flag(Health, 3, "DURATION")]
-    // The default in Kubernetes and the original Maelstrom. Ten checks per second already cost a
-    // small instance noticeable CPU, and less than hourly is useless.
+    // The 10 s default matches Kubernetes and the original Maelstrom. Intervals below 100 ms would
+    // cost a small instance noticeable CPU, and intervals above an hour are useless.
     interval: live "health.interval" duration(Duration::from_millis(100)..=HOUR)
         = Duration::from_secs(10),
     /// Timeout for each health check [default: 5s]
     #[flag(Health, 4, "DURATION")]
-    // Kubernetes' 1 s default kills instances that are busy or in a GC pause.
+    // Defaults to 5 s, because the Kubernetes default of 1 s kills instances that are busy or in a
+    // GC pause.
     timeout: live "health.timeout" duration(*TIMEOUTS.start()..=HOUR) = Duration::from_secs(5),
     /// Number of consecutive failed health checks before an instance is replaced [default: 3]
     #[flag(Health, 5, "N")]
@@ -370,8 +375,8 @@ fields! { Rollout {
     /// Bake time, during which Maelstrom monitors the new revision's error rate and keeps an old
     /// instance on standby. Use 0s to disable the bake time [default: 2m]
     #[flag(Rollouts, 6, "DURATION")]
-    // Long enough to evaluate at one request per ten seconds, and short enough to retire old code
-    // quickly.
+    // The default bake time is long enough to evaluate a revision that gets one request every ten
+    // seconds, and short enough to retire old code quickly.
     trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}
 

@@ -137,7 +137,7 @@ fn parse(text: &str) -> Result<ServiceDependency, ValueError> {
     let (name, component) = text.split_once('=').unwrap_or((text, text));
     let component = component_name(component)?;
     let is_inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
-    // Resolvers parse an all-numeric name as an IP address.
+    // Require at least one letter, because resolvers parse an all-numeric name as an IP address.
     let is_name = name.len() <= 253
         && name.bytes().all(is_inner)
         && name.bytes().any(|b| b.is_ascii_lowercase())

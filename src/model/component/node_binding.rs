@@ -29,10 +29,9 @@ pub struct NodeBinding {
 }
 
 impl NodeBinding {
-    /// Resolves concurrently written siblings, given newest first. If they disagree on the node,
-    /// the earliest wins, because only its node has the data. Siblings with a different constraint
-    /// or other volumes belong to different definitions; among those the newest wins, as for
-    /// definitions.
+    /// Merges concurrently written bindings, given newest first. Bindings with a different
+    /// constraint or unrelated volumes than the newest belong to older definitions and are ignored.
+    /// If the rest disagree on the node, the earliest wins, because only its node has the data.
     pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let copies = copies.into_iter();
         let homes = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
@@ -73,8 +72,8 @@ impl Component {
         !matches!(self.kind, Kind::Job | Kind::Function)
     }
 
-    /// Returns the volumes that bind the component to one node. Multiple instances instead use a
-    /// volume on each node, unless another component shares it.
+    /// Returns the writable volumes that bind the component to one node. Empty for a component with
+    /// multiple instances and no node constraint, which uses a separate volume on each node.
     pub fn kept_volumes(&self) -> BTreeSet<&str> {
         let is_one = self.max_instances.get() == 1 || self.named_node().is_some();
         let written = self.named_volumes().filter(|volume| !volume.read_only);
@@ -122,8 +121,8 @@ impl Component {
         all.max().unwrap_or_default()
     }
 
-    /// The same component, with the constraint `node=NAME` of an earlier definition if both have a
-    /// volume in common. Omitting the constraint must not separate a component from its data.
+    /// Returns a copy that inherits the `node=NAME` constraint of the earlier definition `before`,
+    /// if they share a volume. Omitting the constraint must not separate a component from its data.
     #[must_use]
     pub fn bound_like(&self, before: &Self) -> Self {
         let mut bound = self.clone();

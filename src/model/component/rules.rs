@@ -217,7 +217,8 @@ impl Component {
         }
     }
 
-    /// Checks variables and files, some of which come from the settings.
+    /// Checks environment variable sizes, and that settings do not conflict with other variables or
+    /// mount paths.
     fn check_environment(&self, top: &Object<'_>, e: &mut Errors) {
         let is_program = matches!(self.workload, Workload::Command(_));
         for (name, value) in &self.env {

@@ -18,7 +18,8 @@ fn name() -> ComponentName {
     "api".parse().expect("a name")
 }
 
-/// Also checks the documents of every accepted definition against the JSON Schema.
+/// Parses a definition and, if it is valid, asserts that its serialized forms conform to the JSON
+/// Schema.
 fn parse(doc: &Value) -> Result<Component, ValidationErrors> {
     static SCHEMA: LazyLock<Value> = LazyLock::new(Component::json_schema);
     let component = Component::parse(&name(), doc)?;
@@ -708,7 +709,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
         } else {
             image_with(field, value)
         });
-        // The values of options are hidden, and only the size of an object is shown.
+        // Error messages hide option values, and show only the size of an object.
         assert_eq!(
             (error.field.as_str(), error.value.as_str()),
             (at, shown),
@@ -901,7 +902,8 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
         ("env", json!({"A": "1"}), true),
         ("image", json!("nginx:2"), true),
         ("memory", json!({"limit": "1GiB"}), true),
-        // A strict singleton runs with a fencing watchdog.
+        // Strict singleton mode requires new instances, because they must start with a fencing
+        // watchdog.
         ("singleton", json!("strict"), true),
         ("singleton", json!("best-effort"), false),
         ("affinity", json!("cookie"), false),
@@ -913,7 +915,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
         ("max", json!(3), false),
         ("restart", json!("stop-first"), false),
         ("rollout", json!("series"), false),
-        // Covered by the settings hash.
+        // `cfg` affects the fingerprint only through the separate settings hash.
         ("cfg", json!(["A"]), false),
     ] {
         let changed = good(image_with(field, value.clone())).fingerprint(None);

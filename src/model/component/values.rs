@@ -23,7 +23,7 @@ pub(super) const STOP_SIGNALS: [&str; 9] = [
     "SIGWINCH",
 ];
 
-/// The prefix of the labels by which Maelstrom recognises its containers.
+/// The prefix of the labels by which Maelstrom recognizes its containers.
 const RESERVED_LABEL_PREFIX: &str = "maelstrom";
 
 /// Parses a component name.
@@ -40,8 +40,8 @@ pub(super) fn image(text: &str) -> Result<String, ValueError> {
     ImageRef::parse(text).map(|image| image.to_string())
 }
 
-/// The digest in `IMAGE@DIGEST`. Ignored if it belongs to another image, as after an edit of the
-/// tag.
+/// Extracts the digest from `IMAGE@DIGEST`. Returns `None` if the image differs from `reference`,
+/// e.g. after the tag was edited.
 pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, ValueError> {
     let mut pinned = ImageRef::parse(text)?;
     let form = "the image, @ and a digest such as sha256:<64 hexadecimal digits>";
@@ -59,7 +59,7 @@ pub(super) fn handler(text: &str) -> Result<String, ValueError> {
         .ok_or_else(|| ValueError::new("is not the name of a handler", form))
 }
 
-/// The name of an environment variable.
+/// Validates the name of an environment variable.
 pub(super) fn variable(name: &str) -> Result<String, ValueError> {
     cfg::check_variable(name).map(|()| name.to_owned())
 }
@@ -97,7 +97,7 @@ pub(super) fn signal(text: &str) -> Result<String, ValueError> {
     })
 }
 
-/// The `Host` header of a health check.
+/// Parses the `Host` header value of a health check. Wildcards are rejected.
 pub(super) fn health_host(text: &str) -> Result<String, ValueError> {
     let host = address::parse_host(text)?;
     if host.starts_with('*') {
@@ -142,7 +142,7 @@ pub(super) fn log_driver(text: &str) -> Result<String, ValueError> {
         .ok_or_else(|| ValueError::new("is not the name of a log driver", form))
 }
 
-/// The key of a label.
+/// Validates a container label key, rejecting the reserved prefix.
 pub(super) fn label(text: &str) -> Result<String, ValueError> {
     let key = key(text, "a label key that does not start with maelstrom")?;
     if key.to_ascii_lowercase().starts_with(RESERVED_LABEL_PREFIX) {
@@ -154,7 +154,8 @@ pub(super) fn label(text: &str) -> Result<String, ValueError> {
     Ok(key)
 }
 
-/// A key for the container runtime: no white space, no `=`.
+/// Validates a key that is passed to the container runtime: visible ASCII without whitespace or
+/// `=`.
 pub(super) fn key(key: &str, what: &str) -> Result<String, ValueError> {
     let fits =
         (1..=255).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=');

@@ -78,7 +78,7 @@ impl Component {
 
     /// Returns warnings for reapplying an unchanged definition.
     pub fn unchanged_warnings(&self) -> Vec<String> {
-        // Jobs start a fresh process for each event.
+        // Jobs need no restart warning, because they start a fresh process for each event.
         let (Workload::Command(_), Kind::Service | Kind::Function | Kind::Worker) =
             (&self.workload, self.kind)
         else {

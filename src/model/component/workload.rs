@@ -52,7 +52,8 @@ impl Workload {
                 image.write(part, doc);
                 doc.insert("image".to_owned(), json!(image.reference));
                 let login = image.credentials.as_ref();
-                // Running instances do not depend on registry credentials.
+                // Exclude registry credentials from the fingerprint, because running instances do
+                // not depend on them.
                 if part.has(true, &login, &None) {
                     let login =
                         login.map(|l| json!({"username": l.username, "password": l.password}));

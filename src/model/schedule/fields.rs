@@ -78,7 +78,8 @@ impl CronExpression {
         Self::parse(&AWS, &fields)
     }
 
-    /// Whether every hour matches. Such a schedule follows elapsed time and not the local clock.
+    /// Whether the expression matches every hour of the day. Across DST transitions, such a
+    /// schedule follows elapsed time instead of the local clock.
     pub fn is_every_hour(&self) -> bool {
         self.0.iter().all(|schedule| schedule.hours().is_all())
     }
@@ -228,9 +229,10 @@ impl Field {
     }
 }
 
-/// Whether the crate accepts a list item in this position.
+/// Whether the `cron` crate accepts `item` in the field at `position`.
 fn is_valid(position: usize, item: &str) -> bool {
-    // Includes the optional year, because the crate would otherwise read `**` as two fields.
+    // Pass all seven fields, including the optional year, because the `cron` crate would otherwise
+    // parse `**` as two fields.
     let mut fields = ["*"; 7];
     fields[position] = item;
     !item.is_empty() && Schedule::try_from(fields.join(" ")).is_ok()

@@ -99,7 +99,7 @@ impl NamedEnum for DeliveryGuarantee {}
 /// Maximum catch-up runs. Kubernetes gives up above 100; we fire the last 100.
 const MISSED_MAX: u32 = 100;
 
-/// `none`, `latest`, `all` or `all:N`.
+/// Parses a catch-up policy: `none`, `latest`, `all` or `all:N`.
 fn parse_missed(text: &str) -> Result<CatchUpPolicy, ValueError> {
     let lower = text.to_ascii_lowercase();
     match lower.as_str() {
@@ -135,24 +135,25 @@ const HOUR: Duration = Duration::from_secs(3600);
 fields! { Cron {
     expression: "schedule"
         required("a schedule such as */5 * * * * or @daily", schedule::parse) = String::new(),
-    // UTC has no DST transitions and is the same on every node.
+    // Defaults to UTC, which has no DST transitions and is the same on every node.
     timezone: "timezone" parsed(schedule::parse_zone) = "UTC".to_owned(),
-    // A nightly job still runs when DST starts, as in Vixie cron.
+    // By default, a job whose time is skipped when DST starts still runs, as in Vixie cron.
     gap: "dst_gap" choice() = DstGapPolicy::RunAtTransition,
-    // A nightly job runs only once when DST ends.
+    // By default, a job whose time repeats when DST ends runs only once.
     repeat: "dst_overlap" choice() = DstOverlapPolicy::First,
-    // Matches cron and most users' expectations: a long run delays no other.
+    // Runs may overlap by default, as in classic cron, so that a long run does not delay the next.
     overlap: "overlap" choice() = OverlapPolicy::Allow,
     // One catch-up run suffices, since most jobs process all outstanding work.
     missed: "missed" parsed(parse_missed) = CatchUpPolicy::Latest,
-    // Long enough for a node restart, short enough that a nightly job does not run at noon. Below
-    // 10 s, a dead node's runs would expire before failover. The one-week maximum bounds the search
-    // for due runs.
+    // The one-hour default covers a node restart, but keeps a nightly job from running at noon.
+    // Below 10 s, a dead node's runs would expire before failover. The one-week maximum bounds the
+    // search for due runs.
     start_deadline: "start_deadline" duration(Duration::from_secs(10)..=HOUR * 24 * 7) = HOUR,
     jitter: "jitter" duration(Duration::ZERO..=HOUR * 24) = Duration::ZERO,
     // With exponential backoff capped at a minute, 16 retries take ten minutes.
     retries: "retries" whole(0..=16),
-    // A lost run is worse than a duplicate, which can be recognised by its idempotency key.
+    // Defaults to at-least-once: a lost run is worse than a duplicate, which can be recognized by
+    // its idempotency key.
     delivery: "delivery" choice() = DeliveryGuarantee::AtLeastOnce,
     ..request: Request,
 }}

@@ -13,7 +13,8 @@ pub struct Http {
     /// Host in lower case and without port: an exact one, or `*.` and a domain; `None` for any
     /// host.
     pub host: Option<String>,
-    /// Starts with `/` and has no trailing `/`, unless it is `/`. Matches whole segments.
+    /// The path prefix, matched on whole segments. Starts with `/` and has no trailing `/` unless
+    /// it is the root.
     pub path: String,
     /// Whether the prefix is removed before the component sees the path.
     pub strip_prefix: bool,

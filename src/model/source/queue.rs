@@ -36,7 +36,7 @@ fn is_region(label: &str) -> bool {
         && words.last().is_some_and(|first| first.len() == 2)
 }
 
-/// The URL of `arn:PARTITION:sqs:REGION:ACCOUNT:NAME`.
+/// Converts a queue ARN (`arn:PARTITION:sqs:REGION:ACCOUNT:NAME`) to the queue's URL.
 fn url_of(arn: &str) -> Option<String> {
     let [_, partition, "sqs", region, account, name] = arn.split(':').collect::<Vec<_>>()[..]
     else {

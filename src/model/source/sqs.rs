@@ -75,15 +75,16 @@ fields! { Sqs {
     batch: "batch" whole(1..=10) = 1,
     // The default batch of one needs no window. Lambda's maximum is five minutes.
     window: "window" duration(Duration::ZERO..=Duration::from_secs(300)) = Duration::ZERO,
-    // No short polling: it samples only some SQS servers and may miss messages.
+    // The minimum of 1 s rules out short polling, which samples only some SQS servers and may miss
+    // messages.
     wait: "wait" duration(Duration::from_secs(1)..=WAIT) = WAIT,
-    // A dead node's messages are delayed by this long. A shorter timeout would cost more in
-    // extensions than it saves, and it must fit an extension, its deadline and one retry. SQS
-    // allows 12 hours.
+    // The visibility timeout is how long a dead node's messages wait for redelivery. A shorter
+    // default would cost more in extension calls than it saves, and the timeout must leave time for
+    // one extension call and its retry. SQS allows up to 12 hours.
     visibility: "visibility" duration(Duration::from_secs(10)..=Duration::from_secs(12 * 3600))
         = Duration::from_secs(30),
-    // Outlasts brief failures, so that a queue allowing three receives does not exhaust them while
-    // a dependency restarts. The maximum also caps later backoffs.
+    // The default backoff outlasts brief failures, so that a queue allowing three receives does not
+    // exhaust them while a dependency restarts. The maximum also caps later backoffs.
     backoff: "backoff" duration(Duration::ZERO..=Duration::from_secs(900))
         = Duration::from_secs(10),
     refused: "refused" choice() = RejectionPolicy::Retry,

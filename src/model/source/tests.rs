@@ -14,7 +14,8 @@ fn name() -> SourceName {
     "in".parse().expect("a name")
 }
 
-/// Also checks the documents of every accepted definition against the JSON Schema.
+/// Parses a definition and, if it is valid, asserts that its serialized forms conform to the JSON
+/// Schema.
 fn parse(doc: &Value) -> Result<Source, ValidationErrors> {
     static SCHEMA: LazyLock<Value> = LazyLock::new(Source::json_schema);
     let source = Source::parse(&name(), doc)?;
@@ -499,7 +500,7 @@ fn any_json() -> impl Strategy<Value = Value> {
     })
 }
 
-/// A source of any kind, in which fields may contradict each other.
+/// Generates event source documents of any kind, possibly with conflicting fields.
 fn any_doc() -> impl Strategy<Value = Value> {
     let seconds = |range: std::ops::Range<u32>| range.prop_map(|seconds| format!("{seconds}s"));
     let path = || "/[a-z?]{0,8}";

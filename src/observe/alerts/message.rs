@@ -217,8 +217,8 @@ fn alert(mark: &NotificationEntry) -> Value {
         alert["labels"]["component"] = json!(component);
     }
     if let Some(until) = mark.until {
-        // The times may come from different clocks, and Alertmanager rejects an end before the
-        // start.
+        // Clamp the end time: the two times may come from different clocks, and Alertmanager
+        // rejects an end before the start.
         alert["endsAt"] = json!(until.max(*since).to_string());
     }
     alert

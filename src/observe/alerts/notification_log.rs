@@ -37,9 +37,9 @@ pub struct Problem {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotificationEntry {
     pub problem: Problem,
-    /// Time last observed, if resolved.
+    /// Time at which the problem was last observed, or `None` while it is open.
     pub until: Option<Wall>,
-    /// Whether this is known to be the last state delivered to the receiver.
+    /// Whether the receiver is known to have been notified of the current state (open or resolved).
     pub is_told: bool,
     /// Number of occurrences since `first`.
     pub times: u32,

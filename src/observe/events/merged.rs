@@ -68,7 +68,7 @@ pub struct MergedEventLog {
     reported: BTreeMap<NodeId, Position>,
     /// Departed nodes, oldest first.
     gone: VecDeque<NodeId>,
-    /// The `once` keys of all entries that are held.
+    /// The deduplication keys of all retained entries.
     once_keys: BTreeSet<String>,
 }
 
@@ -193,7 +193,7 @@ impl MergedEventLog {
     }
 
     /// Returns the blocks that their origin no longer publishes: those of departed nodes and
-    /// earlier incarnations. Also includes all entries of `asker`.
+    /// earlier incarnations. Also includes all entries of the requesting node.
     #[must_use]
     pub fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
         let mut blocks = Vec::new();
@@ -407,7 +407,7 @@ mod tests {
             timeline.add_remembered(node, block);
         }
         assert_eq!(times(&timeline), [10, 11, 12, 13, 20]);
-        // Node 2 reports its current entries itself, and each of them is new only once.
+        // Node 2 publishes its current entries itself, and each entry is returned as new only once.
         assert_eq!(
             timeline
                 .take(NodeId(2), block(2, 0, vec![entry(14, "now")]))

@@ -53,7 +53,8 @@ impl Block {
         serde_json::from_slice(bytes).ok().filter(Self::is_valid)
     }
 
-    /// Rejects sequence numbers that no node reaches, and that could overflow.
+    /// Whether the block's sequence numbers are plausible. Huge values are rejected because they
+    /// could overflow.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.first < u64::MAX / 2
@@ -61,7 +62,7 @@ impl Block {
 }
 
 fn size(entry: &Entry) -> usize {
-    // The rest of an entry takes about a hundred bytes.
+    // Estimate about 100 bytes for the entry's other fields.
     100 + entry.text.len()
         + entry.subject.parts().1.len()
         + entry.component.as_ref().map_or(0, String::len)
@@ -72,7 +73,7 @@ fn size(entry: &Entry) -> usize {
 pub struct EventRing {
     incarnation: u64,
     name: String,
-    /// The number of blocks so far.
+    /// The total number of blocks created, including evicted ones.
     block_count: u64,
     blocks: VecDeque<Block>,
     /// Size of the newest block in bytes.

@@ -88,7 +88,7 @@ pub struct MetricsRange {
     /// Start of the range. Both bounds are multiples of the step.
     pub since: Wall,
     pub until: Wall,
-    /// Step size: a non-zero multiple of a minute.
+    /// Query step size in milliseconds: a non-zero multiple of one minute.
     pub step_ms: u64,
 }
 

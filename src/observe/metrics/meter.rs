@@ -24,7 +24,7 @@ pub enum StatusClass {
 }
 
 impl StatusClass {
-    /// The names of all classes, in their order.
+    /// Metric label values of the status classes, in variant order.
     pub const NAMES: [&str; 5] = ["2xx", "3xx", "4xx", "5xx", "none"];
 
     pub fn of(status: u16) -> Self {
@@ -40,9 +40,10 @@ impl StatusClass {
 /// The hashed origin of a failed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestOrigin {
-    /// The address of a client, or the name of a caller.
+    /// Hash of the client's address or the calling component's name.
     Client(u64),
-    /// A run or message, counted once regardless of retries.
+    /// Hash of a scheduled run or queue message, whose failure is counted once regardless of
+    /// retries.
     Event(u64),
 }
 

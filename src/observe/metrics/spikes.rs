@@ -42,7 +42,8 @@ pub(super) struct SpikeDetector {
     baseline_latency: Histogram,
     halved: Now,
     errors: Option<Spike>,
-    /// Start of the current run of slow windows. A single one may be just a cold start.
+    /// Start of the current sequence of slow windows. One slow window alone is not a spike, since
+    /// it may just contain a cold start.
     slow_since: Option<Now>,
     slow: Option<Spike>,
     last_request: Now,
@@ -81,7 +82,8 @@ impl SpikeDetector {
         }
         let is_suspect = is_error_rate_elevated(errors, requests, self.usual.share());
         let length = now.mono.since(began.mono);
-        // Keep a suspicious window open, since its errors may yet become significant.
+        // Extend a window whose error rate is elevated, since more requests may make it
+        // significant.
         let needs_more = requests < WINDOW.1 || (is_suspect && self.errors.is_none());
         if length >= if needs_more { WINDOW_MAX } else { WINDOW.0 } {
             self.end_window(is_suspect, now);

@@ -17,7 +17,8 @@ fn name() -> SourceName {
     "orders".parse().expect("a name")
 }
 
-/// The node out of three that is elected for partition 0, and its state.
+/// Returns the node that is elected for partition 0 in a three-node cluster, and its assignment
+/// state.
 fn elected() -> (NodeId, Assignments) {
     let first = elect::poller(&name(), 0, &nodes(3)).expect("somebody");
     (first, assignments(first))

@@ -1,20 +1,22 @@
-//! One node's planned instances in edge order, with admission checks against its memory and load
-//! bound.
+//! One node's planned instances in priority order, with admission checks against its memory and
+//! load bound.
 
 use crate::base::id::ComponentName;
 
-/// Edge order within one node: level, cost and component.
+/// Sort key of the allocations on one node: placement level, rendezvous cost and component name.
 pub(super) type Priority<'a> = (u32, u64, &'a ComponentName);
 
-/// Edges from this level on may fill the memory of a node, those below only up to its load bound.
+/// Level flag for placements that may exceed a node's load bound and fill its memory. Lower levels
+/// must stay within the bound.
 pub(super) const HARD: u32 = 1 << 31;
 
 /// A node's soft and hard memory limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Bounds {
-    /// The load bound. Once it is reached, the node rejects edges below level [`HARD`].
+    /// Soft memory limit (load bound) in bytes. Once it is reached, the node accepts only
+    /// placements at level [`HARD`] or above.
     pub(super) limit: u64,
-    /// Hard limit on the load.
+    /// Hard limit on reserved memory, in bytes.
     pub(super) capacity: u64,
 }
 
@@ -65,7 +67,8 @@ impl Allocations {
     pub(super) fn insert(&mut self, allocation: Allocation) {
         self.load += allocation.reserve;
         let at = match self.items.last() {
-            // When everything is planned from scratch, allocations arrive in order.
+            // Search only for out-of-order inserts. During a full rebuild, allocations arrive
+            // sorted and are simply appended.
             Some(last) if last.priority() > allocation.priority() => {
                 self.position(allocation.priority())
             }

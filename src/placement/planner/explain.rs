@@ -193,7 +193,8 @@ pub struct NodeVerdict {
     /// Whether an instance was placed above the load bound, because no node within its bound could
     /// take it.
     pub beyond_bound: bool,
-    /// The reason the node got no (further) instance. `None` if none was needed from it.
+    /// The reason the node was not assigned another instance, or `None` if no further instance was
+    /// needed.
     pub refusal: Option<UnschedulableReason>,
 }
 

@@ -7,8 +7,8 @@
 use crate::base::id::NodeId;
 use crate::placement::rendezvous::{InverseWeight, Key};
 
-/// Nodes cached beyond twice the desired count. With 10 % of nodes gone or full, only one walk in
-/// 10^8 needs more, and 100,000 components take 24 MB.
+/// Number of ranked nodes cached in addition to twice the desired instance count. With 10% of nodes
+/// down or full, only one placement search in 10^8 needs more, and 100,000 components take 24 MB.
 const SPARE: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -33,7 +33,8 @@ fn reference_plan(view: &View) -> BTreeMap<ComponentName, Targets> {
             && want.reserve <= node.capacity
             && (view.majority || want.singleton != Singleton::Strict)
     };
-    // Use indices, because per-edge map lookups take minutes in a debug build.
+    // Use vector indices, because a map lookup per candidate placement would take minutes in a
+    // debug build.
     let (nodes, wants) = (Vec::from_iter(&view.nodes), Vec::from_iter(&view.wants));
     let mut edges = Vec::new();
     for (w, (name, want)) in wants.iter().enumerate() {
@@ -134,7 +135,7 @@ fn change(view: &mut View, planner: &mut Planner, (nodes, components): (u64, u64
             }
         }
         _ => {
-            // Change only the count.
+            // Change only the component's desired instance count.
             let name = name(rng.below(components));
             if let Some(want) = view.wants.get_mut(&name) {
                 want.wanted = rng.below(9) as u32;
@@ -193,7 +194,8 @@ fn large_clusters_with_long_histories_match_the_reference_plan() {
 
 #[test]
 fn a_full_cluster_of_many_nodes_follows_the_rule() {
-    // Enough nodes that ranks are truncated, and memory for only a part of the instances.
+    // Use enough nodes that cached rankings are truncated, and too little memory to fit all
+    // instances.
     for seed in 0..8 {
         let mut rng = Rng::from_seed(seed);
         let mut view = samples::cluster(60, 512, 150 + 40 * seed, &mut rng);
@@ -286,8 +288,8 @@ fn node_loss_moves_its_instances_and_a_new_node_takes_its_fair_share() {
         moved_lost * 100 <= lost * 105,
         "{moved_lost} moved for {lost}"
     );
-    // By chance alone, the share of 120 new nodes with 100 instances each has a standard deviation
-    // of 1 %.
+    // The 5% tolerance covers random variation: with 120 new nodes of 100 instances each, the
+    // standard deviation is 1%.
     assert!(
         moved_added as f64 <= fair * 1.05,
         "{moved_added} moved for {fair}"

@@ -1,7 +1,7 @@
-//! Incremental evaluation of the rule in [`super`], limited to the edges that a change affects
-//! directly or transitively.
+//! Incremental evaluation of the placement algorithm in [`super`], limited to the edges (candidate
+//! placements of one instance on one node) that a change affects.
 //!
-//! A task is one edge to (re-)evaluate. Tasks run in edge order, and a decision depends only on
+//! A task is one edge to (re-)evaluate. Tasks run in priority order, and a decision depends only on
 //! earlier edges, so everything before a task is final. A changed decision queues later tasks: the
 //! component's next edge, the node's first allocation that no longer fits and, if memory was freed,
 //! the edges that the node had rejected.
@@ -15,17 +15,17 @@ use super::{EdgeKey, Entry, Host, PendingEdge, Placement, Planner};
 /// Placeholder host of the [`START`] sentinel.
 pub(super) const NO_HOST: u32 = u32::MAX;
 
-/// Sorts before every edge, because a cost is never 0.
+/// Sentinel key that sorts before every real candidate placement, whose cost is never 0.
 pub(super) const START: EdgeKey = EdgeKey {
     level: 0,
     cost: 0,
     node: NodeId(0),
 };
 
-/// The result of looking for the next edge in one level.
+/// The result of searching one priority level for a component's next candidate placement.
 enum NextEdge {
     Edge(EdgeKey, u32),
-    /// The level has no more edges.
+    /// No candidate placements remain at this priority level.
     End,
     /// No node has capacity from here on, at this level or a later one of the same kind (soft or
     /// hard).
@@ -33,10 +33,12 @@ enum NextEdge {
 }
 
 impl Planner {
-    /// Schedules this edge, and with it all later edges of the component.
+    /// Queues this candidate placement for evaluation. The component's lower-priority candidates
+    /// are evaluated after it.
     pub(super) fn trigger(&mut self, entry: u32, at: EdgeKey, host: u32) {
         let this = &mut self.entries[entry as usize];
-        // A walk visits all later edges, so only the earliest one is kept.
+        // Queue only the component's earliest candidate, because evaluation continues through all
+        // later ones.
         if this.pending.is_none_or(|pending| at < pending) {
             this.pending = Some(at);
             self.tasks.push(std::cmp::Reverse(PendingEdge {
@@ -67,7 +69,8 @@ impl Planner {
         let is_accepted = asks && self.admits(entry, host, at);
         if asks && !is_accepted {
             self.hosts[host as usize].may_have_refused = true;
-            // Record the spill now, because memory may be freed before the walk finishes.
+            // Record the rejection now, because memory may be freed before this component's
+            // evaluation finishes.
             self.spilled.insert(entry);
         }
         match (is_placed, is_accepted) {
@@ -91,7 +94,8 @@ impl Planner {
         }
     }
 
-    /// Whether this edge is a candidate for the component.
+    /// Whether the component may request this placement, given node eligibility, the per-node limit
+    /// and its existing placements on the node.
     fn is_candidate(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
         let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
         let round = at.level & !HARD;
@@ -236,7 +240,8 @@ impl Planner {
         self.offer_freed(placement.host, Some((placement.at, entry)));
     }
 
-    /// After a change at this priority: schedules the first later allocation that no longer fits.
+    /// After a placement is added or removed, queues re-evaluation of the first lower-priority
+    /// allocation on that node that no longer fits.
     fn recheck_after(&mut self, entry: u32, placement: Placement) {
         let host = &self.hosts[placement.host as usize];
         let priority = (
@@ -274,8 +279,8 @@ impl Planner {
         }
     }
 
-    /// Reschedules the edges that a node had rejected, after memory was freed. `behind` restricts
-    /// this to later edges.
+    /// Requeues the placements that a node had rejected, after memory was freed on it. If `behind`
+    /// is set, considers only placements that sort after it.
     fn offer_freed(&mut self, host: u32, behind: Option<(EdgeKey, u32)>) {
         if !self.hosts[host as usize].may_have_refused {
             return;
@@ -303,8 +308,8 @@ impl Planner {
         self.hosts[host as usize].may_have_refused = refused_any;
     }
 
-    /// Schedules an edge for every component that would consider this node. A new node is added to
-    /// all rankings.
+    /// Queues a candidate placement on this node for every component that could use it. A new node
+    /// is also added to all cached rankings.
     pub(super) fn offer(&mut self, host: u32, is_new: bool) {
         for entry in 0..u32::try_from(self.entries.len()).unwrap_or(u32::MAX) {
             let (this, node) = (
@@ -332,7 +337,8 @@ impl Planner {
         }
     }
 
-    /// Ends the walk of a component.
+    /// Finishes evaluating a component: records whether any node rejected it, and trims its cached
+    /// node ranking.
     fn finish(&mut self, entry: u32) {
         if self.has_spilled(entry) {
             self.spilled.insert(entry);
@@ -375,12 +381,13 @@ impl Entry {
             .is_ok()
     }
 
-    /// The next level that may have edges.
+    /// Returns the next priority level that may have candidate placements.
     fn level_after(&self, level: u32) -> Option<u32> {
         let round = (level & !HARD) + 1;
         let again = round < self.want.max_per_node.get();
         if level < HARD {
-            // A node that rejected the last instance also rejects all later soft edges.
+            // If no node accepted an instance at this level, none will accept another within its
+            // load bound, so skip to the hard levels.
             let some = again
                 && self
                     .placements
@@ -388,12 +395,13 @@ impl Entry {
                     .any(|placement| placement.at.level == level);
             return Some(if some { round } else { HARD });
         }
-        // No node can have more instances than the component's total, so higher levels have no
-        // edges.
+        // Stop at the number of placed instances: no node can have more, so higher levels have no
+        // candidates.
         (again && round as usize <= self.placements.len()).then_some(HARD | round)
     }
 
-    /// Returns the edges that this node has rejected so far: at most one soft and one hard.
+    /// Returns the candidate placements that this node has rejected so far: at most one within its
+    /// load bound (soft) and one beyond it (hard).
     fn rejected_edges(&self, host: &Host) -> impl Iterator<Item = EdgeKey> + use<> {
         let edge = |level| EdgeKey {
             level,

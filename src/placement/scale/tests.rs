@@ -205,7 +205,8 @@ fn steady_load_rarely_changes_the_count() {
         for seed in 0..2 {
             let (least, most, changed, highest) = steady(rule(target, limit), rate, seed);
             let need = (rate as u32 / 5).div_ceil(target);
-            // Above the mean there is only random variation, most of which the average removes.
+            // The count may exceed the mean demand only slightly, since the moving average filters
+            // out most random variation.
             let peak = highest.div_ceil(target);
             assert!(
                 most <= peak && most <= need + 1 + need / 5,
@@ -240,8 +241,8 @@ fn a_count_is_never_above_need_by_more_than_one_or_a_tenth() {
                 u64::from(count) * 80 >= u64::from(demand),
                 "seed {seed}: more wait than must"
             );
-            // The moving average takes several time constants beyond the window to decay, and a
-            // call may be late.
+            // Allow 20 s beyond the stabilization window: the moving average takes several time
+            // constants to decay, and an update may be late.
             let since = owner
                 .now
                 .since(Mono(0))

@@ -8,7 +8,8 @@ use crate::placement::samples::{self, MIB};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// All nodes and what each has published. Every node meets its target at once.
+/// A test cluster with each node's scheduler and published state. Nodes reach their target instance
+/// count instantly.
 struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
     schedulers: BTreeMap<NodeId, Scheduler>,

@@ -207,7 +207,8 @@ impl ProtocolSender for TcpSender<'_> {
         mut permit: Permit,
         (): (),
     ) -> Result<Attempt<Self>, Failure> {
-        // Beyond the connection limit, the connection keeps its request permit.
+        // Exchange the request permit for a connection slot. If no slot is free, the connection
+        // keeps the permit.
         permit.become_connection(delivery.component.connections.get());
         let (admission, endpoint) = (&self.forwarder.admission, permit.endpoint());
         let to = Destination::new(endpoint.address, self.port);

@@ -118,8 +118,8 @@ impl HttpSender<'_> {
             };
             let reason = with_causes(error.error());
             match error.take_message() {
-                // The instance closed this connection while it was idle. A new connection shows
-                // whether the instance is alive.
+                // The instance closed this pooled connection while it was idle. Retry on a new
+                // connection, which shows whether the instance is alive.
                 Some(unsent) if reused => {
                     let idle_time = connected.since(upstream.answered);
                     if idle_time > IDLE_MIN {

@@ -48,7 +48,8 @@ pub(super) struct HttpSender<'a> {
     is_get: bool,
     pub(super) progress: Option<Arc<UploadProgress>>,
     pub(super) retries: RetryBudget,
-    /// Stream to the forwarding peer, until the body has been requested from it.
+    /// Stream on which to request the body from the forwarding peer; `None` once it has been
+    /// requested.
     pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
     /// Connect time of the last attempt; see [`Timing`].
     pub(super) connect: Duration,
@@ -143,8 +144,9 @@ impl ProtocolSender for HttpSender<'_> {
         let exchange = self.exchange(component, &permit, request);
         let answered = await_response(permit.endpoint(), exchange, limit, may_repeat).await;
         let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
-        // A service keeps running briefly after an operator terminates it, and its client requests
-        // may be retried on another instance.
+        // Decide whether to fail without a retry if an operator terminated the instance. Client
+        // requests to a service are exempt: the service keeps running briefly, and they may be
+        // retried on another instance.
         let is_cut_off = match component.kind {
             Kind::Service => {
                 !is_client_request && matches!(answered, Ok(Err(AttemptError::Lost(_))))
@@ -175,7 +177,7 @@ impl ProtocolSender for HttpSender<'_> {
             Some((_, false)) => meter.tally_success(),
             Some((sender, true)) => {
                 meter.tally_failure(sender);
-                // Boxed, or it would enlarge the future of every request.
+                // Box the standby retry, so that it does not enlarge the future of every request.
                 if is_client_request
                     && let Some(better) = Box::pin(self.retry_on_standby(delivery, meter)).await
                 {

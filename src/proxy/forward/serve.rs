@@ -37,7 +37,7 @@ pub enum StreamHandoff<A> {
 
 impl Forwarder {
     /// Serves a peer's forwarded request with a local instance. `find` looks up the component, and
-    /// `abandoned` completes when the peer cancels. Returns once the response is sent or cancelled,
+    /// `abandoned` completes when the peer cancels. Returns once the response is sent or canceled,
     /// or returns the stream if it needs further handling.
     pub async fn serve_peer<F, A>(
         &self,
@@ -71,7 +71,8 @@ impl Forwarder {
             find(&head.component).ok_or_else(|| Failure::NoComponent(head.component.clone()))
         };
         if head.is_tcp {
-            // Boxed, or it would enlarge the future of every request.
+            // Box the TCP connect future, so that it does not enlarge the future of every forwarded
+            // request.
             let accepted = tokio::select! {
                 accepted = Box::pin(self.connect_for_peer(live, &head, &mut send)) => accepted?,
                 () = abandoned => return None,

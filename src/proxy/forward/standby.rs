@@ -83,13 +83,15 @@ impl HttpSender<'_> {
             .as_ref()
             .is_some_and(|(response, _)| is_unknown(response.status()))
         {
-            // The path is new, so the old revision provides no comparison.
+            // Discard the attempt: the old revision does not serve this path or method, so the two
+            // revisions cannot be compared.
             return None;
         }
         let good = answered.filter(|(response, _)| !response.status().is_server_error());
         question.end(good.is_some());
         let (response, link) = good?;
-        // An event stream would keep the standby alive.
+        // Reject server-sent event streams, which would keep the standby instance running
+        // indefinitely.
         if headers::is_event_stream(response.headers()) {
             return None;
         }

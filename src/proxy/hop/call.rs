@@ -42,7 +42,7 @@ pub(crate) enum Outcome {
     },
     /// The request may have reached an instance, but no response will arrive.
     Lost(String),
-    /// The peer tried and failed.
+    /// The peer reported a delivery failure that must not be retried elsewhere.
     Failed(Failure),
     /// The deadline passed without a reply from the peer.
     Deadline,
@@ -195,7 +195,7 @@ impl HopRequest<'_> {
 
 async fn wait_for_stall(silence: &mut PeerStallWatch) {
     if silence.wait_for(|is_silent| *is_silent).await.is_err() {
-        // The connection is closed; the stream's reader will detect that.
+        // Never resolve if the connection closed, because the stream's reader reports that error.
         std::future::pending().await
     }
 }
@@ -248,8 +248,8 @@ fn pump(mut payload: Payload, mut send: Box<dyn AsyncWrite + Send + Unpin>) -> S
     let done = CancellationToken::new();
     let hold = SendHalfGuard::Task(done.clone().drop_guard());
     telemetry::spawn("hop body", async move {
-        // Fails if the peer stops reading; its response gives the reason. A body without its final
-        // frame counts as aborted.
+        // Ignore write errors: they mean that the peer stopped reading, and its response gives the
+        // reason. The peer treats a body without its final frame as aborted.
         let _ = done
             .run_until_cancelled(send_body(&mut payload, &mut send))
             .await;
@@ -270,7 +270,7 @@ where
     send_rest(body, send, &mut buf).await
 }
 
-/// As [`send_body`], after what is already in `buf`.
+/// Like [`send_body`], but first writes the bytes already in `buf`.
 pub(crate) async fn send_rest<B>(
     body: &mut B,
     send: &mut Box<dyn AsyncWrite + Send + Unpin>,

@@ -68,7 +68,8 @@ impl BodyReader {
             );
         }
         let (pieces, receiver) = mpsc::channel(BUFFERED_FRAMES_MAX);
-        // Over HTTP/2, trailers may follow a body of known length.
+        // Ignore `Content-Length` for gRPC, because over HTTP/2 trailers may still follow the last
+        // body byte.
         let length = head
             .headers
             .get(http::header::CONTENT_LENGTH)

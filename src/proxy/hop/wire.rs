@@ -185,7 +185,7 @@ impl Decoder for FrameDecoder {
     }
 }
 
-// ---- heads ----
+// ---- Request and response heads ----
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RequestHead {
@@ -214,7 +214,8 @@ pub(crate) struct ResponseHead {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) timing: Timing,
-    /// The component's other events in flight and waiting on the serving node.
+    /// Number of the component's in-flight and queued events on the serving node, excluding this
+    /// request.
     pub(crate) load: u32,
 }
 
@@ -305,7 +306,7 @@ impl ResponseHead {
         });
     }
 
-    /// The response, or the failure sent in its place.
+    /// Decodes a response head, or the failure that the peer sent instead.
     pub(crate) fn get(mut bytes: Bytes) -> Result<Result<Self, Failure>, WireError> {
         let buf = &mut bytes;
         check_version(buf)?;
@@ -363,7 +364,7 @@ fn check_version(buf: &mut Bytes) -> Result<(), WireError> {
     }
 }
 
-// ---- parts ----
+// ---- Encoding primitives ----
 
 fn put_bytes(buf: &mut BytesMut, bytes: &[u8]) {
     buf.put_u32(u32::try_from(bytes.len()).unwrap_or(u32::MAX));

@@ -26,8 +26,9 @@ use crate::proxy::body::BodyError;
 use crate::proxy::ingress::error_response::RequestRejection;
 use crate::proxy::{Body, Payload};
 
-/// In-memory bytes per body. The second value applies while more than [`FEW`] requests are waiting,
-/// and to responses, whose connections also have buffers.
+/// Bytes of each body buffered in memory, as (normal, reduced) limits. The reduced limit applies
+/// while more than [`FEW`] requests are waiting, and to responses, whose connections also have
+/// buffers.
 const MEMORY: (usize, usize) = (64 << 10, 4 << 10);
 const FEW: u64 = 256;
 
@@ -39,8 +40,8 @@ const WAITING_MAX: u64 = 8192;
 const FEW_RESPONSES: usize = 16;
 const LARGE: usize = 8 << 10;
 
-/// Poll interval for responses. One that is blocked on its client for two consecutive polls is
-/// buffered.
+/// Interval for checking in-flight responses. A response that is blocked on its client at two
+/// consecutive checks is buffered.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Write timeout for buffered responses. TCP detects a non-reading client, but not one that keeps
@@ -195,7 +196,8 @@ impl Buffers {
         }
     }
 
-    /// Returns whether the response must be checked again.
+    /// Starts buffering the response if its client has fallen behind. Returns whether the response
+    /// must be checked again.
     fn check(&self, sending: &mut InFlightResponse) -> bool {
         sending.lags = if sending.waits_for_instance {
             0
@@ -219,7 +221,7 @@ impl Buffers {
     }
 }
 
-/// The body through which the connection reads a [`InFlightResponse`].
+/// The body through which the connection reads an [`InFlightResponse`].
 struct MonitoredBody {
     sending: Arc<Mutex<InFlightResponse>>,
     in_flight: Arc<()>,

@@ -196,7 +196,8 @@ pub fn failed(
         // Another node can serve the retry immediately, so use the minimum `Retry-After` of one
         // second.
         F::Draining => Some(Duration::from_secs(1)),
-        // Memory becomes free when an instance reaches its idle timeout; that time is unknown.
+        // Use a fixed delay, because the time at which an idle instance will free its memory is
+        // unknown.
         F::NoRoom { .. } | F::Nowhere { .. } => Some(NO_CAPACITY_RETRY_AFTER),
         F::NoRoute
         | F::NoComponent(_)
@@ -251,8 +252,8 @@ fn client_message(
             "the service failed while it had the request"
         }
     };
-    // The instance's output is left out: only its owners may read it, since it may contain
-    // passwords.
+    // Omit the instance's output from the error, because it may contain passwords that only
+    // operators may read.
     let mut reason = failure.to_string();
     if let F::NotStarted { component, log, .. } = failure
         && !log.is_empty()
@@ -340,8 +341,8 @@ fn build(status: StatusCode, problem: &Problem<'_>, format: &ErrorFormat) -> Res
     plain(status, "application/json", json.into())
 }
 
-/// A gRPC client reads its status from the headers of a response without a body ("trailers only"),
-/// always with HTTP status 200.
+/// Builds a gRPC error response. The status is carried in the headers of a bodyless HTTP 200
+/// response ("trailers-only").
 fn grpc(status: StatusCode, message: &str) -> Response<Body> {
     const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
     // gRPC status codes. Retryable errors map to UNAVAILABLE.

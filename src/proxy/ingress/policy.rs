@@ -121,7 +121,8 @@ fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
     found.eq_ignore_ascii_case(scheme).then(|| rest.trim())
 }
 
-/// Compares hashes to prevent timing attacks.
+/// Whether the credentials `sent` match a line of `known`. Compares hashes to prevent timing
+/// attacks.
 fn has_line(known: &[u8], sent: &[u8]) -> bool {
     let sent = digest(&SHA256, sent);
     let lines = known.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);

@@ -19,7 +19,7 @@ use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection}
 use crate::proxy::router::Target;
 use crate::proxy::{Body, Payload, Scheme, headers};
 
-/// Interval at which a held request polls its source.
+/// Interval at which a held request checks whether its event source is still on hold.
 const HOLD_CHECK: Duration = Duration::from_millis(50);
 
 /// Largest response in bytes that a connection absorbs without the client reading: for HTTP/1, and
@@ -49,7 +49,7 @@ pub(super) async fn handle_request(
     let Some(mut target) = server.routes.lookup(host(&request), request.uri().path()) else {
         return server.failed(&Failure::NoRoute, &format);
     };
-    // Boxed, so that it does not enlarge the future of every request.
+    // The access log entry is boxed, so that it does not enlarge the future of every request.
     let mut access = None;
     let component = target.live.as_ref().map(|live| &*live.0);
     if let Some(format) = component.and_then(|component| component.access_log) {
@@ -203,7 +203,7 @@ async fn admit(
         };
         let released = tokio::time::timeout(patience, released).await;
         released.ok().flatten().ok_or(RequestRejection::Held)?;
-        // The access policy may have changed during the hold.
+        // Check the access policy again, since it may have changed while the request was on hold.
         for one in server
             .routes
             .protected_aliases(&host, uri.path())
@@ -288,8 +288,8 @@ fn check(
     head: Option<&ClientStreamState>,
 ) -> Result<(), RequestRejection> {
     let headers = request.headers();
-    // hyper decodes `chunked` and removes the header. With any other coding, the instance would get
-    // a coded body without the header that says so.
+    // Reject transfer codings other than `chunked`, the only one that hyper decodes. The instance
+    // would otherwise receive an encoded body without the header that declares the coding.
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     let is_chunked = codings
         .next()

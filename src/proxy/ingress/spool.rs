@@ -95,7 +95,7 @@ impl Spool {
         }
     }
 
-    /// All bytes, if they are in memory and no trailers follow.
+    /// Takes the entire body, if it is fully in memory and has no trailers.
     pub(super) fn whole(&mut self) -> Option<Bytes> {
         let is_whole = self.stored.is_none() && self.trailers.is_none();
         is_whole.then(|| self.take_memory())
@@ -171,7 +171,7 @@ impl Spool {
     }
 
     /// Sends the spooled data and then `rest` to `to`, reading ahead as capacity allows. The end
-    /// marker is omitted if `rest` fails or `to` stalls for `patience`.
+    /// marker is omitted if `rest` fails or `to` stalls beyond the timeout.
     pub(super) async fn pump<B>(
         mut self,
         mut rest: Option<B>,

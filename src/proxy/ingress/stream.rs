@@ -53,8 +53,8 @@ pub(super) async fn is_http2(stream: &mut impl Stream, read: &mut Vec<u8>) -> io
 /// The first bytes of the PROXY protocol, version 1 and 2.
 const PROXY: [&[u8]; 2] = [b"PROXY ", v2::PROTOCOL_PREFIX];
 
-/// The longest PROXY header that is accepted: the addresses take up to 232 bytes, and load
-/// balancers add some hundred.
+/// Maximum PROXY protocol header size in bytes. The addresses take up to 232 bytes, and load
+/// balancers add a few hundred more.
 const PROXY_MAX: usize = 4096;
 
 /// The address of a client, and the address to which it connected.
@@ -213,9 +213,8 @@ impl ClientStreamState {
         !self.head.lock().is_empty()
     }
 
-    /// Passes the raw head of the request that has just begun to `look`, and starts a new
-    /// recording. The head is only recorded if it arrived after the end of the previous request
-    /// (not pipelined).
+    /// Passes the current request's raw head to the callback, then clears the recording. The head
+    /// of a pipelined request is not recorded.
     pub(super) fn take_head<T>(&self, look: impl FnOnce(&[u8]) -> T) -> T {
         let mut head = self.head.lock();
         let seen = look(&head);
@@ -283,7 +282,8 @@ pub(super) struct ClientStream<S> {
 }
 
 impl<S: Stream> ClientStream<S> {
-    /// `activity` is only for HTTP/1, where heads are recorded.
+    /// Wraps a client stream, replaying the bytes in `first`. `activity` records request heads and
+    /// is set only for HTTP/1.
     pub(super) fn new(stream: S, first: Vec<u8>, activity: Option<Arc<ClientStreamState>>) -> Self {
         Self {
             stream,
@@ -300,7 +300,8 @@ impl<S: Stream> ClientStream<S> {
             .as_mut()
     }
 
-    /// Sends pending hints. Without `may_begin` it only completes a hint that was partly sent.
+    /// Writes pending `103 Early Hints` responses. Unless `may_begin` is set, only finishes one
+    /// that was partly written.
     fn poll_hints(&mut self, cx: &mut Context<'_>, may_begin: bool) -> Poll<io::Result<()>> {
         let Some(activity) = &self.activity else {
             return Poll::Ready(Ok(()));
@@ -310,7 +311,7 @@ impl<S: Stream> ClientStream<S> {
         }
         if self.hints.is_empty() {
             let new = activity.hints.take();
-            // Once the final response has begun, hints are useless.
+            // Discard Early Hints once the final response has begun.
             self.hints = if may_begin { new } else { Vec::new() };
         }
         while !self.hints.is_empty() {
@@ -389,7 +390,8 @@ impl<S: Stream> AsyncWrite for ClientStream<S> {
                 Poll::Ready(Ok(())) if !rest.filled().is_empty() => {}
                 // The client closed the connection, or it broke: nothing to wait for.
                 Poll::Ready(_) => return Poll::Ready(Ok(())),
-                // Nothing unread has arrived, and nothing more is expected.
+                // Skip the lingering close, because no unread data has arrived and none is
+                // expected.
                 Poll::Pending if self.linger.is_none() && !has_unread => {
                     return Poll::Ready(Ok(()));
                 }

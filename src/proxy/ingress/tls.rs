@@ -56,10 +56,10 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// TLS 1.2 and 1.3, with no certificate yet.
+    /// Creates a server configuration for TLS 1.2 and 1.3, initially without certificates.
     ///
     /// # Errors
-    /// rustls was built without a cipher for these versions.
+    /// rustls was built without a cipher suite for these versions.
     pub fn new(port: u16) -> Result<Arc<Self>, rustls::Error> {
         let keys = Arc::<SharedTlsKeys>::default();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -78,8 +78,8 @@ impl Tls {
         self.keys.0.store(Arc::new(keys));
     }
 
-    /// Performs the handshake; `read` holds its first bytes. The `turn` lock serializes a client's
-    /// handshake crypto, so that a flood delays others by only one handshake.
+    /// Performs the TLS handshake; `read` holds its first bytes. The optional lock serializes each
+    /// client's handshake cryptography, so that a flood delays other clients by only one handshake.
     pub(super) async fn accept<S: Stream>(
         &self,
         mut stream: S,
@@ -88,7 +88,7 @@ impl Tls {
     ) -> io::Result<TlsStream<S>> {
         let mut acceptor = Acceptor::default();
         let hello = loop {
-            // rustls caps handshake messages at 64 KiB.
+            // Buffering is bounded, because rustls caps handshake messages at 64 KiB.
             let mut unread = &read[..];
             while !unread.is_empty() && acceptor.read_tls(&mut unread)? > 0 {}
             match acceptor.accept() {
@@ -132,7 +132,7 @@ impl Tls {
         Some(format!("{token}.{thumbprint}"))
     }
 
-    /// The URL with https, if the host has a certificate.
+    /// Returns the HTTPS URL to redirect to, or `None` if the host has no certificate.
     pub(super) fn secure_url(&self, host: &str, target: &str) -> Option<String> {
         let name = name(host)?;
         covering(&self.keys.0.load().certificates, &name)?;

@@ -427,8 +427,8 @@ fn path_seed(host: u32) -> u64 {
     fold(u64::from(host))
 }
 
-/// An open-addressed index from a hash to a position in a list that the owner keeps. Never grows,
-/// and is at most half full.
+/// An open-addressing hash index that maps a hash to a position in an external vector. Fixed in
+/// size and at most half full.
 #[derive(Debug, Default)]
 struct Index {
     /// The upper half of the hash, and the position + 1 (0 means free).

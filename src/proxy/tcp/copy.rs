@@ -149,7 +149,8 @@ impl Direction {
         match written {
             Ok(written @ 1..) if *written < self.rest.len() => self.rest.advance(*written),
             Ok(1..) => self.rest = Bytes::new(),
-            // The destination stopped reading. The opposite direction continues.
+            // Discard pending data and finish this direction, because the destination stopped
+            // reading. The opposite direction continues.
             Ok(0) | Err(_) => (self.rest, self.is_done) = (Bytes::new(), true),
         }
     }

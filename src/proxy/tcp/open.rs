@@ -112,7 +112,7 @@ impl TcpConnections {
         if !was_idle {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        // Either side may already be closed.
+        // Ignore shutdown errors, since either side may already be closed.
         let _ = tokio::join!(client.shutdown(), server.shutdown());
         Ok(())
     }

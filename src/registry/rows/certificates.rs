@@ -1,5 +1,5 @@
-//! Registry rows for certificates and ACME orders. Only private keys and orders are encrypted,
-//! because siblings are merged by timestamp.
+//! Registry rows for certificates and ACME orders. Only private keys and orders are encrypted:
+//! timestamps must stay readable so that concurrent values can be merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ impl Definitions {
     }
 }
 
-/// Why a certificate cannot be stored or served.
+/// An error storing or serving a certificate.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertificateError {
     #[error("the chain must be certificates in PEM, of at most 64KiB")]
@@ -62,7 +62,7 @@ pub(crate) fn seal(
     key.seal(&place, secret).map_err(CertificateError::Secret)
 }
 
-/// The reverse of [`seal`].
+/// Decrypts a private key or ACME order that was encrypted by [`seal`].
 pub(crate) fn unseal(
     key: &ClusterKey,
     name: &str,

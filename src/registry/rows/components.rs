@@ -140,7 +140,8 @@ impl LazyComponent {
         })
     }
 
-    /// The definition. `None`, with one warning, if this version cannot read it.
+    /// Returns the definition, parsing it on first use. Returns `None` and logs a warning once if
+    /// this Maelstrom version cannot parse it.
     fn entry(&self, name: &ComponentName, all: &Definitions) -> Option<&Arc<Entry<Component>>> {
         let parse = |doc: &serde_json::Value| {
             let mut component = Component::parse_stored(name, doc, all.image_volumes.of(name))?;

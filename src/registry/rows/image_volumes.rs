@@ -13,7 +13,7 @@ use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 
-/// The declared volumes by component. A row has the name of the volume for each path in the container.
+/// Image-declared volumes by component. Each row maps container paths to volume names.
 #[derive(Debug, Default)]
 pub(crate) struct ImageVolumeRows(BTreeMap<ComponentName, Vec<Volume>>);
 

@@ -29,7 +29,7 @@ pub(crate) struct NodeBindingRows {
     having: VolumeIndex,
     /// Components by mounted volume.
     mounting: VolumeIndex,
-    /// Components whose binding may have changed since the last announcement.
+    /// Components whose binding may have changed since subscribers were last notified.
     changed: BTreeSet<ComponentName>,
 }
 
@@ -58,7 +58,7 @@ impl Rows for NodeBindingRows {
     }
 }
 
-/// Binds a component to a node. `from` is the node to which it was bound.
+/// Binds a component to a node, provided that its currently bound node is still `from`.
 pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: NodeBinding) -> Edit {
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
@@ -140,7 +140,7 @@ impl NodeBindingRows {
         Ok(writes)
     }
 
-    /// Marks a component as changed for the next announcement.
+    /// Includes a component in the next change notification.
     pub(super) fn note_changed(&mut self, name: ComponentName) {
         self.changed.insert(name);
     }

@@ -40,7 +40,8 @@ impl Rows for NodeRows {
 
     /// Last writer wins, except that removal is permanent.
     fn read(_: &NodeId, register: &Register) -> Option<NodeRow> {
-        // An unreadable row comes from a newer release; use the default.
+        // Fall back to the default for an unparsable row, which a newer Maelstrom version may have
+        // written.
         let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).unwrap_or_default();
         let rows = register
             .siblings()

@@ -29,11 +29,12 @@ use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
     Project(ProjectName),
-    /// A `comp put` or `comp set` with a `before` job.
+    /// A single component with a `before` job, updated by `maelctl comp put` or `maelctl comp set`.
     Component(ComponentName),
 }
 
-/// The row name. No project name contains `@`.
+/// Formats the registry row name. Components are prefixed with `@`, which cannot occur in a project
+/// name.
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -132,7 +133,8 @@ impl Definitions {
         self.releases.get(name, id, SnapshotKind::Target)
     }
 
-    /// Sorts jobs last, because a job cannot be removed while it is the `before` of a component.
+    /// Orders components for removal. Jobs come last, because a job cannot be removed while a
+    /// component references it in `before`.
     pub(crate) fn removal_order<'a>(
         &self,
         names: impl IntoIterator<Item = &'a ComponentName>,
@@ -197,7 +199,8 @@ impl From<BeginRelease> for Edit {
                 return Err(EditError::Conflict);
             }
             if matches!(name, Owner::Component(_)) {
-                // Components that share a migration must not run it concurrently either.
+                // Lock the jobs too, so that components sharing a migration job do not run it
+                // concurrently.
                 members.components.extend(target.jobs.iter().cloned());
             }
             if definitions
@@ -428,7 +431,8 @@ fn remove_contents(definitions: &Definitions, owner: &Owner) -> Result<Vec<Write
     rows.map(|row| ReleaseRows::write(row, None)).collect()
 }
 
-/// The release of a single component appears in the event log only as the change itself.
+/// Builds the edit outcome, with an audit entry for project releases only. A single-component
+/// release is already logged as a component change.
 fn logged(writes: Vec<Write>, what: EventKind, owner: &Owner, text: String) -> EditOutcome {
     let edited = EditOutcome::of(writes);
     match owner {

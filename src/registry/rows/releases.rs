@@ -86,7 +86,7 @@ impl From<&Row> for SettingRow {
 
 impl SettingRow {
     pub(super) fn row(&self) -> Row {
-        // An empty row is treated as corrupt.
+        // Invalid base64 yields an empty row, which readers treat as corrupt.
         let bytes = BASE64_STANDARD.decode(&self.1).unwrap_or_default().into();
         let format = self.0;
         Row { format, bytes }

@@ -45,7 +45,8 @@ impl Definitions {
         let entry = self.component(name)?;
         let copies = self.revisions.0.get(name).into_iter().flat_map(values);
         let kept = Revisions::merge(copies.filter_map(Revisions::parse));
-        // Changing a setting starts a revision without writing the component's row.
+        // Include the settings' update times, because a setting change starts a revision without
+        // writing the component's row.
         let settings = self.settings.resolve(&entry.value).into_iter();
         let updated = settings
             .filter_map(|one| Some(one.setting?.updated()))

@@ -91,8 +91,8 @@ pub(crate) fn reset_catch_up(
     if is_as_before {
         return Ok(None);
     }
-    // A removed schedule of the same name can leave its runs behind, if one began during the
-    // removal. They do not belong to this schedule.
+    // Discard history left by a removed schedule of the same name, which can happen if a run
+    // started during the removal.
     let is_known = definitions.sources.contains_key(&new.name);
     let mut ledger = definitions
         .run_history(&new.name)
@@ -170,7 +170,8 @@ fn grant_key(source: &SourceName, is_manual: bool) -> String {
     )
 }
 
-/// Durably grants a scheduled time, unless it or a later one was already granted.
+/// Grants a claim on an at-most-once run and persists the grant. Returns `false` if the same or a
+/// later scheduled time was already granted.
 pub(crate) fn grant(
     store: &mut Store,
     ledger: &RunHistory,
@@ -179,7 +180,8 @@ pub(crate) fn grant(
 ) -> Result<bool, StoreError> {
     let name = grant_key(&claim.source, claim.is_manual);
     let granted = store.metadata(&name)?.map(|bytes| {
-        // Unknown format from another release: treat everything up to now as granted.
+        // The value was written in an unknown format by another Maelstrom version. Treat all
+        // scheduled times up to now as granted.
         bytes
             .try_into()
             .map_or(now, |bytes| Wall(u64::from_be_bytes(bytes)))

@@ -19,7 +19,8 @@ use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::registry::secrets;
 
-/// One setting. It always has a value: deleted ones are not kept.
+/// A stored configuration value or secret. Deleted settings are not retained, so the register
+/// always has a value.
 #[derive(Debug, Clone)]
 pub(crate) struct Setting(Register);
 
@@ -41,7 +42,8 @@ impl Setting {
         self.0.latest().wall()
     }
 
-    /// Dot of the winning write. Identifies the value without revealing it.
+    /// Returns the CRDT dot (timestamp and writer node) of the winning write, which identifies the
+    /// value without revealing it.
     fn dot(&self) -> Option<Dot> {
         self.0.siblings().first().map(|winner| winner.dot)
     }

@@ -19,7 +19,8 @@ use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::registry::workers;
 
-/// Maximum number of TCP sources, so that all of a daemon's sockets fit in one handover message.
+/// Maximum number of TCP sources, so that all listening sockets fit in the single message that
+/// hands them over to a new daemon.
 const TCP_SOURCES_MAX: usize = 200;
 
 /// All event sources by name. Dereferences to the map.
@@ -180,7 +181,7 @@ pub(crate) fn remove(name: SourceName, expect: WritePrecondition) -> Edit {
     })
 }
 
-/// The writes of [`remove`].
+/// Builds the writes that delete an event source and its run history.
 pub(super) fn removed(
     definitions: &Definitions,
     name: &SourceName,

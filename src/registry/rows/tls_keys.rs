@@ -29,7 +29,8 @@ impl Rows for TlsKeyRows {
     }
 }
 
-/// Decrypted contents of a TLS key row. Implementors omit `Debug`.
+/// Decrypted contents of a TLS key row. Implementors do not implement `Debug`, so that keys cannot
+/// leak into logs.
 pub(crate) trait TlsKey: Serialize + DeserializeOwned {
     const NAME: &'static str;
 

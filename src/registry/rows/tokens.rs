@@ -51,7 +51,8 @@ impl Rows for TokenRows {
 }
 
 impl TokenRows {
-    /// Returns all descendants of a token, whose secrets its holder may know.
+    /// Returns the tokens created directly or transitively with token `name`. The holder of `name`
+    /// may know their secrets.
     pub(crate) fn created_with(&self, name: &str) -> Vec<String> {
         let (mut found, mut next) = (vec![name.to_owned()], 0);
         while let Some(parent) = found.get(next).cloned() {
@@ -70,7 +71,7 @@ impl TokenRows {
     }
 }
 
-/// Adds a token. It replaces one of the same name only if that has expired.
+/// Creates a token. Fails if an unexpired token with the same name exists.
 pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
     Edit::new(move |definitions, now| {
         let all = &definitions.tokens.0;

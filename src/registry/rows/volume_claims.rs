@@ -20,10 +20,12 @@ use crate::runtime::VolumeState;
 pub(crate) struct Claim {
     node: NodeId,
     volume: String,
-    /// The last component that used the volume was removed, so another program may own it by now.
+    /// Whether the last component using the volume was removed, in which case another program may
+    /// now own the volume.
     is_orphaned: bool,
-    /// Minimum expected state; anything lower indicates data loss. `Absent` from when an operator
-    /// accepts the volume until its node marks it.
+    /// The minimum state that the volume must have; a lower state indicates data loss. Reset to
+    /// `Absent` when an operator accepts the volume as is, until the node adds the ownership
+    /// marker.
     #[serde(default)]
     expected: VolumeState,
 }
@@ -34,7 +36,8 @@ impl Claim {
     }
 }
 
-/// One row per node and volume, so nodes with volumes of the same name never conflict.
+/// All volume claims, with one row per node and volume so that same-named volumes on different
+/// nodes never conflict.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimRows(BTreeMap<String, Claim>);
 
@@ -112,7 +115,8 @@ pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edi
     Edit::new(move |definitions, _| {
         let mut writes = Vec::new();
         for (volume, state) in &volumes {
-            // A move or a removal may have finished since the caller saw the mount.
+            // Skip volumes that were moved away, or whose last component was removed, since the
+            // caller observed the mount.
             let last_move = definitions.volume_moves.get(volume);
             let has_moved = last_move.is_some_and(|last| last.access(node) == VolumeAccess::Stale);
             if !has_moved && !definitions.users(volume).is_empty() {
@@ -123,8 +127,8 @@ pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edi
     })
 }
 
-/// Accepts a volume's current state on a node, even if absent. The claim stays bound, so a sidecar
-/// does not block the next start.
+/// Accepts a volume's current state on a node, even if the volume is missing. The claim is kept, so
+/// that a sidecar container mounting the volume does not block the next start.
 pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
     Edit::new(move |definitions, _| {
         let Some(claim) = definitions.volume_claims.get(node, &volume) else {
@@ -147,11 +151,11 @@ pub(crate) fn release(node: NodeId, volume: String) -> Edit {
     })
 }
 
-/// Builds the writes that transfer a component's claims to a host that rejoined as `to`. They must
-/// precede the binding write, which lets instances start.
+/// Builds the writes that transfer a component's volume claims to a host that rejoined with node ID
+/// `to`. They must precede the binding write, which lets instances start.
 ///
-/// A new `node=` constraint has no current binding and transfers nothing: the operator chose that
-/// node's volumes.
+/// Nothing is transferred for a new `node=` constraint, because the operator explicitly chose the
+/// volumes on that node.
 pub(super) fn follow(
     definitions: &Definitions,
     component: &Component,

@@ -21,7 +21,7 @@ use crate::runtime::VolumeState;
 #[derive(Debug, Default)]
 pub(crate) struct MoveRows(BTreeMap<String, Arc<VolumeMove>>);
 
-/// Move sequence numbers by volume, for one move.
+/// Identifies one move of a volume group: maps each volume name to its move sequence number.
 pub(crate) type MoveSequenceNumbers = BTreeMap<String, u64>;
 
 impl Rows for MoveRows {
@@ -120,9 +120,9 @@ pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String
     })
 }
 
-/// Fails abandoned moves: those of the local node `me`, which must have none running, and those of
-/// removed nodes. Also corrects stale bindings written concurrently with a move to `me`. `None` if
-/// nothing needs repair.
+/// Returns an edit that marks abandoned moves as failed: those started by the local node `me` (the
+/// caller ensures that none is running) and those from removed nodes. It also corrects stale
+/// bindings written concurrently with a move to `me`. Returns `None` if nothing needs repair.
 pub(crate) fn repair(
     definitions: &Definitions,
     me: NodeId,

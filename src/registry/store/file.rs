@@ -169,8 +169,8 @@ fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Fa
     }
 }
 
-/// Reads everything, increases the epoch and quarantines damaged rows, in one transaction. It is
-/// only written if `is_durable`.
+/// Loads all state, increments the epoch and quarantines corrupt rows in one transaction, which is
+/// committed only if `is_durable` is set.
 pub(super) fn load(
     database: &Database,
     now: Wall,
@@ -219,7 +219,7 @@ pub(super) fn load(
     Ok(loaded)
 }
 
-/// Why a stored row cannot be read.
+/// The reason that a stored row is unreadable.
 #[derive(Debug, thiserror::Error)]
 enum CorruptRow {
     #[error("its key is cut short")]
@@ -234,7 +234,8 @@ enum CorruptRow {
     Value(#[from] RowError),
 }
 
-/// The intact rows; and for each damaged one its table key, its value and what is wrong with it.
+/// The result of scanning the row table: the intact rows, and the table key, raw value and error of
+/// each corrupt row.
 type RowScan = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, CorruptRow)>);
 
 fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<RowScan, Failure> {

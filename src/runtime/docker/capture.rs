@@ -25,8 +25,8 @@ const BATCH: usize = 64;
 /// cause duplicates.
 const LOOK_BACK: usize = 1000;
 
-/// Backoff for reopening the log stream. The initial delay also bounds how late an exit is noticed
-/// here.
+/// Backoff for reopening the log stream. The initial delay also bounds how late the capture task
+/// detects a container exit.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// How long a log stream may stay open after its container exits. Docker normally closes it within
@@ -45,7 +45,7 @@ struct LogCursor {
     seen: usize,
 }
 
-/// The positions in stdout and in stderr.
+/// Resume cursors for a container's stdout and stderr.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct LogCursors([LogCursor; 2]);
 
@@ -104,8 +104,8 @@ impl DuplicateFilter {
     }
 }
 
-/// Copies a container's output until it exits. `new` means none is stored yet; `at` is the
-/// approximate timestamp for runtime messages.
+/// Copies a container's output to the log store until the container exits. `new` means that no
+/// output has been stored yet; `at` is the approximate timestamp for system log messages.
 pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: Wall) {
     let Some(container) = instance.container() else {
         return;
@@ -229,7 +229,7 @@ async fn read(
             });
         }
         let (logs, component) = (Arc::clone(&shared.logs), component.clone());
-        // Docker buffers unread output during a disk stall.
+        // Waiting for the write loses no output: Docker buffers unread lines during a disk stall.
         on_disk(move || logs.append(&component, lines)).await;
         if let Some(end) = end {
             return end;

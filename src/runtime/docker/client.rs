@@ -25,8 +25,9 @@ use crate::model::instance::ResourceUsage;
 /// Docker's default socket on Linux.
 const SOCKET: &str = "/var/run/docker.sock";
 
-/// The API version that we speak: that of Docker 20.10, the oldest one still in a Debian release.
-/// Newer engines accept it or name the oldest version that they accept, which is then used.
+/// The Docker API version requested first: that of Docker 20.10, the oldest still in a Debian
+/// release. If a newer engine rejects it, the client switches to the engine's minimum supported
+/// version.
 const API: ClientVersion = ClientVersion {
     major_version: 1,
     minor_version: 41,
@@ -47,8 +48,8 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Ping timeout. Pings normally take milliseconds, but took 2 s during a hundred concurrent starts.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// bollard's own timeout in seconds for the head of a response: longer than all of ours, so that
-/// ours apply.
+/// bollard's response header timeout, in seconds. Longer than every per-call timeout in this
+/// module, so that it never fires first.
 const BOLLARD_TIMEOUT_S: u64 = 300;
 
 /// A failed Docker API call. If Docker was unavailable or timed out, the outcome is unknown;
@@ -92,7 +93,7 @@ impl From<CallError> for RuntimeError {
     }
 }
 
-/// A connection that can be renewed after Docker was restarted or upgraded. Cheap to share.
+/// Docker API client that can reconnect after Docker is restarted or upgraded. Cheap to share.
 pub(super) struct Client {
     host: String,
     local: bool,
@@ -236,7 +237,7 @@ impl Client {
         .await
     }
 
-    /// Explains the error of a stream or call.
+    /// Converts a bollard error into a `CallError` with an actionable message.
     pub(super) fn explain(&self, what: &str, error: &Error) -> CallError {
         explain(&self.host, what, error)
     }
@@ -378,7 +379,8 @@ pub(super) mod engine {
     }
 
     impl Engine {
-        /// `answer` gets the first line of a request and returns status and body.
+        /// Starts the mock engine. The callback maps an HTTP request line to a response status and
+        /// body.
         pub(in crate::runtime::docker) fn start<F>(
             answer: impl Fn(&str) -> F + Send + Sync + 'static,
         ) -> Self

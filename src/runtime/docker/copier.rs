@@ -1,8 +1,9 @@
 //! Exports and imports Docker volumes as tar archives. As with `docker cp`, Docker does the file
-//! IO, so the daemon needs no access. The volumes are mounted in a helper container that has an
-//! empty image and never runs.
+//! IO, so the daemon needs no access to the files. The volumes are mounted in a helper container
+//! that has an empty image and never runs.
 //!
-//! While an import's helper exists, its volumes are incomplete and [`VolumeCopier::clear`] removes them.
+//! As long as an import's helper container exists, the imported volumes count as incomplete and
+//! [`VolumeCopier::clear`] removes them.
 
 use std::fs::{self, File};
 use std::io;
@@ -35,7 +36,7 @@ const IMPORT: &str = "maelstrom.import";
 /// Import timeout, sized for terabytes over a slow network. The caller detects stalls.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Why volumes could not be exported or imported.
+/// An error exporting or importing volumes.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     #[error("volume {0} has a driver or options of its own, which a copy would lose")]
@@ -168,7 +169,7 @@ impl VolumeCopier {
         Ok(())
     }
 
-    /// Returns the host directories that a helper mounts.
+    /// Returns the host directories mounted by a helper container.
     async fn mounted_dirs(&self, helper: &str) -> Result<Vec<String>, CopyError> {
         let mounts = self.0.client.inspect(helper).await?.mounts;
         let mounts = mounts.into_iter().flatten();

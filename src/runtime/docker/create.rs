@@ -37,8 +37,8 @@ pub const LABEL_VERSION: &str = "maelstrom.version";
 /// without its definition.
 pub const LABEL_PORT: &str = "maelstrom.port";
 
-/// Placeholder address for a container that exited before getting one. Loopback port 1 (tcpmux) is
-/// unused, so connections fail fast until the exit event arrives.
+/// Placeholder address for a container that exited before it was assigned an IP address. Loopback
+/// port 1 (tcpmux) is unused, so connections fail fast until the exit event arrives.
 const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 /// The mount point for settings files without an explicit path. It is under `/run`, where images
@@ -48,10 +48,11 @@ const FILES: &str = "/run/maelstrom/cfg";
 /// Directory of Lambda extensions in an image.
 const EXTENSIONS: &str = "/opt/extensions";
 
-/// Where the supervisor of a job or a function is mounted.
+/// In-container mount path of the supervisor binary for jobs and functions.
 pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
 
-/// Mount point of the daemon's socket directory, used by the socket holder.
+/// In-container mount point of the directory with the daemon's service mesh socket, to which the
+/// supervisor connects.
 const CALLS: &str = "/run/maelstrom/calls";
 
 /// The smallest memory reservation that Docker accepts. A smaller one is left out, as it would
@@ -259,7 +260,8 @@ pub(super) fn add_names(
         .extra_hosts
         .get_or_insert_default()
         .extend(hosts);
-    // Mount the directory, because each daemon recreates the socket.
+    // Mount the socket's directory instead of the socket itself, because the socket is recreated
+    // whenever the daemon restarts.
     let mounts = host_config.mounts.get_or_insert_default();
     mounts.push(read_only(folder, CALLS));
     Some(supervisor::calls(names, Some(Path::new(CALLS)), None))
@@ -304,7 +306,8 @@ pub(super) fn add_supervisor(
             supervisor::exec_config(calls, None)
         }
         calls => {
-            // The supervisor already forwards signals and reaps children.
+            // Disable Docker's init process: the supervisor already forwards signals and reaps
+            // children.
             host_config.init = None;
             supervisor::config(component, place, calls.as_ref())
         }
@@ -371,7 +374,8 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// Maelstrom's variables come last and override the user's, except for the port.
+/// Builds the container's environment. Maelstrom's variables override the user's, except for
+/// `PORT`.
 fn env(spec: &InstanceSpec, owner: &InstanceOwner, port: u16) -> Vec<String> {
     let component = &*spec.component;
     let mut env: Vec<String> = spec
@@ -390,8 +394,8 @@ fn env(spec: &InstanceSpec, owner: &InstanceOwner, port: u16) -> Vec<String> {
     env
 }
 
-/// Maelstrom's labels come last and override the user's, which must not make a container look like
-/// another node's.
+/// Builds the container's labels. Maelstrom's labels override the user's, so that a container
+/// cannot appear to belong to another node.
 fn labels<'a>(
     spec: &'a InstanceSpec,
     owner: &InstanceOwner,
@@ -437,7 +441,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         VolumeKind::Bind => (MountType::BIND, Some(source.clone())),
         VolumeKind::Volume => (MountType::VOLUME, Some(source.clone())),
         VolumeKind::Tmpfs => (MountType::TMPFS, None),
-        // Mounted later, once the files have been fetched.
+        // `files` volumes are mounted later, once their contents have been fetched.
         VolumeKind::Files => return,
     };
     host_config.mounts.get_or_insert_default().push(Mount {

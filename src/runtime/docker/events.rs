@@ -49,7 +49,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if lost && !reconnect(&shared, &mut retry).await {
             return;
         }
-        // A stream that always breaks at once must not cause a busy loop.
+        // Back off, so that an event stream that keeps failing immediately does not cause a busy
+        // loop.
         retry.wait().await;
     }
 }
@@ -121,7 +122,8 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
                 // The timer is re-armed when the result arrives.
                 reconciling = Box::pin(tokio::time::sleep(Duration::MAX));
             }
-            // Keep reading events in the meantime, because Docker drops unread ones.
+            // Wait for channel capacity in its own `select!` branch, so that Docker events are
+            // still read. Docker drops unread events.
             Ok(room) = shared.events.reserve(), if *lost && is_back => {
                 tracing::info!("connected to Docker again");
                 room.send(RuntimeEvent::Reconnected);
@@ -152,7 +154,8 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     else {
         return;
     };
-    // An earlier container of the same name may still be in removal.
+    // Ignore events from an earlier container with the same name, which may still be undergoing
+    // removal.
     if actor.id.is_none() || instance.container() != actor.id.as_deref() {
         return;
     }
@@ -179,8 +182,9 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     }
 }
 
-/// Thaws an instance that was signalled externally (`docker stop`, `docker rm -f`, or Docker's own
-/// shutdown). Docker is unaware of the freeze and would hang waiting for it.
+/// Thaws an instance that was signaled externally (`docker stop`, `docker rm -f`, or Docker's own
+/// shutdown). Docker is unaware of the cgroup freeze and would hang waiting for the container to
+/// exit.
 async fn thaw_to_end(instance: Arc<Instance>) {
     let mut frozen = instance.frozen.lock().await;
     if let FreezeState::File(freezer) = &*frozen {
@@ -214,7 +218,7 @@ fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
     });
 }
 
-/// All containers of an owner.
+/// Lists all containers that belong to the given node and cluster.
 pub(super) async fn list(
     shared: &Shared,
     owner: &InstanceOwner,
@@ -270,7 +274,8 @@ pub(super) fn is_running(container: &ContainerSummary) -> bool {
 /// Reconciles the table with Docker's container list: reports missed exits and removes untracked
 /// containers.
 pub(super) async fn reconcile(shared: &Arc<Shared>) -> Result<(), CallError> {
-    // The table is read first, so that it has no container that started after the list was made.
+    // Read the container table before listing, so that a container started in between is not
+    // mistaken for an exited one.
     let running = shared.table.running();
     let listed = list(shared, &shared.owner).await?;
     for instance in running {

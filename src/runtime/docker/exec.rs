@@ -22,8 +22,8 @@ use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments, static_supervisor};
 use crate::runtime::{ExecError, RuntimeError};
 
-/// File name of the supervisor in the container's root directory; any other directory may be a
-/// mount.
+/// File name of the supervisor binary, which is copied to the container's root directory because
+/// any other directory may be a mount.
 const PROGRAM: &str = ".maelstrom-exec";
 
 pub(super) async fn start(
@@ -60,7 +60,8 @@ pub(super) async fn start(
     }
 }
 
-/// Returns the path of the supervisor in the container.
+/// Copies the supervisor binary into the container, unless its file system is read-only, and
+/// returns the in-container path.
 async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, ExecError> {
     let read = on_disk(|| {
         let path = static_supervisor()?;

@@ -24,7 +24,7 @@ pub(super) struct ImageMetadata {
     pub(super) ports: Vec<u16>,
     /// The command of `HEALTHCHECK` and its timeout.
     pub(super) check: Option<(Vec<String>, Duration)>,
-    /// The paths of `VOLUME`.
+    /// The paths declared by the image's `VOLUME` instructions.
     pub(super) volumes: Vec<String>,
     pub(super) entrypoint: Vec<String>,
     pub(super) command: Vec<String>,

@@ -32,18 +32,18 @@ pub(super) struct Instance {
     pub(super) container: OnceLock<String>,
     /// Process id on this machine; 0 if unknown.
     pub(super) pid: OnceLock<i64>,
-    /// The listening port, with host networking.
+    /// The port that the container listens on. Set only with host networking.
     host_port: OnceLock<u16>,
-    /// The command and the timeout of its image's health check.
+    /// The command and timeout of the image's health check.
     pub(super) check: OnceLock<(Vec<String>, Duration)>,
     /// Image and host CPU architectures, if they differ.
     pub(super) processors: OnceLock<(String, String)>,
     /// In-container path of the exec supervisor, set by the first session.
     pub(super) supervisor: tokio::sync::OnceCell<String>,
     state: Mutex<State>,
-    /// Cancelled once the process has exited.
+    /// Canceled once the process has exited.
     pub(super) ended: CancellationToken,
-    /// Cancelled once all output is in the log store.
+    /// Canceled once all output is in the log store.
     pub(super) captured: CancellationToken,
     /// Locked during a freeze, thaw or stop.
     pub(super) frozen: tokio::sync::Mutex<FreezeState>,
@@ -56,7 +56,7 @@ struct State {
     ended: bool,
     code: Option<i32>,
     out_of_memory: bool,
-    /// Whether a caller has claimed the exit report.
+    /// Whether a caller has already taken responsibility for reporting the container's exit.
     reported: bool,
     /// `stop` is in progress and will remove the container.
     stopping: bool,
@@ -199,7 +199,7 @@ impl ContainerTable {
         self.0.lock().contains_key(id)
     }
 
-    /// Removes exactly this entry; a later one with the same id stays.
+    /// Removes this instance's entry, but not a newer entry with the same ID.
     pub(super) fn remove(&self, instance: &Arc<Instance>) {
         let mut table = self.0.lock();
         if table

@@ -31,8 +31,8 @@ async fn inspect(client: &Client, name: &str) -> Option<ImageInspect> {
     call.await.ok()
 }
 
-/// Adds the retention tag for `digest` to the image `found`. Otherwise `docker image prune` would
-/// remove it once its component scales to zero.
+/// Tags the image `found` with a tag derived from `digest`, so that `docker image prune` does not
+/// remove the image when its component scales to zero.
 pub(super) async fn keep(client: &Client, image: &Image, digest: &str, found: &str) {
     let Some(kept) = kept(image, digest) else {
         return;

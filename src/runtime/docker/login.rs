@@ -38,7 +38,7 @@ pub(super) struct RegistryAuth {
     pub(super) is_of_node: bool,
 }
 
-/// Finds the login for the registry of an image.
+/// Finds the credentials for an image's registry: the component's if set, otherwise the node's.
 pub(super) async fn find(image: &Image, reference: &Reference<'_>) -> Option<RegistryAuth> {
     let (credentials, is_of_node) = match &image.credentials {
         Some(own) => (login(&own.username, &own.password), false),
@@ -78,7 +78,7 @@ fn config_dir() -> Option<PathBuf> {
 
 async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     let file = dir.join("config.json");
-    // Most nodes have no Docker `config.json`.
+    // A read error is not reported, because most nodes have no Docker `config.json`.
     let text = on_disk(move || std::fs::read(file).ok()).await??;
     let permits = Arc::clone(
         LOOKUPS

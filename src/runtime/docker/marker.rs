@@ -21,8 +21,8 @@ use crate::runtime::VolumeState;
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";
 
-/// Mount options that label the volume if the mount creates it. Not for read-only mounts, which
-/// never create the volume that holds the data.
+/// Returns mount options that add the ownership label if the mount creates the volume. Not used for
+/// read-only mounts, since a volume that they create holds no data.
 pub(super) fn label() -> MountVolumeOptions {
     MountVolumeOptions {
         labels: Some([(MARKER.to_owned(), "true".to_owned())].into()),
@@ -34,8 +34,8 @@ pub(super) async fn state(client: &Client, name: &str) -> Result<VolumeState, Ca
     inspect(client, name, Path::exists).await
 }
 
-/// Marks a volume if possible, and returns its new state. Labelled volumes get the file too, because
-/// labels are lost with Docker's `metadata.db`.
+/// Adds the ownership marker to a volume if possible, and returns the volume's new state. Labeled
+/// volumes also get the marker file, because labels are lost if Docker's `metadata.db` is.
 pub(super) async fn mark(client: &Client, name: &str) -> Result<VolumeState, CallError> {
     inspect(client, name, |path| {
         path.exists()

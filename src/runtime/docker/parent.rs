@@ -16,8 +16,9 @@ const HIERARCHIES: &str = "/sys/fs/cgroup";
 pub(super) struct ParentCgroup(String);
 
 impl ParentCgroup {
-    /// `has_systemd` selects the systemd cgroup driver. The name avoids `-`, which systemd treats
-    /// as nesting.
+    /// Builds the name of the node's parent cgroup: a slice if Docker uses the systemd cgroup
+    /// driver (`has_systemd`), otherwise a path. The name avoids `-`, which systemd treats as
+    /// nesting.
     pub(super) fn new(node: NodeId, has_systemd: bool) -> Self {
         Self(if has_systemd {
             format!("maelstrom_{node}.slice")

@@ -35,7 +35,7 @@ struct State {
     result: Option<Result<(), RuntimeError>>,
 }
 
-/// The pulls in progress.
+/// Pulls images, coalescing concurrent pulls of the same image.
 #[derive(Debug, Default)]
 pub(super) struct ImagePuller {
     running: Arc<Mutex<BTreeMap<PullKey, watch::Receiver<State>>>>,
@@ -64,15 +64,17 @@ impl ImagePuller {
             }
             progress(Progress::Pulling(now.done, now.total));
             if state.changed().await.is_err() {
-                // The pull task was cancelled by daemon shutdown.
+                // The pull task was canceled by daemon shutdown.
                 let reason = format!("the pull of image {} was cancelled", image.reference);
                 return Err(RuntimeError::new(Phase::Pull, reason));
             }
         }
     }
 
+    /// Returns the fetcher for cluster-stored blobs.
+    ///
     /// # Errors
-    /// The daemon has given this runtime no blob store, or is stopping.
+    /// No blob store was configured, or the daemon is shutting down.
     pub(super) fn blobs(&self) -> Result<Arc<dyn BlobFetcher>, RuntimeError> {
         let missing = || RuntimeError::new(Phase::Pull, "this node has no blob store".to_owned());
         self.blobs.get().and_then(Weak::upgrade).ok_or_else(missing)
@@ -80,7 +82,7 @@ impl ImagePuller {
 
     fn join(&self, client: &Arc<Client>, image: &Image, key: PullKey) -> watch::Receiver<State> {
         let mut pulls = self.running.lock();
-        // A pull whose task died without a result is not joined.
+        // Share an in-flight pull of the same image, unless its task died without a result.
         if let Some(state) = pulls.get(&key)
             && state.has_changed().is_ok()
         {
@@ -190,7 +192,7 @@ fn failed(reason: String) -> RuntimeError {
     RuntimeError::new(Phase::Pull, reason)
 }
 
-/// The error of a missing image that must not be pulled.
+/// Builds the error for a missing image whose pull policy is `never`.
 pub(super) fn missing_image_error(image: &Image) -> RuntimeError {
     failed(format!(
         "image {} is not on this node and its pull policy is `never`; load it with `docker load`, or use the policy \
@@ -336,7 +338,7 @@ impl<'a> Reference<'a> {
 
 fn split_tag(text: &str) -> (&str, &str) {
     match text.rsplit_once(':') {
-        // A colon before the last slash belongs to a port.
+        // A colon before the last slash introduces the registry's port, not a tag.
         Some((name, tag)) if !tag.contains('/') => (name, tag),
         _ => (text, "latest"),
     }

@@ -32,7 +32,7 @@ const SIGWAIT_SYSCALLS: [&str; 3] = [
 /// The processes that would handle a signal.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SignalTargets {
-    /// PID 1. Also assumed for a remote engine.
+    /// The container's PID 1 handles the signal. This is also assumed for a remote Docker engine.
     First,
     /// These descendants of PID 1, but not PID 1 itself.
     Others(Vec<i32>),
@@ -90,15 +90,17 @@ pub(super) async fn end(pids: &[i32], signal: &str) {
 
 /// A process's disposition toward one signal.
 struct Process {
-    /// Whether it is PID 1 of a nested PID namespace.
+    /// Whether the process is PID 1 of a nested PID namespace.
     is_first: bool,
     notices: bool,
 }
 
 impl Process {
-    /// Returns `None` if the process no longer exists.
+    /// Reads a process's disposition toward `signal` from `/proc`. Returns `None` if the process no
+    /// longer exists.
     fn read(pid: i32, signal: Signal) -> Option<Self> {
-        // A signal does not appear as blocked while the process is waiting for it.
+        // Check for `sigwait` both before and after reading the status, because a signal does not
+        // appear as blocked while the process waits for it.
         let waited = waits_for_signals(pid);
         let status = Status::from_file(format!("/proc/{pid}/status")).ok()?;
         let waits = waited || waits_for_signals(pid);
@@ -109,8 +111,8 @@ impl Process {
     }
 }
 
-/// Whether a process is blocked in `rt_sigtimedwait`, as minimal inits are. Assumes so if
-/// unreadable.
+/// Whether a process is blocked in `rt_sigtimedwait`, as minimal init processes are. Returns `true`
+/// if its current system call cannot be read.
 fn waits_for_signals(pid: i32) -> bool {
     let call = fs::read_to_string(format!("/proc/{pid}/syscall"));
     let waits = |call: String| {
@@ -126,8 +128,8 @@ fn is_first(status: &Status) -> bool {
     matches!(status.nspid.as_deref(), Some([_, .., 1]))
 }
 
-/// Whether a process has a handler for a signal, blocks it, or has chosen to ignore it. `mysqld` blocks
-/// its signals, and one of its threads takes them from the kernel.
+/// Whether a process catches, blocks or ignores a signal. Blocking counts because programs such as
+/// `mysqld` block signals and receive them synchronously on a dedicated thread.
 fn handles(status: &Status, signal: Signal) -> bool {
     let bit = 1_u64 << (signal.as_raw() - 1);
     (status.sigcgt | status.sigblk | status.sigign) & bit != 0

@@ -256,7 +256,8 @@ async fn run(
     // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
     // the image's user.
     let usual = if is_supervised {
-        // Port 8080 may be in use for a service mesh callee.
+        // Move the supervisor off the default port 8080 if the component has service mesh
+        // dependencies, which may need that port.
         (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)
     } else if spec.component.port_variable {
         facts.port()
@@ -269,7 +270,8 @@ async fn run(
         // This is the only writer, so `set` cannot fail.
         _ = instance.check.set(check);
     }
-    // Not an error: the image may run under emulation.
+    // Record an architecture mismatch for the exit message, but do not fail: the image may run
+    // under emulation.
     if let Some(processor) = &facts.processor
         && ![processor.as_str(), ""].contains(&shared.processor)
     {
@@ -367,8 +369,8 @@ impl Shared {
     }
 }
 
-/// Creates the container. If one of ours with the same name is left over, it is removed first,
-/// once.
+/// Creates the container. On a name conflict with a leftover container of this node, removes the
+/// leftover and retries once.
 async fn create_container(
     shared: &Shared,
     spec: &InstanceSpec,

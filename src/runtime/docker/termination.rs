@@ -207,7 +207,8 @@ async fn stop_gracefully(
             Ok(true) => Vec::new(),
             Ok(false) => return Ok(true),
             Err(error) if error.unavailable => return Err(error),
-            // A signal that Docker does not know must not keep the instance alive.
+            // Fall back to killing the container if Docker rejects the stop signal, for example as
+            // unknown.
             Err(error) => {
                 tracing::warn!(
                     container, signal, %error,
@@ -313,11 +314,11 @@ async fn wait_removed(shared: &Shared, container: &str) -> bool {
     tokio::time::timeout(LONG_TIMEOUT, gone).await.is_ok()
 }
 
-/// Removes a container now, or else in the background.
+/// Removes a container, retrying in the background on failure.
 ///
 /// # Errors
-/// Docker cannot be reached. Then nothing is tried in the background, because `adopt` finds the
-/// container.
+/// Docker is unreachable. No retry is scheduled in that case, because `adopt` cleans up after
+/// reconnecting.
 async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), CallError> {
     match remove(shared, container).await {
         Ok(()) => Ok(()),

@@ -1,5 +1,5 @@
-//! Docker volumes, including image-declared ones (`VOLUME`). Docker creates the latter per
-//! container; here they belong to the component.
+//! Docker volumes, including image-declared ones (`VOLUME`). Docker would create an anonymous
+//! volume per container for those; Maelstrom creates a named volume per component instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +79,7 @@ pub(super) async fn writers(
         let label = |key: &str| container.labels.as_ref()?.get(key);
         let is_foreign =
             label(LABEL_CLUSTER) != Some(&cluster) || instance_of(&container).is_none();
-        // Legacy links add aliases of the form `/other/alias`.
+        // Skip the `/other/alias` names that Docker's legacy container links add.
         let name = container
             .names
             .iter()

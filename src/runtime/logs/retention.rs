@@ -18,7 +18,8 @@ use crate::base::time::Wall;
 /// File storing the cumulative uptime in milliseconds.
 const RUNNING_TIME: &str = "running-time.ms";
 
-/// Minimum rotations per retention period, so lines outlive it by at most one seventh.
+/// Minimum number of log rotations per retention period, so that lines are kept at most one seventh
+/// longer than configured.
 const PARTS: u32 = 7;
 
 /// Free disk percentage to maintain; matches Kubernetes' image GC threshold.
@@ -27,7 +28,7 @@ const FREE_PERCENT: u64 = 15;
 /// Cap on the free-space target in bytes, since pruning logs cannot free much more.
 const FREE_ENOUGH: u64 = 2 << 30;
 
-/// All logs together take at most this share of the disk, in percent, as the journal of systemd does.
+/// Maximum percentage of the disk used by all logs together. Matches the systemd journal's default.
 const LOGS_PERCENT: u64 = 10;
 
 /// Per-log retention limits.
@@ -116,8 +117,8 @@ impl LogStore {
             .and_then(|file| file.write_all_at(text.as_bytes(), 0));
 
         let part = |time: Duration| time.as_millis() / retention.period().as_millis();
-        // A segment is stamped with the uptime of the preceding sweep, which is up to one period
-        // too early.
+        // Compare against the previous sweep's uptime, because segments are stamped with the uptime
+        // of the sweep before they were sealed, up to one period early.
         let is_old =
             |sealed: &SealedSegment| before.saturating_sub(sealed.sealed_at) >= retention.age;
         let (mut logs, mut current) = (Vec::new(), 0);

@@ -15,8 +15,8 @@ use super::{Line, LogKind, LogName, LogStore, Stream};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Wall;
 
-/// How many lines a follower may lag behind. At 100 bytes a line this is 100 KiB for each follower. A
-/// terminal over ssh prints about 10,000 lines a second, so 1024 lines cover a stall of 100 ms.
+/// Maximum number of lines that a log follower may lag behind: about 100 KiB at 100 bytes per line.
+/// A terminal over SSH prints about 10,000 lines per second, so this covers a 100 ms stall.
 pub(super) const FOLLOW_LAG: usize = 1024;
 
 /// Bytes added to each line's text length when enforcing the result size limit.
@@ -72,11 +72,11 @@ pub struct SearchResult {
     pub begins: Option<(Wall, ComponentName)>,
     /// Whether older lines were omitted to stay within the `bytes` limit.
     pub is_too_large: bool,
-    /// Whether the search was cancelled early.
+    /// Whether the search was canceled early.
     pub is_stopped: bool,
     /// Path and error of an unreadable segment, if any.
     pub damaged: Option<String>,
-    /// For each log, the number of the last write that the search has seen.
+    /// For each log, the sequence number of the last write included in the search.
     seen: BTreeMap<ComponentName, u64>,
 }
 
@@ -168,6 +168,8 @@ impl LogFilter {
 }
 
 impl Search {
+    /// Compiles a log filter into a query.
+    ///
     /// # Errors
     /// `grep` is not a valid regular expression.
     pub fn new(selection: LogFilter) -> Result<Self, regex_lite::Error> {
@@ -192,7 +194,7 @@ impl Search {
         })
     }
 
-    /// The last lines of a component, or of one of its instances.
+    /// Builds a query for the last `tail` lines of a component, or of one of its instances.
     pub(super) fn of(
         component: &ComponentName,
         tail: usize,
@@ -243,7 +245,7 @@ impl Search {
         into.extend(lines.take(room));
     }
 
-    /// How many of these lines, the newest first, fit into `bytes`.
+    /// Counts how many of `lines` (newest first) fit within the filter's byte limit.
     fn fitting<'a>(&self, lines: impl Iterator<Item = &'a Line>) -> usize {
         let mut held = 0;
         let fits = |line: &&Line| {
@@ -277,7 +279,8 @@ impl LogStore {
             let oldest = found.lines.first().filter(|_| is_full);
             let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
             let lines = self.search_log(&log, search, floor, &mut go_on, &mut found);
-            // Lines of a single log keep their order even if the clock jumped.
+            // Sort by timestamp only when merging several logs, so that a single log keeps its
+            // write order even if the clock jumped.
             let is_mixed = !found.lines.is_empty() && !lines.is_empty();
             found.lines.extend(lines.into_iter().rev());
             if is_mixed {

@@ -13,8 +13,8 @@ use std::time::Duration;
 use super::{Line, LogName, Stream};
 use crate::base::time::Wall;
 
-/// The current file is sealed at this size in bytes: some 8,000 lines, which zstd compresses in 2 ms to a
-/// sixth. A larger file would compress no better, and a search reads each file as a whole.
+/// Size in bytes at which the active segment is sealed: about 8,000 lines, which zstd compresses
+/// 6:1 in 2 ms. Larger segments compress no better, and a search reads each segment in full.
 pub(super) const SEGMENT_MAX: u64 = 1 << 20;
 
 /// zstd compression level. On logs, level 3 is slower and no smaller.
@@ -100,8 +100,8 @@ impl Segments {
             size = 0;
         }
         let written = file.write_all(&bytes);
-        // A partial line in the middle of the file would swallow the next one. If truncating fails too,
-        // the file is repaired when it is opened next.
+        // Truncate after a failed write, since a partial line would merge with the next line. If
+        // truncation also fails, the file is repaired when it is reopened.
         if written.is_ok() || file.set_len(size).is_ok() {
             self.open = Some(file);
         }
@@ -139,7 +139,8 @@ impl Segments {
         let Some((first, last)) = times.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
             return Ok(());
         };
-        // A missing segment 1 signals to readers that lines were removed.
+        // If all earlier segments were deleted, number this segment 2: readers detect a truncated
+        // log by the absence of segment 1.
         let before = u64::from(self.folder.exists());
         let number = 1 + self.sealed().last().map_or(before, |last| last.number);
         let name = format!(
@@ -236,7 +237,7 @@ impl SealedSegment {
     }
 }
 
-/// The text up to its last line feed. What follows was torn by a crash.
+/// Returns `text` up to its last line feed, dropping any partial line left by a crash.
 fn whole_lines(text: &[u8]) -> &[u8] {
     &text[..memchr::memrchr(b'\n', text).map_or(0, |at| at + 1)]
 }

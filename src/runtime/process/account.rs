@@ -41,7 +41,7 @@ pub(super) struct ProcessUser {
     pub(super) home: PathBuf,
 }
 
-/// Why a process cannot run as its configured user.
+/// An error resolving or creating the user that a process runs as.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AccountError {
     #[error("user {0} does not exist on this node")]
@@ -287,7 +287,8 @@ pub(super) fn instances() -> io::Result<PathBuf> {
     ensure_dir(&path, 0o711).map(Path::to_owned)
 }
 
-/// The bits of a mode that apply to a user. Access control lists are not read.
+/// Returns a file's mode, shifted so that the lowest three bits are `account`'s permissions. ACLs
+/// are ignored.
 fn rights(account: &Account, found: &fs::Metadata) -> u32 {
     let is_member = found.gid() == account.gid || account.groups.contains(&found.gid());
     let shift = if found.uid() == account.uid {
@@ -298,7 +299,7 @@ fn rights(account: &Account, found: &fs::Metadata) -> u32 {
     found.mode() >> shift
 }
 
-/// Whether `folder` exists and is not writable by `account`.
+/// Whether the directory exists and is not writable by `account`.
 pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
     account.uid != 0
         && folder

@@ -54,7 +54,8 @@ pub(super) struct Capture {
     instance: InstanceId,
     logs: Arc<LogStore>,
     outputs: [Output; 2],
-    /// The file that stores the positions, so that a restarted daemon repeats no line.
+    /// File that persists the stdout and stderr read offsets, so that a restarted daemon does not
+    /// log lines twice.
     positions: File,
 }
 
@@ -85,7 +86,7 @@ impl Capture {
             .mode(0o600)
             .open(home.0.join("position"))?;
         let mut kept = [0; 16];
-        // Reading fails for the empty file of a new instance.
+        // Start at offset 0 if the read fails, as it does for a new instance's empty offsets file.
         let kept = positions
             .read_exact_at(&mut kept, 0)
             .map(|()| kept)
@@ -148,7 +149,8 @@ impl Capture {
                 .iter()
                 .flat_map(|position| position.to_le_bytes())
                 .collect();
-            // If the position is lost, some lines are repeated after a crash.
+            // Ignore write errors: losing the read offsets only causes duplicate log lines after a
+            // crash.
             _ = self.positions.write_all_at(&bytes, 0);
         }
         more
@@ -166,7 +168,7 @@ impl Output {
         })
     }
 
-    /// Returns whether more output remains.
+    /// Passes this stream's unread lines to `sink`. Returns whether more output remains.
     fn drain(
         &mut self,
         last: bool,
@@ -237,8 +239,8 @@ impl Output {
     }
 }
 
-/// Passes complete lines to `sink` and returns the bytes used. An incomplete line stays, unless it
-/// is longer than a line may be.
+/// Passes complete lines to `sink` and returns the number of bytes consumed. An incomplete line is
+/// left unread unless it reaches `LINE_MAX` or `last` is set.
 fn lines_in(bytes: &[u8], last: bool, sink: impl FnOnce(Vec<String>)) -> usize {
     let end = match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(at) => at + 1,

@@ -46,8 +46,8 @@ impl HierarchyKind {
     }
 }
 
-/// The hierarchies in which groups can be created. Dropping it removes its own groups, except where
-/// instances keep running.
+/// The cgroup hierarchies in which the daemon may create cgroups. On drop, removes this node's
+/// parent cgroups unless they still contain instances.
 #[derive(Debug, Default)]
 pub(super) struct Hierarchies {
     /// Each hierarchy with its `…/maelstrom/<node>` directory.
@@ -83,8 +83,7 @@ impl Hierarchies {
         Self { all }
     }
 
-    /// Creates the groups of an instance, without members. Groups that cannot be created are left
-    /// out.
+    /// Creates an instance's empty cgroups, skipping hierarchies where creation fails.
     pub(super) fn create(&self, id: &InstanceId, limits: Limits) -> Cgroup {
         let mut dirs = Vec::new();
         let mut frozen = false;
@@ -111,7 +110,7 @@ impl Hierarchies {
         Cgroup { dirs }
     }
 
-    /// The existing groups of an instance.
+    /// Returns an instance's existing cgroups.
     pub(super) fn find(&self, id: &InstanceId) -> Cgroup {
         let dirs = self
             .all
@@ -122,7 +121,7 @@ impl Hierarchies {
         }
     }
 
-    /// All instances that have a group.
+    /// Returns the IDs of all instances that have a cgroup.
     pub(super) fn ids(&self) -> Vec<InstanceId> {
         let entries = self
             .all
@@ -253,7 +252,7 @@ fn limit(kind: HierarchyKind, dir: &Path, limits: Limits) -> io::Result<()> {
         let bytes = bytes.to_string();
         if kind == HierarchyKind::V1Memory {
             write(&dir.join("memory.limit_in_bytes"), &bytes)?;
-            // The file is missing without swap accounting.
+            // Ignore errors: this file does not exist if swap accounting is disabled.
             _ = write(&dir.join("memory.memsw.limit_in_bytes"), &bytes);
         } else {
             write(&dir.join("memory.max"), &bytes)?;
@@ -274,14 +273,14 @@ fn limit(kind: HierarchyKind, dir: &Path, limits: Limits) -> io::Result<()> {
     Ok(())
 }
 
-/// A mounted hierarchy.
+/// A mounted cgroup hierarchy.
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     is_v2: bool,
     /// Names of version 1 controllers.
     controllers: Vec<String>,
     point: PathBuf,
-    /// The group of this process, relative to the mount point.
+    /// The daemon's own cgroup, relative to the mount point.
     own: PathBuf,
 }
 
@@ -360,7 +359,8 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
         {
             return Some(found);
         }
-        // Controllers bound to v1 are unavailable at the v2 root too.
+        // If even the v2 root offers no controllers (they are bound to v1), use the first candidate
+        // location.
         if offered.is_empty() && parent == mount.point {
             return Some(second_best.unwrap_or(found));
         }
@@ -385,11 +385,12 @@ fn remove_base(base: &Path) {
     }
 }
 
-/// Enables the controllers that we use for the children of a version 2 group. Returns those that
-/// are enabled then.
+/// Enables the memory and CPU controllers for the children of a v2 cgroup. Returns the controllers
+/// enabled afterwards.
 fn enable_controllers(dir: &Path) -> Vec<String> {
     for name in ["memory", "cpu"] {
-        // Refused if the controller is not available, or if the group has processes of its own.
+        // Ignore errors: the write fails if the controller is unavailable or the cgroup itself
+        // contains processes.
         _ = write(&dir.join("cgroup.subtree_control"), &format!("+{name}"));
     }
     let passed = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();

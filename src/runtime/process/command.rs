@@ -54,8 +54,9 @@ pub(super) fn command_of(component: &Component) -> Result<&CommandSpec, RuntimeE
     }
 }
 
-/// Binds the instance's fixed port, or a free one if none is configured. Jobs inherit the socket.
-/// Other kinds rebind it; if they lose that race, they exit and are restarted.
+/// Binds the instance's fixed port, or a free port if none is configured. Jobs inherit the socket.
+/// Other instances bind the port again themselves; if another process takes it first, they exit and
+/// are restarted.
 pub(super) fn listen(
     component: &Component,
     used_ports: &BTreeSet<u16>,
@@ -132,7 +133,8 @@ pub(super) fn build(
         .map(|(_, folder)| folder.join(HOSTS));
     let calls = placed.calls.as_ref().map(|(names, folder)| {
         let folder = (role == Role::Instance).then_some(folder.as_path());
-        // Mounts require root, so they precede dropping privileges.
+        // When switching users, the outer supervisor mounts the hosts file instead, because
+        // mounting must happen before root privileges are dropped.
         supervisor::calls(names, folder, hosts.as_deref().filter(|_| login.is_none()))
     });
     let has_supervisor = is_supervised || calls.is_some();
@@ -159,7 +161,8 @@ pub(super) fn build(
     }
     let own_tmp = supervisor::tmp_size(component).filter(|_| supervisor::may_mount().is_ok());
     if own_tmp.is_some() || login.is_some() {
-        // `TMPDIR` may be absent from a private `/tmp`, or accessible only to the daemon.
+        // Unset `TMPDIR`: the directory may not exist in a private `/tmp`, or may be accessible
+        // only to the daemon's user.
         command.env_remove("TMPDIR");
     }
     if let Some(ProcessUser { account, home }) = login {
@@ -179,7 +182,7 @@ pub(super) fn build(
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
             own_tmp: own_tmp.filter(|_| login.is_none()),
-            // Extensions installed on the host do not belong to the function.
+            // Load no Lambda extensions: any installed on the host do not belong to this function.
             extensions: None,
         };
         let config = supervisor::config(component, place, calls.as_ref());
@@ -271,8 +274,8 @@ fn search_path(component: &Component) -> OsString {
     own.or_else(|| std::env::var_os("PATH")).unwrap_or_default()
 }
 
-/// Returns diagnostics: the effective user, and the first command file it cannot read or else an
-/// unwritable working directory.
+/// Returns user-facing diagnostics: the user that the command runs as, plus the first path that
+/// this user cannot read or, failing that, an unwritable working directory.
 pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Account) -> Vec<String> {
     let cwd = Path::new(wanted.cwd.as_deref().unwrap_or("/"));
     let program = wanted
@@ -333,7 +336,7 @@ pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), Che
     }
 }
 
-/// Finds the file to execute, as a shell of its user would.
+/// Resolves a command name to an executable file, as a shell running as `user` would.
 fn program(
     name: &str,
     path: &OsString,

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
-/// Descriptor headroom for other threads during a spawn.
+/// File descriptors left available to other threads while the limit is lowered for a spawn.
 const SPARE: u64 = 256;
 
 /// The original soft limit; `None` if unlimited.

@@ -148,7 +148,7 @@ impl InstanceDir {
     }
 }
 
-/// The directories of all instances, whatever they contain.
+/// Lists all instance directories, including those without a valid record.
 pub(super) fn instance_dirs(instances: &Path) -> io::Result<Vec<(InstanceId, InstanceDir)>> {
     let mut homes = Vec::new();
     for entry in fs::read_dir(instances)? {

@@ -71,7 +71,7 @@ pub(in crate::runtime) fn with_descendants(pid: i32) -> Vec<i32> {
 
 /// The processes that a process has started.
 pub(in crate::runtime) fn children(pid: i32) -> Vec<i32> {
-    // Each thread has children of its own.
+    // Check every thread, because `/proc` lists child processes per thread.
     let threads = Process::new(pid).and_then(|process| process.tasks());
     let threads = threads.into_iter().flatten().flatten();
     let children = threads.flat_map(|thread| thread.children().unwrap_or_default());

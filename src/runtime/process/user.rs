@@ -4,7 +4,8 @@
 use std::ffi::OsString;
 use std::sync::LazyLock;
 
-/// Default shell, as in cron. A system user's own is often `/usr/sbin/nologin`.
+/// Default shell, as in cron. The login shell is not used, because for system users it is often
+/// `/usr/sbin/nologin`.
 const SHELL: &str = "/bin/sh";
 
 /// `HOME`, `USER`, `LOGNAME` and `SHELL` for processes that run as the daemon's user.
@@ -17,9 +18,9 @@ pub(super) fn variables() -> &'static [(&'static str, OsString)] {
     &FOUND
 }
 
-/// `inherited` reads the daemon's environment. Its `HOME` takes precedence, since an operator may
-/// have set it. Its `USER` may be the `sudo` caller's, so it is only a fallback when `users` lacks
-/// the UID.
+/// Builds the user variables for UID `id` from `users` (the contents of `/etc/passwd`) and the
+/// daemon's environment (`inherited`). An inherited `HOME` takes precedence, since an operator may
+/// have set it. An inherited `USER` may name the `sudo` caller, so it is only a fallback.
 fn of(
     id: u32,
     users: &str,

@@ -20,8 +20,9 @@ use crate::base::time::Wall;
 /// are treated as clock errors and ignored.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(10);
 
-/// Whether to grant `planned` at `now`, given the latest time already `granted`. Times beyond the
-/// skew tolerance are never granted, so such a past grant is ignored as a clock error.
+/// Whether this node may grant a claim on the scheduled time `planned`, given the latest time
+/// already `granted`. Times further ahead than the clock skew tolerance are never granted, and an
+/// existing grant that far ahead is ignored as a clock error.
 pub fn may_grant(ledger: &RunHistory, granted: Option<Wall>, planned: Wall, now: Wall) -> bool {
     let latest = now.after(CLOCK_TOLERANCE);
     let granted = granted.filter(|granted| *granted <= latest);
@@ -41,13 +42,13 @@ pub(super) struct Ballot {
     needed: usize,
     /// Number of outstanding votes.
     missing: usize,
-    /// Peers still to be asked. The claimant votes first, so that it does not take votes from a
-    /// node it has already voted for.
+    /// Peers whose votes have not been requested yet. The claimant votes first, so that it does not
+    /// compete with a node that it has already voted for.
     others: Vec<NodeId>,
 }
 
 impl Ballot {
-    /// `known` is the cluster size; `others` are the reachable peers.
+    /// Starts a vote. `known` is the cluster size; `others` are the reachable peers.
     pub(super) fn new(known: usize, others: Vec<NodeId>) -> Self {
         let mut needed = known / 2 + 1;
         if mutants::is(Mutant::HalfIsEnough) {

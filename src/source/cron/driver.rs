@@ -56,7 +56,8 @@ pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'a, ()>;
 
-    /// Executes a call and returns its result within a timeout.
+    /// Executes an asynchronous operation for the cron worker, with a timeout, and returns the
+    /// result as a worker input.
     fn call(
         self: Arc<Self>,
         source: Arc<Source>,
@@ -71,8 +72,8 @@ pub struct CronDriver {
     me: NodeIncarnation,
     event_sender: EventSender,
     records: Arc<dyn CronRecords>,
-    /// Handed-over schedules that still have local runs in flight. Cancelling the token makes the
-    /// task return the schedule.
+    /// Schedules that another node now owns but that still have local runs in flight. Canceling the
+    /// token stops the background task, which returns the schedule's state for reuse.
     unfinished: Mutex<BTreeMap<SourceName, (CancellationToken, JoinHandle<Schedule>)>>,
 }
 
@@ -140,7 +141,7 @@ struct Schedule {
     records: Arc<dyn CronRecords>,
     record_changes: watch::Receiver<u64>,
     reporter: Reporter,
-    /// Cancelled when the partition must be released; `None` once the worker was notified.
+    /// Canceled when the partition must be released; `None` once the worker was notified.
     stop: Option<CancellationToken>,
     /// In-flight calls and requests.
     tasks: JoinSet<Input>,
@@ -218,7 +219,7 @@ impl Schedule {
             Some(done) = self.tasks.join_next() => match done {
                 Ok(input) => input,
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                // The request task was cancelled because its run was replaced.
+                // The request task was canceled because its run was replaced.
                 Err(_) => Input::Tick,
             },
             Ok(()) = self.record_changes.changed() => Input::Tick,
@@ -234,8 +235,9 @@ impl Schedule {
         }
         let name = self.source.name.clone();
         let mut facts = self.records.worker_context(&self.source);
-        // After a stall, another node may own the partition. The stop token is cancelled before the
-        // view is marked current, so check it last.
+        // Treat the cluster view as stale if the partition must be released, since another node may
+        // own it after a stall. The stop token is canceled before the view is marked current, so
+        // check it after reading the context.
         if (self.stop.as_ref()).is_some_and(CancellationToken::is_cancelled) {
             facts.current_since = None;
         }
@@ -338,7 +340,7 @@ impl Schedule {
     }
 }
 
-/// Identifies the request of an attempt.
+/// Returns the delivery ID of a run attempt.
 fn delivery(source: &Source, (run, attempt): RunKey) -> String {
     format!("{}/{run}/{attempt}", source.name)
 }
@@ -374,12 +376,13 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
     }
 }
 
-/// The outcome of a run that got no response.
+/// Converts a delivery failure into a run outcome.
 fn unanswered(failure: &Failure) -> Outcome {
     let status = if matches!(failure, Failure::NodeLost { .. }) {
         Status::Lost
     } else if matches!(failure, Failure::Stopped(_)) {
-        // The component was stopped a moment ago.
+        // An operator has just stopped the component, so the run counts as skipped instead of
+        // failed.
         Status::Skipped
     } else {
         Status::Failed

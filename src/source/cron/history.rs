@@ -80,7 +80,7 @@ pub enum Status {
     Lost,
     /// The run was never started.
     Skipped,
-    /// Cancelled in favor of a later run.
+    /// Canceled in favor of a later run.
     Replaced,
     /// The component timed out or returned a non-2xx status.
     Failed,
@@ -149,8 +149,9 @@ impl Run {
         (self.id(), self.attempt)
     }
 
-    /// Merge precedence; the greater rank wins. Of two holders the later wins, since the earlier
-    /// one probably stalled before replicating its record or sending.
+    /// Merge precedence of concurrent versions of a run; the greater rank wins. If two nodes hold
+    /// the same attempt, the later holder wins, since the earlier holder probably stalled before
+    /// sending the request.
     fn rank(&self) -> (u32, bool, Option<(Wall, NodeIncarnation)>, Wall, RunTrigger) {
         (
             self.attempt,
@@ -335,7 +336,7 @@ impl RunHistory {
         }
     }
 
-    /// Returns the watermark up to which scheduled times need no decision.
+    /// Returns the time up to which all scheduled runs have been handled or are ignored.
     pub fn floor(&self) -> Wall {
         self.since.max(self.decided)
     }
@@ -350,9 +351,10 @@ impl RunHistory {
             .max(self.floor())
     }
 
-    /// Discards state written by a fast clock: runs and decisions beyond `horizon`, and retry
-    /// delays beyond `latest`. If `may_repeat`, the watermark rewinds to the last known run so that
-    /// missed runs are caught up. Otherwise it covers everything a correct clock may have fired.
+    /// Discards state written while a clock was ahead: runs and watermarks beyond `horizon`, and
+    /// retry delays beyond `latest`. If `may_repeat`, the watermark rewinds to the last known run
+    /// so that missed runs are caught up. Otherwise it moves to the latest time that a node with a
+    /// correct clock may have fired.
     pub(super) fn forget_beyond(
         &mut self,
         horizon: Wall,
@@ -361,7 +363,7 @@ impl RunHistory {
         may_repeat: bool,
     ) {
         let latest_now = now.after(CLOCK_TOLERANCE);
-        // Runs that were really started keep their results.
+        // Keep future-dated results only for runs that actually started.
         self.ended.retain(|ended| {
             ended.planned <= horizon && (ended.at <= latest_now || ended.held.is_some())
         });

@@ -5,14 +5,15 @@ use std::time::Duration;
 use super::runs::earlier;
 use crate::base::time::{Mono, Wall};
 
-/// Default lead time until a cold start has been measured.
+/// How long before a run to start an instance, until a cold start has been measured.
 const LEAD: Duration = Duration::from_secs(5);
 /// Minimum lead time; covers the round trip.
 const LEAD_MIN: Duration = Duration::from_millis(500);
 /// Maximum lead time; bounds idle time before the run.
 const LEAD_MAX: Duration = Duration::from_secs(60);
 
-/// Starts up to this duration are considered warm (running or frozen instance).
+/// Instance starts no longer than this are considered warm starts and do not affect the pre-warm
+/// lead time.
 const START_MIN: Duration = Duration::from_millis(20);
 
 /// A component that ran within this time needs no pre-warming.
@@ -20,7 +21,7 @@ const WARM: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Prewarmer {
-    /// Current lead time.
+    /// How long before a scheduled run the instance is started.
     lead: Duration,
     /// The last run for which the component was pre-warmed, and when pre-warming began.
     last: Option<(Wall, Mono)>,

@@ -60,10 +60,10 @@ pub struct TickResult {
 }
 
 impl SchedulePolicy {
-    /// Reads the rules from a definition.
+    /// Builds the scheduling policy from a cron source's definition.
     ///
     /// # Errors
-    /// The expression or the time zone is unknown to this release.
+    /// This version does not support the expression or time zone.
     pub fn new(source: &SourceName, cron: &Cron) -> Result<Self, ValueError> {
         let spread = u64::try_from(cron.jitter.as_millis()).unwrap_or(u64::MAX);
         let shift = (u128::from(hash64(source.as_str().as_bytes())) * u128::from(spread)) >> 64;
@@ -98,7 +98,8 @@ impl SchedulePolicy {
         self.shift
     }
 
-    /// Returns the decision watermark, ignoring one more than a period ahead as a clock error.
+    /// Returns the time up to which scheduled runs have been handled. A watermark more than one
+    /// schedule period ahead is treated as a clock error and replaced by `now`.
     pub fn floor(&self, ledger: &RunHistory, now: Wall) -> Wall {
         let floor = ledger.floor();
         if floor <= now.after(CLOCK_TOLERANCE) || floor <= self.horizon(now) {
@@ -138,8 +139,9 @@ impl SchedulePolicy {
             .map(|planned| planned.after(self.shift))
     }
 
-    /// Advances the schedule to `now`. Persist `ledger` before firing; if it is unchanged, there is
-    /// nothing to fire. `is_lost` reports whether a run's holder is gone.
+    /// Advances the schedule to `now`. The caller must persist the updated history before firing
+    /// runs; an unchanged history means that there is nothing to fire. `is_lost` reports whether
+    /// the node executing a run is gone.
     pub fn tick(
         &self,
         ledger: &mut RunHistory,
@@ -169,7 +171,8 @@ impl SchedulePolicy {
         kind: Kind,
         random: u64,
     ) {
-        // Another node may have abandoned this attempt and started the next one.
+        // Retry only if this attempt is still open: another node may have abandoned it and started
+        // the next attempt.
         let is_open = ledger
             .run(run.id())
             .is_some_and(|open| open.key() == run.key());
@@ -263,8 +266,8 @@ impl SchedulePolicy {
         } else {
             self.start_deadline
         };
-        // Ignore scheduled times past the start deadline. There may be many others, so search
-        // backwards in growing windows.
+        // Ignore scheduled times past the start deadline. Many times may remain and only the latest
+        // are needed, so search backward in growing windows.
         let oldest = earlier(last, late).0.saturating_sub(1).max(floor.0);
         let mut span = SEARCH_STEP;
         let chosen = loop {
@@ -313,7 +316,7 @@ impl SchedulePolicy {
             );
             let is_begun = ledger.run(run.id()).is_some() || ledger.is_done(run.id());
             if is_begun {
-                // This run was fired early by a clock that was ahead.
+                // Skip a run that was already fired early, by a node whose clock was ahead.
                 continue;
             }
             if ledger.open().len() < OPEN_MAX {

@@ -84,7 +84,7 @@ impl FireTimes {
         }
     }
 
-    /// A moment in the schedule's time zone: RFC 3339 with its offset.
+    /// Formats a timestamp as RFC 3339 in the schedule's time zone.
     pub fn local(&self, moment: Wall) -> String {
         let Kind::Fields(LocalTimes { zone, .. }) = &self.0 else {
             return moment.to_string();

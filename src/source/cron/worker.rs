@@ -32,8 +32,8 @@ const STALE_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// After a write slower than this, another node may own the partition and have started the recorded
-/// runs, because a disk that stalls for two seconds counts as failed.
+/// History write duration above which peers' histories must be refetched. A disk that stalls for
+/// two seconds counts as failed, so another node may have taken over and started the recorded runs.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 
 /// How long to wait for runs to finish before releasing the partition. Most handlers take less;
@@ -138,8 +138,8 @@ enum PartitionOwnership {
 /// The progress of a run that this node has recorded as its own.
 #[derive(Debug)]
 enum Phase {
-    /// Awaiting a claim. Runs are claimed one at a time in scheduled order, since grants are
-    /// monotonic.
+    /// Waiting for its quorum claim to start. Runs are claimed one at a time in scheduled order,
+    /// because nodes grant only increasing times.
     Unclaimed,
     Claimed(Ballot),
     /// The run's request is due at this time.
@@ -191,7 +191,7 @@ pub struct Worker {
     wrote_at: Mono,
     /// Whether the last write failed.
     cannot_write: bool,
-    /// Nothing is written before this time.
+    /// Earliest time of the next history write, to back off after a failed write.
     write_after: Mono,
     early_start: Prewarmer,
     /// Time of the next check for due runs.
@@ -291,7 +291,7 @@ impl Worker {
             }
             Input::Vote(id, is_granted) => self.handle_vote(id, is_granted, facts),
             Input::InstanceReady(true) => self.early_start.end(now.mono),
-            // The run itself will report the start failure.
+            // Ignore a failed pre-warm: the run itself will report the start failure.
             Input::InstanceReady(false) => {}
             Input::Ended(key, outcome) => self.handle_ended(key, outcome, facts),
         }
@@ -302,8 +302,9 @@ impl Worker {
         self.outputs.push_back(Output::Call(call));
     }
 
-    /// Returns the unpersisted history if its runs should start anyway. A node with a healthy disk
-    /// would have taken over by now, and one of these runs may free disk space.
+    /// Returns the history that failed to persist, if its runs should start anyway. After repeated
+    /// write failures, any node with a healthy disk would have taken over, and the runs may free
+    /// disk space.
     fn unrecorded(&self) -> Option<RunHistory> {
         let is_here = matches!(self.partition, PartitionOwnership::Owned);
         let may_repeat = self

@@ -6,8 +6,8 @@ use super::inspect::QueueAttributes;
 /// message.
 const RECEIVES_MIN: u32 = 3;
 
-/// Returns warnings, most severe first. `buries` is whether rejected messages are dead-lettered
-/// immediately.
+/// Returns warnings about a queue's configuration, most severe first. `dead_letter_rejected` is
+/// whether rejected messages are dead-lettered immediately.
 pub fn advice(queue: &str, facts: &QueueAttributes, buries: bool) -> Vec<String> {
     let mut sentences = Vec::new();
     match &facts.redrive {

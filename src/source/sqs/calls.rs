@@ -62,8 +62,8 @@ pub(super) async fn receive(
     }
 }
 
-/// Returns `None` if the ID or receipt handle is missing, since the message could be neither
-/// identified nor deleted. SQS always sends both.
+/// Converts an SDK message. Returns `None` if the ID or receipt handle is missing, since the
+/// message could be neither identified nor deleted. SQS always sends both.
 fn message(raw: aws_sdk_sqs::types::Message) -> Option<Message> {
     let system: std::collections::BTreeMap<String, String> = raw
         .attributes
@@ -194,7 +194,8 @@ pub(super) async fn send_to_dead_letter_queue(
     Ok(vec![EntryResult::Done])
 }
 
-/// The results in the order of the entries, whose ids are their indexes.
+/// Returns the result of each batch entry in request order. Entry IDs are their indexes in the
+/// request.
 fn results(count: usize, failed: &[BatchResultErrorEntry]) -> Vec<EntryResult> {
     let mut results = vec![EntryResult::Done; count];
     for entry in failed {

@@ -80,10 +80,11 @@ pub struct Options {
     pub max_receives: Option<u32>,
 }
 
-/// An action for the caller. The result of each call is reported with the call's number.
+/// An action for the driver to execute. The result of each SQS call is reported back with its call
+/// ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Receive messages; never cancelled. Report the result to [`Consumer::handle_received`].
+    /// Receive messages; never canceled. Report the result to [`Consumer::handle_received`].
     Receive {
         call: u64,
         /// Maximum number of messages, 1 to 10.
@@ -118,8 +119,8 @@ pub enum Effect {
     },
     /// Send a copy to the dead-letter queue. Report the result to [`Consumer::handle_called`].
     SendToDeadLetterQueue { call: u64, message: Arc<Message> },
-    /// For the log: the visibility timeout of this message expired while we held it, so it may be
-    /// handled again, here or elsewhere.
+    /// Log that this message's visibility timeout expired while it was held, so it may be
+    /// redelivered to any node.
     Lost(Arc<Message>),
 }
 
@@ -152,7 +153,7 @@ pub struct Counters {
     pub released: u64,
     pub extended: u64,
     pub buried: u64,
-    /// Messages that failed at the last receive that the redrive policy allows.
+    /// Number of messages that failed on the last receive allowed by the redrive policy.
     pub exhausted: u64,
     pub lease_lost: u64,
     pub received_again: u64,
@@ -276,7 +277,7 @@ impl Consumer {
         self.polls.long_poll = wait;
     }
 
-    /// The result of [`Effect::Receive`].
+    /// Handles the result of [`Effect::Receive`].
     pub fn handle_received(
         &mut self,
         now: Mono,
@@ -299,7 +300,7 @@ impl Consumer {
         self.advance(now);
     }
 
-    /// The result of [`Effect::Deliver`].
+    /// Handles the result of [`Effect::Deliver`].
     pub fn handle_delivery_outcome(&mut self, now: Mono, delivery: u64, outcome: &Outcome) {
         let Some(keys) = self.deliveries.remove(&delivery) else {
             return;
@@ -352,7 +353,7 @@ impl Consumer {
         self.advance(now);
     }
 
-    /// The results for the entries of a call, in their order. Missing ones count as
+    /// Handles the per-entry results of an SQS call, in request order. Missing results count as
     /// [`EntryResult::Failed`], so an empty list means that the whole call failed.
     pub fn handle_called(&mut self, now: Mono, call: u64, results: &[EntryResult]) {
         let result = |index: usize| results.get(index).copied().unwrap_or(EntryResult::Failed);
@@ -445,7 +446,7 @@ impl Consumer {
         self.is_stopping && self.held.is_empty() && self.calls.is_empty() && self.polls.is_quiet()
     }
 
-    /// Counters since the start.
+    /// Returns the counters accumulated since this consumer was created.
     pub fn counters(&self) -> Counters {
         self.counters
     }
@@ -612,8 +613,8 @@ impl Consumer {
         Some(held.since.after(self.options.window))
     }
 
-    /// When stopping, releases the messages that have not started. During a pause they stay
-    /// instead: releasing them would use up a receive although nobody handled them.
+    /// When stopping, releases undelivered messages back to the queue. During a pause they are
+    /// kept, because releasing them would raise their receive count without a delivery.
     fn release_waiting(&mut self, now: Mono) {
         if self.is_stopping {
             for key in self.lines.take_all() {
@@ -743,8 +744,8 @@ impl Consumer {
         }
     }
 
-    /// A FIFO queue gets one release call at a time, so that no message becomes visible before
-    /// those behind it.
+    /// Whether releases must wait for an in-flight release call. FIFO queues allow one at a time,
+    /// so that no message becomes visible before the later messages of its group are released.
     fn release_blocked(&self) -> bool {
         self.options.fifo
             && self

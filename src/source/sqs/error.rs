@@ -5,7 +5,7 @@ use std::fmt;
 
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 
-/// The kind of an error.
+/// Classification of a failed SQS call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SqsErrorKind {
     /// The node has no credentials, or they could not be loaded.

@@ -33,7 +33,7 @@ const ATTRIBUTES_MAX: usize = 6 * 1024;
 /// Retry delay while the component does not exist.
 const NO_COMPONENT: Duration = Duration::from_secs(5);
 
-/// The queue of a message, for the Lambda format.
+/// The queue that a message came from, as reported in the Lambda event format.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SourceQueue {
     pub(super) queue: String,
@@ -167,7 +167,7 @@ fn add_header(event_headers: &mut HeaderMap, name: &str, value: &str) {
     }
 }
 
-/// A record in the Lambda format.
+/// Converts a message to a record of Lambda's SQS event format.
 fn record(message: &Message, origin: &SourceQueue) -> Value {
     let attributes: Map<String, Value> = message
         .attributes
@@ -232,7 +232,8 @@ pub(super) fn outcome(
     }
 }
 
-/// `pause-seconds` or `Retry-After`, both in seconds; the longer one.
+/// Returns the backoff requested by a response: the greater of its `pause-seconds` and
+/// `Retry-After` headers, both in seconds.
 fn pause(headers: &HeaderMap) -> Option<Duration> {
     let seconds = |name: &str| {
         let text = headers.get(name)?.to_str().ok()?.trim();

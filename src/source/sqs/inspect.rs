@@ -65,7 +65,7 @@ impl Redrive {
 }
 
 impl SqsClientCache {
-    /// The clients for a location.
+    /// Returns the cached SQS clients for a region and endpoint, creating them if needed.
     pub async fn clients(&self, location: &Location) -> Clients {
         let known = |kept: &BTreeMap<Location, Clients>| kept.get(location).cloned();
         if let Some(clients) = known(&self.clients.lock()) {
@@ -96,10 +96,11 @@ pub fn location(source: &Sqs) -> Location {
     }
 }
 
-/// The queues of a source, sorted by name. With a prefix at most 1,000, the limit of SQS.
+/// Resolves a source's queues, sorted by name. A prefix matches at most 1,000 queues (an SQS
+/// limit).
 ///
 /// # Errors
-/// The service did not respond, or has no queue of this name.
+/// SQS did not respond, or the queue does not exist.
 pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<ResolvedQueue>, SqsError> {
     if source.prefix {
         let list = client
@@ -154,7 +155,7 @@ fn named(url: &str) -> ResolvedQueue {
 /// # Errors
 /// The service did not respond, or the queue is gone.
 pub async fn dead_letters(client: &Client, redrive: &Redrive) -> Result<ResolvedQueue, SqsError> {
-    // arn:aws:sqs:REGION:ACCOUNT:NAME
+    // The ARN has the format `arn:aws:sqs:REGION:ACCOUNT:NAME`.
     let account = redrive
         .target
         .rsplit(':')
@@ -202,7 +203,7 @@ pub async fn attributes(
     })
 }
 
-/// Runs these calls, several at once; the results are in the same order.
+/// Runs futures with bounded concurrency and returns their results in order.
 pub async fn run_buffered<T, F: Future<Output = T>>(queues: impl IntoIterator<Item = F>) -> Vec<T> {
     stream::iter(queues).buffered(CONCURRENCY).collect().await
 }
@@ -270,7 +271,8 @@ pub(super) async fn release(
         let changes: Vec<_> = receipts
             .map(|receipt| (receipt.into(), Duration::ZERO))
             .collect();
-        // A message that could not be released becomes visible again by itself.
+        // Ignore per-message failures: such messages reappear when their visibility timeout
+        // expires.
         calls::change(client, queue, &changes).await?;
     }
     Ok(())

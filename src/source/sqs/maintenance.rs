@@ -19,8 +19,8 @@ use super::inspect::{ResolvedQueue, attribute, receive, release};
 /// third of the API request timeout, leaving time for setup and the message in progress.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// The visibility timeout of received messages in seconds. Moving ten of them takes two calls each,
-/// of tens of milliseconds.
+/// Visibility timeout of messages being redriven, in seconds. Ample for a batch of ten, since each
+/// message takes two calls of tens of milliseconds.
 const VISIBILITY_TIMEOUT_SECS: i32 = 120;
 
 /// Maximum number of skipped messages from other source queues. They are held until the end to
@@ -56,14 +56,14 @@ pub async fn start_move(
     }
 }
 
-/// Moves up to `most` messages back, one by one, with their attributes and in their order. Each is
-/// sent first and then deleted, so that a failure in between duplicates it but never loses it.
-/// Messages that came from another queue than `arn` stay. Returns how many were moved, and whether
-/// the time ran out before the queue was empty.
+/// Redrives up to `limit` messages from a dead-letter queue, preserving their attributes and order.
+/// Each message is sent before it is deleted, so a failure may duplicate but never lose it.
+/// Messages from source queues other than `arn` are skipped. Returns the number moved and whether
+/// the time limit was reached.
 ///
 /// # Errors
-/// The service did not respond, or rejected a call. The count tells how many messages were moved;
-/// the one in progress may have been, too. Those that were received and not moved are released.
+/// SQS did not respond or rejected a call. The error includes the number moved; the message in
+/// progress may also have been moved. The other received messages are released.
 pub async fn move_back(
     client: &Client,
     dead: &ResolvedQueue,
@@ -104,7 +104,7 @@ pub async fn move_back(
             break Err(error);
         }
     };
-    // Messages that cannot be released now become visible again by themselves.
+    // Ignore errors: unreleased messages reappear when their visibility timeout expires.
     let _ = release(client, dead, &others).await;
     ended
         .map(|is_cut| (count, is_cut))
@@ -136,9 +136,9 @@ async fn move_one(
     if let Some(group) = attribute(message, &Said::MessageGroupId) {
         send = send.message_group_id(group);
         if home.name.ends_with(".fifo") {
-            // With its original deduplication id the message would be dropped as a duplicate if it
-            // was first sent less than five minutes ago. The message id stays the same if the same
-            // dead letter is moved twice.
+            // Deduplicate by message ID, which is stable if the redrive is retried. With the
+            // original deduplication ID, SQS would drop a message first sent less than five minutes
+            // ago.
             send = send.message_deduplication_id(message.message_id().unwrap_or_default());
         }
     }

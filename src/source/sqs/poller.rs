@@ -322,8 +322,8 @@ impl PollerTask {
             let result = if is_new {
                 event_sender.send(event, event::RESPONSE_MAX).await
             } else {
-                                // A job from an earlier receive may still be running after a daemon
-                                // upgrade.
+                                // For a redelivery, first check whether a job from an earlier
+                                // receive is still running, as can happen after a daemon upgrade.
 event_sender.send_again(event, event::RESPONSE_MAX).await
             };
             let (outcome, pause) = event::outcome(&result, &messages, is_batch);
@@ -335,12 +335,12 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
         self.deliveries.insert(key, handle);
     }
 
-    /// Returns false if one of our own tasks failed. The poller then ends, and its messages become
-    /// visible again by themselves.
+    /// Handles the result of a background task. Returns `false` if the task panicked; the poller
+    /// then exits, and its messages reappear after their visibility timeout.
     fn handle_done(&mut self, done: Result<TaskResult, JoinError>) -> bool {
         let done = match done {
             Ok(done) => done,
-            // A delivery that was cancelled.
+            // Ignore delivery tasks that were deliberately aborted.
             Err(error) if error.is_cancelled() => return true,
             Err(error) => {
                 tracing::error!(source = %self.name, %error, "a task of the queue poller failed");

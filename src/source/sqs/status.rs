@@ -83,8 +83,8 @@ impl QueueStatuses {
             .collect()
     }
 
-    /// Starts the status of a partition's poller. A previous poller that is still finishing is no
-    /// longer shown.
+    /// Registers a status entry for a partition's poller, replacing that of any previous poller
+    /// that is still draining.
     pub(super) fn open(self: &Arc<Self>, source: &SourceName, partition: u32) -> StatusWriter {
         let (key, lines) = ((source.clone(), partition), PollerStatus::default());
         self.pollers.lock().insert(key.clone(), Arc::clone(&lines));

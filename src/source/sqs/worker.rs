@@ -17,12 +17,12 @@ use crate::source::event_sender::EventSender;
 use crate::source::worker::{Partition, SourceWorker};
 
 /// Maximum drain time before releasing a partition. Shorter than the forced takeover after 30 s
-/// (`placement::assignments::HANDOVER`). Slower deliveries continue alongside the next poller, to
-/// which their messages stay invisible.
+/// (`placement::assignments::HANDOVER`). Slower deliveries keep running after the handover, and
+/// their messages stay invisible to the next poller.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The time reserved at the end of a node's grace period to return messages whose requests take too
-/// long: a call and its retry.
+/// Time reserved at the end of the shutdown grace period for releasing unfinished messages. Enough
+/// for one SQS call and one retry.
 const RELEASE_MARGIN: Duration = Duration::from_secs(3);
 
 /// Source worker for SQS queues.
@@ -37,8 +37,8 @@ pub struct SqsSource {
 }
 
 impl SqsSource {
-    /// `wall` is the wall clock, `stop` is cancelled when the node stops, and `grace` is how long
-    /// requests may go on after that.
+    /// Creates the SQS source worker. `wall` reads the wall clock, `stop` is canceled at node
+    /// shutdown, and `grace` is how long deliveries may continue afterwards.
     pub fn new(
         event_sender: EventSender,
         wall: fn() -> Wall,

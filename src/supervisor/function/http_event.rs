@@ -18,7 +18,7 @@ use super::header_names::HeaderNames;
 
 const ACCOUNT: &str = "000000000000";
 
-/// The parts of a request that the formats share.
+/// Request data shared by all HTTP event formats.
 struct RequestInfo<'a> {
     head: &'a request::Parts,
     names: &'a HeaderNames,
@@ -236,7 +236,7 @@ fn joined(pairs: KeyValuePairs) -> Json {
     object.into()
 }
 
-/// The last value of each name; null if there is none.
+/// Builds a JSON object that maps each name to its last value, or null if `pairs` is empty.
 fn last(pairs: KeyValuePairs) -> Json {
     let object: Map<String, Json> = pairs
         .into_iter()
@@ -249,7 +249,7 @@ fn last(pairs: KeyValuePairs) -> Json {
     }
 }
 
-/// All values of each name; null if there is none.
+/// Builds a JSON object that maps each name to an array of its values, or null if `pairs` is empty.
 fn listed(pairs: KeyValuePairs) -> Json {
     let mut object = Map::new();
     for (name, value) in pairs {

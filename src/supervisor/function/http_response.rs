@@ -25,7 +25,7 @@ const RESERVED_HEADERS: [HeaderName; 5] = [
     header::UPGRADE,
 ];
 
-/// Why a function's result cannot be converted to an HTTP response.
+/// An error converting a function's result to an HTTP response.
 #[derive(Debug, thiserror::Error)]
 enum InvalidResponse {
     #[error(transparent)]
@@ -110,7 +110,7 @@ fn replace_lone_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
                 whole.to_mut()[at + 2..at + 6].copy_from_slice(b"FFFD");
                 6
             }
-            // Another escaped character, such as a backslash.
+            // Skip any other escape sequence, such as an escaped backslash.
             _ => 2,
         };
         at = json.len().min(at + length);
@@ -226,8 +226,8 @@ fn insert(
         .map_or_else(|| value.to_string(), str::to_owned);
     let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| fault())?;
     let value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| fault())?;
-    // With single-value headers, libraries vary the case (`Set-Cookie`, `sEt-cookie`) to send
-    // several cookies.
+    // Append cookies instead of replacing them: to send several through a single-value header map,
+    // libraries vary the name's case (`Set-Cookie`, `sEt-cookie`).
     let is_cookie = header == header::SET_COOKIE;
     if is_cookie && headers.get_all(&header).iter().any(|known| known == value) {
         return Ok(());

@@ -185,9 +185,10 @@ impl Instance {
         let limit = Duration::from_millis(self.settings.timeout_ms);
         let limit = expires.map_or(limit, |expires| limit.min(expires - started));
         let deadline = Timestamp(Timestamp::now().0 + limit.as_millis() as u64);
-        // Bypass `update`, which would freeze the seemingly idle function.
+        // Borrow the state directly: `update` would freeze the function, which appears idle until
+        // this invocation is recorded as running.
         let mut state = self.state.borrow_mut();
-        // An earlier attempt with the same ID may still respond.
+        // Use a fresh request ID if an earlier attempt with the same ID may still respond.
         if state.running.contains_key(&id) || state.overrun.contains(&id) {
             id = id::random_uuid();
         }
@@ -336,7 +337,7 @@ impl Instance {
         let seconds = limit.as_secs_f64();
         let message = format!("RequestId: {id} Error: Task timed out after {seconds:.2} seconds");
         let error = FunctionError::new("Sandbox.Timedout", message);
-        // Measure now: the process is killed before the report is written.
+        // Measure memory usage now, because the process is killed before the report is written.
         self.update(State::measure_memory);
         let has_run = self.finish(id, Outcome::Error(error));
         self.update(|state| {

@@ -40,7 +40,7 @@ pub(super) enum Outcome {
     Result(Bytes),
     Stream {
         content_type: HeaderValue,
-        /// JSON with status and headers.
+        /// The stream's JSON prelude with the HTTP status and headers, if any.
         head: Option<Bytes>,
         body: ResponseBody,
     },

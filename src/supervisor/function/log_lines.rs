@@ -33,7 +33,7 @@ impl Default for FunctionLog {
 }
 
 impl FunctionLog {
-    /// Writes to stdout only, to preserve line order.
+    /// Appends text to the function's log. All output goes to stdout, to preserve line order.
     pub(super) fn write(&self, text: &[u8]) {
         log::write(Stream::Stdout, text);
         self.tail.borrow_mut().push(text);
@@ -74,7 +74,7 @@ impl ProcessLog {
         }
     }
 
-    /// Copies output until cancelled.
+    /// Copies output until canceled.
     pub(super) async fn copy(&self) {
         let mut buffer = vec![0; CHUNK];
         loop {

@@ -140,7 +140,8 @@ async fn response(
     body: Incoming,
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
     let content_type = headers.get(header::CONTENT_TYPE).cloned();
-    // The Go runtime client omits the response mode header.
+    // Also detect streaming by content type, because the Go runtime client omits the response mode
+    // header.
     let is_stream = text_of(headers, RESPONSE_MODE).is_some_and(|mode| mode == "streaming")
         || content_type
             .as_ref()

@@ -8,8 +8,8 @@ use crate::supervisor::clock::Timestamp;
 
 use super::instance::Instance;
 
-/// AWS grace periods, in order: for a runtime with internal extensions, for one with external
-/// extensions, and for the external extensions.
+/// AWS Lambda's shutdown grace period for a runtime with only internal extensions. The next two
+/// constants apply to a runtime with external extensions, and to those extensions.
 const END_MAX: Duration = Duration::from_millis(500);
 const END_BESIDE_EXTENSIONS_MAX: Duration = Duration::from_millis(300);
 const END_OF_EXTENSIONS_MAX: Duration = Duration::from_millis(1700);

@@ -35,7 +35,7 @@ pub(super) struct State {
     /// Timer of the last completed invocation. The function and its extensions must call `/next`
     /// before it fires.
     pub(super) last_timer: Option<AbortHandle>,
-    /// Init duration, until first reported.
+    /// Duration of the function's init phase. Cleared once the first invocation has reported it.
     pub(super) init: Option<Duration>,
     /// Peak memory usage in MB.
     pub(super) memory_used: u64,

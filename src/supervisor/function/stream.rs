@@ -66,7 +66,8 @@ pub(super) async fn forward(
         // The invocation timed out or its process exited.
         () = instance.finished(id) => None,
     };
-    // Always respond, or the already delivered event would be retried.
+    // Send an error if no response has been sent yet. Otherwise the node would retry an event that
+    // the function already received.
     let error = match &result {
         Some(Err(error)) => error.clone(),
         Some(Ok(())) | None => broken(),

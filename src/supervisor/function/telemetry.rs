@@ -47,7 +47,7 @@ pub(super) struct Subscriber {
     added: Notify,
 }
 
-/// Why a subscription was rejected.
+/// An error validating a Telemetry API subscription.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SubscribeError {
     #[error(transparent)]

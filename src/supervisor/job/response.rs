@@ -41,7 +41,7 @@ pub(super) struct ResponseWriter {
     head: Option<oneshot::Sender<Response<ResponseBody>>>,
     /// Set while streaming to a connected client.
     parts: Option<mpsc::Sender<BodyChunk>>,
-    /// Standard output.
+    /// The job's buffered standard output.
     output: Tail,
     /// Tail of stdout and stderr combined.
     reason: Tail,
@@ -81,7 +81,8 @@ enum ResponseMode {
     Client,
     /// A manual invocation; failure details are included.
     Caller,
-    /// Any other event source.
+    /// Buffered response for other event sources, such as schedules and queues. Only the tail of
+    /// the output is kept.
     Result,
     /// Streamed, with the exit code as a trailer.
     Trailers,

@@ -1,5 +1,5 @@
-//! Test doubles for the proxy: an admission with fixed instances, instances that misbehave on
-//! demand, and clients that write arbitrary bytes. Everything uses real sockets.
+//! Test doubles for the proxy: an `Admission` implementation with fixed instances, instances that
+//! misbehave on demand, and clients that write arbitrary bytes. Everything uses real sockets.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -259,7 +259,8 @@ pub(crate) struct IngressNode {
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) core: Arc<StaticAdmission>,
     pub(crate) endpoints: Arc<EndpointSet>,
-    /// The transport of the other node. Closing it makes that node go away.
+    /// QUIC transport of the remote node that hosts the instances. Closing it simulates the loss of
+    /// that node.
     pub(crate) far: Transport,
     /// Whether the other node is reported as unresponsive.
     pub(crate) silence: watch::Sender<bool>,
@@ -464,14 +465,14 @@ impl ProxyHarness {
         self.stream_after(&[]).await
     }
 
-    /// A connection that begins with a header of the PROXY protocol.
+    /// Opens a client connection that begins with the given PROXY protocol header.
     pub(crate) async fn stream_after(&self, header: &[u8]) -> Box<dyn Stream> {
         let mut stream = TcpStream::connect(self.way_in())
             .await
             .expect("a connection");
         // Disable Nagle's algorithm, like Node.js and browsers.
         stream.set_nodelay(true).expect("an option");
-        // Byte by byte, because a network may split the header anywhere.
+        // Send the PROXY header byte by byte, because a network may split it anywhere.
         for byte in header {
             stream.write_all(&[*byte]).await.expect("room");
         }
@@ -667,7 +668,7 @@ pub(crate) type AnyBody = UnsyncBoxBody<Bytes, Infallible>;
 pub(crate) struct BackendCounters {
     pub(crate) requests: AtomicU64,
     pub(crate) sent: AtomicU64,
-    /// Requests cancelled before the response.
+    /// Number of requests that were canceled before the response was sent.
     pub(crate) cancelled: AtomicU64,
 }
 
@@ -681,7 +682,7 @@ impl Drop for CancelGuard<'_> {
     }
 }
 
-/// Starts an HTTP/1.1 and HTTP/2 instance whose behaviour is selected by the path.
+/// Starts an HTTP/1.1 and HTTP/2 instance whose behavior is selected by the request path.
 pub(crate) async fn well_behaved() -> (SocketAddr, Arc<BackendCounters>) {
     let seen = Arc::<BackendCounters>::default();
     let shared = Arc::clone(&seen);

@@ -348,8 +348,8 @@ async fn redrive_lets_the_service_move_the_messages_unless_a_maximum_is_given() 
         ),
         (1, 1)
     );
-    // SQS cannot move messages that the source put there itself, because they do not name their
-    // original queue.
+    // SQS cannot redrive messages that the event source dead-lettered itself, because they do not
+    // record their original queue.
     let mut definition = daemon.get_json("/v1/sources/jobs")["definition"].clone();
     definition["sqs"]["refused"] = "dead-letter".into();
     daemon.put("sources", "jobs", &definition.to_string());

@@ -121,7 +121,8 @@ impl FaultTestbed {
         self.proxy.count("DeleteMessage").entries + self.proxy.count("DeleteMessageBatch").entries
     }
 
-    /// Waits for the proxy, which counts a delete later than the server executes it.
+    /// Waits until the fault proxy has counted `count` deletes. Its count lags behind the SQS
+    /// server.
     async fn until_deleted(&self, count: u64) {
         self.until("all deletes are answered", || self.deleted() >= count)
             .await;
@@ -159,8 +160,8 @@ async fn messages_of_a_truncated_response_are_redelivered_and_handled_once() {
         handed.values().all(|counts| counts.len() == 1),
         "each is handed over once: {handed:?}"
     );
-    // A message may have been lost more than once, so there may be fewer returned messages than
-    // losses.
+    // The same message may be in several truncated responses, so fewer distinct messages may be
+    // redelivered than were lost.
     assert!(
         (1..=lost).contains(&again),
         "{again} came back of {lost} that were lost: {handed:?}"
@@ -350,7 +351,7 @@ async fn slow_responses_cause_no_duplicate_work() {
         .proxy
         .set(Fault::Slow(Duration::from_secs(3)), &[], 1000);
     stage.read("jobs");
-    // The queue empties before the delete responses arrive.
+    // Wait for the delayed delete responses, which arrive after the queue is already empty.
     stage.until_deleted(30).await;
     stage.until_empty(&jobs).await;
     let handed = stage.deliveries();

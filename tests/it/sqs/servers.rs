@@ -1,5 +1,5 @@
-//! Tests of the SQS stand-ins: that the servers behave as the tests of event sources expect, called
-//! through our own client, and that the proxy in front of them applies its faults and counts calls.
+//! Tests of the SQS test infrastructure: that the emulators, called through our own client, behave
+//! as the event source tests expect, and that the fault proxy injects its faults and counts calls.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
@@ -40,7 +40,7 @@ async fn check(kind: Kind) {
     let clients = queue::clients(server.address).await;
     let client = &clients.calls;
 
-    // A message stays in the queue, and counts towards its depth, until it is deleted.
+    // A message stays in the queue, and counts toward its depth, until it is deleted.
     let (jobs, dead) = queue::create_with_dlq(client, "jobs", 2, 30).await;
     queue::send(client, &jobs, &["one".to_owned()], |_| None).await;
     assert_eq!(queue::depth(client, &jobs).await, (1, 0));
@@ -191,7 +191,8 @@ fn stub(body: &'static str) -> (SocketAddr, std::sync::Arc<std::sync::atomic::At
                 let (mut got, mut part) = (Vec::new(), [0; 4096]);
                 while let Ok(length @ 1..) = stream.read(&mut part) {
                     got.extend_from_slice(&part[..length]);
-                    // Calls come one after the other. Each ends with a JSON body.
+                    // Requests are not pipelined and each ends with a JSON body, so a closing brace
+                    // marks a complete request.
                     if !got.ends_with(b"}") {
                         continue;
                     }

@@ -25,7 +25,7 @@ pub(super) struct LocalArtifacts {
     /// CPU architectures of the nodes that run containers.
     architectures: BTreeSet<String>,
     blobs: BTreeMap<Digest, Blob>,
-    /// Seed directories by volume name.
+    /// Local directories with the initial contents of new volumes, by volume name.
     folders: BTreeMap<String, PathBuf>,
 }
 
@@ -184,8 +184,8 @@ impl LocalArtifacts {
         Ok(())
     }
 
-    /// Uploads missing blobs. With `fills`, includes the seed directories of volumes that do not
-    /// exist yet.
+    /// Uploads missing blobs. With `seed_volumes`, also uploads the initial contents of volumes
+    /// that do not exist yet.
     pub(super) async fn send(&mut self, fills: bool, context: &Context) -> Result<(), Failure> {
         if fills && !self.folders.is_empty() {
             let volumes = context.client.volumes().await?.items;
@@ -236,7 +236,8 @@ impl LocalArtifacts {
                     .await;
                 match sent {
                     Ok(()) => break,
-                    // `Unavailable` is retried: the node also times out stalled uploads.
+                    // API errors are fatal, except `Unavailable`, which the node also returns when
+                    // an upload stalls.
                     Err(ClientError::Api(error)) if error.code != ErrorCode::Unavailable => {
                         return Err(ClientError::Api(error).into());
                     }

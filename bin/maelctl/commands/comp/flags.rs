@@ -14,7 +14,7 @@ const PASSWORD_STDIN: &str = "password-stdin";
 
 #[derive(Debug, Default)]
 pub(super) struct FieldFlags {
-    /// The given values by field path.
+    /// Flag values from the command line, keyed by component field path.
     pub(super) values: BTreeMap<&'static str, Value>,
     pub(super) password_stdin: bool,
 }

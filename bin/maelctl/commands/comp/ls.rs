@@ -85,7 +85,7 @@ impl RecentMetrics {
         })
     }
 
-    /// Summarises request count, error count and p95 latency in one line.
+    /// Summarizes request count, error count and p95 latency in one line.
     pub(super) fn sentence(&self, component: &ComponentView) -> String {
         let (requests, errors, p95) = (
             self.requests(component),
@@ -163,7 +163,7 @@ pub(super) fn instances(component: &ComponentView) -> String {
     }
 }
 
-/// The image, or the command in one line.
+/// Returns a component's image reference, or else its command on one line.
 pub(super) fn runs(definition: &Value) -> String {
     let image = definition.get("image");
     let reference =

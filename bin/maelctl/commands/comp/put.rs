@@ -212,7 +212,8 @@ async fn finish(
     let Some(time) = wait else {
         return context.put("component", answer, dry_run);
     };
-    // Scripts get a single document: the result of the rollout.
+    // For JSON and YAML output, omit the put response so that the rollout result is the only
+    // document printed.
     match context.format {
         Format::Table | Format::Wide | Format::Name => context.put("component", answer, dry_run)?,
         Format::Json | Format::Yaml => drop(answer?),
@@ -300,7 +301,8 @@ mod tests {
         let all = component.redacted();
         for (field, value) in all.as_object().expect("an object") {
             let parts = value.as_object().into_iter().flat_map(|parts| parts.keys());
-            // Credentials come from stdin, and the digest from the image registry.
+            // These two fields have no flag here: the password is read from stdin, and the pinned
+            // digest comes from the image registry.
             let is_flag = !["credentials", "pinned"].contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");
             for part in parts {

@@ -22,7 +22,8 @@ pub(crate) struct Args {
     name: String,
 }
 
-/// The definition without defaults, so that it can be edited and put again.
+/// Returns the component's definition without default values, suitable for editing and passing to
+/// `maelctl comp put`.
 fn brief(component: &ComponentView) -> Value {
     let name = component.name.parse().ok();
     let brief = name.and_then(|name| Component::brief(&name, &component.definition));

@@ -48,7 +48,7 @@ pub(in crate::commands) fn state(source: &SourceView) -> &'static str {
     }
 }
 
-/// Summarises the trigger: host and path, port, schedule or queue.
+/// Summarizes the trigger: host and path, port, schedule or queue.
 fn trigger(source: &SourceView) -> String {
     let text = |pointer: &str| {
         source

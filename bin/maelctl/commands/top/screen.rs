@@ -262,8 +262,8 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Truncates a line to leave the last column free, since terminals treat it inconsistently. Colour
-/// codes have zero width.
+/// Truncates a line so that the last column stays empty, because terminals handle that column
+/// inconsistently. Color codes count as zero width.
 fn truncate_line(line: &str, columns: usize) -> String {
     let room = columns.saturating_sub(1);
     if sanitized(line).chars().count() <= room {
@@ -287,7 +287,8 @@ mod tests {
 
     use super::*;
 
-    /// Fifty components; the last has a problem whose text contains a clear-screen escape.
+    /// Builds an overview of 50 components. The last has a problem whose text contains a
+    /// clear-screen escape sequence.
     fn overview() -> Overview {
         let component = json!({"kind": "service", "revision": 2, "max": 1, "stopped": false});
         let component = serde_json::from_value(component).expect("a component");

@@ -15,7 +15,7 @@ use crate::{cli, interrupt, names};
 /// Interval between progress requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Polls between copy progress updates (two seconds).
+/// Number of polls between progress lines while copying, which amounts to two seconds.
 const PROGRESS_EVERY: u32 = 10;
 
 #[derive(Debug, clap::Args)]
@@ -90,7 +90,8 @@ async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<Mo
             shown = text;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        // The move may not have replicated to the responding node yet.
+        // Keep polling if the move is missing or outdated: it may not have replicated to the
+        // responding node yet.
         match context.client.volume_move(volume).await {
             Ok(next) if next.number == view.number => view = next,
             Ok(next) if next.number < view.number => {}

@@ -100,7 +100,8 @@ pub(super) fn instance_count_converges(history: &History, verdict: &mut Verdict)
     }
 }
 
-/// Reports harness findings that appear in no other record.
+/// Reports each anomaly that the test harness detected directly, such as an orphaned container, as
+/// a violation.
 pub(super) fn no_harness_findings(history: &History, verdict: &mut Verdict) {
     verdict.cases += 1;
     for found in &history.found {

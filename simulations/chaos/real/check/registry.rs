@@ -86,8 +86,8 @@ struct FinalState<'a> {
     key: &'a str,
     held: Option<&'a str>,
     nodes: String,
-    /// The writes that happened or may have happened, and that no acknowledged write followed.
-    /// Never empty.
+    /// Writes that may have determined the final value: those neither rejected nor superseded by an
+    /// acknowledged write. Never empty.
     last: Vec<&'a Write>,
 }
 

@@ -16,7 +16,8 @@ use super::{
 /// a few seconds for readiness.
 const REPLACED_MS: u64 = 20_000;
 
-/// Deadline for falling back to a relay. An unresponsive connection times out after five seconds.
+/// Time within which two nodes with a cut link must fall back to a relay. An unresponsive
+/// connection times out after five seconds.
 const BYPASSED_MS: u64 = 10_000;
 
 /// A request must get a 2xx response unless a fault was active during or shortly before it.
@@ -85,7 +86,8 @@ pub(super) fn failures_are_gateway_errors(history: &History, verdict: &mut Verdi
     for request in &history.requests {
         let is_known = match &request.answer {
             ClientOutcome::Status(status, _) => matches!(status, 200..=299 | 502..=504),
-            // The ingress node crashed or was partitioned.
+            // A missing response is allowed, because the ingress node may have crashed or been
+            // partitioned.
             ClientOutcome::Broken(_) => true,
         };
         verdict.case(request.due_ms, is_known, || {

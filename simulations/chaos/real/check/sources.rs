@@ -51,7 +51,8 @@ pub(super) fn at_least_once(history: &History, verdict: &mut Verdict) {
 /// Without faults, every scheduled run must fire exactly once.
 pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Verdict) {
     for ((source, planned), fires) in planned(history, |_| true) {
-        // Without the run's start time, scheduled times cannot be correlated with faults.
+        // Skip the check if the chaos run's start time is unknown, because scheduled times then
+        // cannot be correlated with faults.
         let Some(at_ms) = planned
             .checked_sub(history.began)
             .filter(|_| history.began > 0)
@@ -73,8 +74,7 @@ pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Verdi
     }
 }
 
-/// A message may leave its queue only after it was handled successfully, or for the dead-letter
-/// queue.
+/// Every message must be either handled successfully or moved to the dead-letter queue.
 pub(super) fn no_message_is_lost(history: &History, verdict: &mut Verdict) {
     for message in &history.messages {
         let is_buried = message

@@ -6,7 +6,7 @@ use super::super::fixtures::{
 use super::super::history::{ClientOutcome, CronFiring, History, Message, Write};
 use super::{PROPERTIES, check};
 
-/// The violated properties, each once.
+/// Returns the deduplicated names of the properties that `history` violates.
 fn violated(history: &History) -> Vec<&'static str> {
     let mut names: Vec<_> = check(history)
         .into_iter()

@@ -38,12 +38,12 @@ pub struct Row {
     pub requests: usize,
     pub failed: usize,
     pub took: Quantiles,
-    /// The median time until all requests succeeded again.
+    /// Median time from the start of a fault to its last failed request, formatted for display.
     pub felt: String,
     pub felt_most: String,
 }
 
-/// One row for each kind of fault, the one with the most failures first.
+/// Computes the impact of each fault kind, sorted by failed requests in descending order.
 pub fn rows(history: &History) -> Vec<Row> {
     let mut kinds = BTreeMap::<&str, Vec<&Fault>>::new();
     history
@@ -93,7 +93,7 @@ fn row(history: &History, kind: &str, faults: &[&Fault]) -> Row {
     }
 }
 
-/// Formats a duration in a fitting unit.
+/// Formats a duration as milliseconds, seconds or minutes, depending on its magnitude.
 pub fn duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),

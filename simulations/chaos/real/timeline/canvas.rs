@@ -1,4 +1,4 @@
-//! SVG primitives, colours, escaping and the shared time axis.
+//! SVG primitives, colors, escaping and the shared time axis.
 
 use std::fmt::Write as _;
 
@@ -13,10 +13,10 @@ pub const LEFT: f64 = 176.0;
 /// The x coordinate at which the time axis ends. Value scales are drawn to its right.
 pub const RIGHT: f64 = 1330.0;
 
-/// The colour of failures, used for nothing else.
+/// The color reserved for failures.
 pub const BAD: &str = "#d0021b";
 
-/// The colour for success.
+/// The color that indicates success.
 pub const GOOD: &str = "#1a7f37";
 
 const STYLE: &str = "text{font-family:'DejaVu Sans',Verdana,'Helvetica Neue',Arial,sans-serif;font-size:12px}\
@@ -32,12 +32,12 @@ impl Canvas {
         self.anchored(("start", x, y), class, colour, text);
     }
 
-    /// Text that ends at `x`.
+    /// Draws text that is right-aligned at `x`.
     pub fn text_end(&mut self, x: f64, y: f64, class: &str, colour: &str, text: &str) {
         self.anchored(("end", x, y), class, colour, text);
     }
 
-    /// Text that is centred at `x`.
+    /// Draws text that is centered at `x`.
     pub fn text_middle(&mut self, x: f64, y: f64, class: &str, colour: &str, text: &str) {
         self.anchored(("middle", x, y), class, colour, text);
     }
@@ -55,7 +55,7 @@ impl Canvas {
         ));
     }
 
-    /// A rectangle with a tooltip. `look` contains additional attributes.
+    /// Draws a rectangle with an optional tooltip. `look` contains additional SVG attributes.
     pub fn area(
         &mut self,
         (x, y): (f64, f64),
@@ -104,7 +104,7 @@ impl Canvas {
         ));
     }
 
-    /// A triangle that points down at a violation.
+    /// Draws a violation marker: a downward-pointing triangle with a tooltip.
     pub fn mark(&mut self, x: f64, y: f64, about: &str) {
         let about = escape(about);
         self.put(format_args!(
@@ -161,7 +161,8 @@ impl Axis {
             .for_each(|ms| canvas.text_middle(self.x(ms), y, "small", "#777", &clock(ms)));
     }
 
-    /// At most twenty ticks, at round times.
+    /// Returns the times of the axis tick marks in milliseconds: multiples of a round interval,
+    /// about twenty at most.
     fn ticks(&self) -> impl Iterator<Item = u64> + use<> {
         let steps = [5, 10, 30, 60, 120, 300, 600, 1800, 3600].map(|seconds| seconds * 1000);
         let length = self.length_ms;

@@ -1,6 +1,6 @@
-//! Draws faults as bars, one lane per kind plus extra lanes for overlaps.
+//! Draws faults as bars, one lane per fault kind plus extra lanes for overlaps.
 //!
-//! Colours are assigned generically, so new kinds need no change here.
+//! Colors come from a palette, so new fault kinds need no change here.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::super::check::{seconds, struck};
 use super::super::history::{Fault, History};
 use super::canvas::{Axis, Canvas, LEFT, RIGHT};
 
-/// Distinguishable palette that excludes the failure red.
+/// Distinguishable colors for fault kinds. Excludes the red that is reserved for failures.
 const COLOURS: [&str; 14] = [
     "#6a3d9a", "#1f78b4", "#e08214", "#2a9d8f", "#8c564b", "#5c6bc0", "#b8860b", "#0097a7",
     "#ad5aa3", "#607d3b", "#7b8794", "#3f51b5", "#a1662f", "#4b8b3b",
@@ -21,7 +21,7 @@ const LANE: f64 = 18.0;
 /// next bar.
 const LETTER: f64 = 6.6;
 
-/// All kinds with their colours, sorted by name, which keeps related kinds together.
+/// Assigns a color to each fault kind in the history. Sorting by name keeps related kinds together.
 fn kinds(history: &History) -> BTreeMap<&str, &'static str> {
     let mut kinds: BTreeMap<&str, &str> = history
         .faults
@@ -35,7 +35,7 @@ fn kinds(history: &History) -> BTreeMap<&str, &'static str> {
     kinds
 }
 
-/// Draws the lanes from `top` on. Returns the y coordinate of their end.
+/// Draws the fault lanes starting at `top`. Returns the y coordinate of their bottom edge.
 pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64 {
     let mut y = top;
     if history.faults.is_empty() {
@@ -104,7 +104,8 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
     y
 }
 
-/// Draws the same bars faintly behind the rows below, which shows what failed during which fault.
+/// Shades each fault's time span behind the metric rows, to show which failures occurred during
+/// which fault.
 pub fn shade(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bottom: f64) {
     let kinds = kinds(history);
     for fault in &history.faults {

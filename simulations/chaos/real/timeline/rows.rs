@@ -15,16 +15,16 @@ type Row = fn(&mut Canvas, &History, &Axis, f64) -> f64;
 /// All rows, ordered from user-visible symptoms to causes.
 pub const ALL: [Row; 5] = [requests, latency, members, instances, queued];
 
-/// Colour of successful requests, pale enough to keep the fault shading visible.
+/// Color of successful requests, pale enough to keep the fault shading visible.
 const ANSWERED: &str = "#9cc4df";
 const INK: &str = "#333";
 const FAINT: &str = "#777";
 
-/// The minimum height for a second with failures, so that one failure among thousands is visible.
+/// Minimum height of a failed-requests bar, so that one failure among thousands is visible.
 const MIN_BAR_HEIGHT: f64 = 4.0;
 
-/// Successful requests upward, failed ones downward, so that one failure among thousands is
-/// visible.
+/// Draws the request rate with successes above the axis and failures below it. They are scaled
+/// separately, so that one failure among thousands is visible.
 fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64 {
     let (up, down) = (80.0, 40.0);
     let zero = top + up;
@@ -84,7 +84,8 @@ fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
     zero + down
 }
 
-/// The 99th percentile of each second, on a logarithmic scale with one line per factor of ten.
+/// Draws the p99 latency of each time bucket on a logarithmic scale, with one grid line per power
+/// of ten.
 fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64 {
     let height = 84.0;
     let buckets = buckets(history);
@@ -172,7 +173,8 @@ fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
                 "",
                 &about,
             );
-            // Full membership needs no label.
+            // Label the bar with the live node count only if the node does not see the whole
+            // cluster.
             let is_all = seen(first).is_some_and(|seen| seen as usize >= history.nodes.len());
             if to - from > 11.0 && !is_all {
                 let seen = seen(first).map_or_else(|| "–".to_owned(), |seen| seen.to_string());
@@ -183,7 +185,7 @@ fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
     top + history.nodes.len() as f64 * line
 }
 
-/// The colours of the bar and of the number on it, by how many nodes are seen.
+/// Returns the fill and text colors of a membership bar, based on how many nodes are seen as alive.
 fn shade(seen: Option<u32>, all: usize) -> (&'static str, &'static str) {
     match seen {
         None => ("#4a4a4a", "white"),
@@ -252,7 +254,7 @@ fn steps(
     zero
 }
 
-/// Draws the name of a row, and below it the meaning of its colours.
+/// Draws the title of a row, with its color legend below.
 fn name(canvas: &mut Canvas, y: f64, name: &str, colours: &[(&str, &str)]) {
     canvas.text_end(LEFT - 8.0, y, "name", INK, name);
     for (at, (colour, meaning)) in colours.iter().enumerate() {

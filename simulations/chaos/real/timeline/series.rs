@@ -1,6 +1,4 @@
-//! Statistics for each short interval of a run.
-//!
-//! Only calculates; `rows.rs` draws.
+//! Aggregates the requests of a run into time buckets, which `rows.rs` draws.
 
 use super::super::check::is_good;
 use super::super::history::History;

@@ -171,7 +171,7 @@ impl ClusterBlobs {
     pub(crate) async fn keep(&self, artifact: Artifact, mut stream: PeerStream) {
         let answer = self.fetch_quietly(artifact).await.err();
         let answer = answer.map_or_else(|| COPIED.to_owned(), |error| error.to_string());
-        // The replica exists even if the response is lost.
+        // Ignore write errors: a stored replica remains valid even if the response is lost.
         let _ = stream.send.write_all(answer.as_bytes()).await;
         let _ = stream.send.shutdown().await;
     }

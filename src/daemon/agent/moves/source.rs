@@ -95,7 +95,7 @@ impl Services {
         self.moves.clear().await;
     }
 
-    /// Returns when the target has a durable copy.
+    /// Copies the volumes to the target node and waits until its copy is durable.
     async fn copy(
         &self,
         group: &VolumeGroup,
@@ -112,7 +112,8 @@ impl Services {
         copier.clear().await?;
         for name in &names {
             self.volume_guard.check_not_missing(name).await?;
-            // A volume that was never mounted does not exist yet, and arrives empty.
+            // Ignore whether the volume exists: one that was never mounted does not exist yet, and
+            // arrives empty on the target.
             copier.has(name).await?;
         }
         let at_target = |why| MoveError::OnNode(target.to_owned(), Box::new(why));
@@ -199,7 +200,7 @@ impl Services {
 
     async fn count_instances(&self, name: ComponentName) -> Result<usize, MoveError> {
         let (component, (reply, answer)) = (Some(name), oneshot::channel());
-        // The reply is dropped if the node task has ended.
+        // Ignore a send error: if the node task has exited, awaiting the reply fails below.
         let _ = self
             .messages
             .send(Message::GetStatus { component, reply })

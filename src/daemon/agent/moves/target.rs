@@ -135,7 +135,7 @@ async fn pass(
 ) -> Result<(), MoveError> {
     while !frame.is_empty() {
         let next = async {
-            // If Docker stops reading, the import reports the error.
+            // Ignore a send error: if Docker stops reading, the import reports the cause.
             let _ = frames.send(frame).await;
             read_frame(receive).await
         };

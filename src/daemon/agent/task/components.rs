@@ -76,15 +76,16 @@ impl NodeTask {
             }
             Effect::Forget(id) => {
                 context.forget(&id);
-                // The worker finishes its queued commands and exits.
+                // Dropping the handle lets the instance worker finish its queued commands and exit.
                 self.workers.remove(&id);
             }
-            // Handled inside the node state machine.
+            // Lease requests are handled inside the node state machine and need no action here.
             Effect::RequestLease(_) => {}
         }
     }
 
-    /// Replies to a queued event. Returns the result back if the request was cancelled.
+    /// Sends the admission result to a queued event. Returns the undelivered result if the request
+    /// was canceled.
     fn reply_to_waiter(&mut self, ticket: WaiterId, answer: WaitResult) -> Option<WaitResult> {
         match self.replies.remove(&ticket) {
             Some(reply) => reply.send(answer).err(),
@@ -141,21 +142,21 @@ impl NodeTask {
         self.context.worker_context.finish(stopped, done);
     }
 
-    // ---- event sources ----
 
     pub(crate) fn execute_assignment(&mut self, assignment: Assignment) {
         let workers = &mut self.context.source_workers;
         match assignment {
             Assignment::Start(name, partition) => {
                 if !workers.start(name.clone(), partition) {
-                    // The source was removed; the next source update propagates that to the node.
+                    // The source was removed, so report its worker as stopped. The state machine
+                    // learns of the removal at the next source update.
                     let now = self.context.clock.now();
                     self.node.handle_worker_stopped(&name, partition, now);
                 }
             }
             Assignment::Stop(name, partition) => workers.stop(name, partition),
             Assignment::PartitionCount(name, count) => workers.set_partition_count(name, count),
-            // Handled inside the node state machine.
+            // These assignments are handled inside the node state machine and need no action here.
             Assignment::Ready | Assignment::Announce(..) => {}
         }
     }

@@ -43,7 +43,8 @@ impl PeerMetadata {
                         voter = !notes.known.is_newcomer,
                         "persisted the known nodes"
                     );
-                    // The channel is only closed when the daemon stops.
+                    // Confirm the write to the node task. Its channel closes only on daemon
+                    // shutdown, so a send error is ignored.
                     let known = notes.known.clone();
                     let _ = messages.send(Message::KnownSaved(known)).await;
                 }

@@ -41,7 +41,8 @@ const SEARCH_TIME: Duration = Duration::from_secs(12);
 /// address.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Window after a local stall in which a reset may only mean that the peer dropped the connection.
+/// Period after this node stalls in which a connection reset is not evidence that the peer exited,
+/// since the peer may merely have dropped the unresponsive connection.
 const POST_STALL_RESET_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maps a connection close reason to failure detector evidence. `awake` is the time since this
@@ -155,7 +156,8 @@ impl NodeTask {
                     let queue = &self.context.cluster.rpc_queue;
                     queue.submit(request, Responder::Peer(reply));
                 }
-                // The transport's duplicate ID probe is an empty call, and needs a response too.
+                // Respond even to undecodable calls, because the transport's duplicate node ID
+                // probe is an empty call that expects a response.
                 Err(error) => reply.send(codec::encode_error(error)),
             },
         }
@@ -352,7 +354,6 @@ impl NodeTask {
         self.publish_members();
     }
 
-    // ---- the registry writer ----
 
     /// Queues a change for the registry writer, coalescing to at most one per node plus one member
     /// list.
@@ -374,7 +375,6 @@ impl NodeTask {
         }
     }
 
-    // ---- maintenance ----
 
     pub(crate) fn maintain(&mut self) {
         let now = self.context.clock.mono();
@@ -468,8 +468,8 @@ impl NodeTask {
         }
         self.node.leave(self.context.clock.now());
         self.settle();
-        // Membership retransmits the leave message at millisecond intervals, then has no timers
-        // left.
+        // Run the membership timers until none is left, which retransmits the leave message at
+        // millisecond intervals.
         while let Some(due) = self.node.membership().poll_timeout() {
             tokio::time::sleep_until(self.context.clock.instant(due)).await;
             self.settle();

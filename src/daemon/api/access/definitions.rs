@@ -196,8 +196,8 @@ impl ApiContext {
             None if method != Method::GET => {
                 users.iter().try_for_each(|user| self.may_use(caller, user))
             }
-            // Deleting a component-scoped setting would give the component the shared setting of
-            // that name.
+            // Deny deleting a component-scoped setting that is in use, because the component would
+            // fall back to the shared setting of that name.
             Some(owner)
                 if method == Method::DELETE && !caller.has_all() && users.contains(owner) =>
             {
@@ -271,7 +271,8 @@ impl ApiContext {
         callees(new)
             .filter(|name| !is_called(name))
             .try_for_each(|name| caller.require("component", name.as_str()))?;
-        // A service mesh call to a job runs it with caller-controlled input.
+        // Check the privileges of newly called jobs, because a service mesh call runs a job with
+        // caller-controlled input.
         let is_new =
             |name: &&ComponentName| old.is_none_or(|old| callees(old).all(|had| had != *name));
         let called = callees(new)
@@ -297,8 +298,8 @@ impl ApiContext {
             {
                 continue;
             }
-            // The component-scoped setting can be deleted at any time, which would expose the
-            // shared secret.
+            // Deny a new reference to a shared secret's name even if a component-scoped setting
+            // shadows it, because deleting that setting would expose the secret.
             let is_named = old.is_some_and(|old| old.cfg.iter().any(|one| one.name == *name));
             let hint = if definitions
                 .settings

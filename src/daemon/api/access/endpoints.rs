@@ -27,9 +27,10 @@ enum ResourceScope {
     /// The target is a component name or, failing that, an instance ID.
     Session,
     Source,
-    /// A setting of the component in the query, or a shared one.
+    /// The target is a setting: scoped to the `component` query parameter if present, otherwise
+    /// shared.
     Setting,
-    /// The components in the query.
+    /// The target is the logs of the components in the `components` query parameter.
     Logs,
     Project,
 }
@@ -43,7 +44,8 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("GET", "backup", Admin, Cluster),
     ("POST", "blobs/missing", Deploy, Cluster),
     ("PUT", "blobs/{name}", Deploy, Cluster),
-    // The call id acts as a capability: only its client knows it.
+    // Calls need no name scope check: the call ID is known only to its client and acts as a
+    // capability.
     ("GET DELETE", "calls/{name}", Deploy, Cluster),
     ("GET", "certificates", View, Cluster),
     ("PUT DELETE", "certificates/{name}", Admin, Cluster),
@@ -178,7 +180,8 @@ pub(super) fn authorize(
                     .try_for_each(|one| caller.require("the logs of", one))
                     .map_err(hint)?;
             }
-            // The handler rejects invalid names and authorizes new sources.
+            // There is no component to authorize here. The handler rejects invalid names and
+            // authorizes new event sources itself.
             (None, Cluster | Component | Instance | Session | Source | Setting) => {}
         }
         if about == Setting {

@@ -37,7 +37,8 @@ pub(super) async fn select(
             selection.names.insert(source.value.component.clone());
         }
     }
-    // The run history covers recent runs, including those in progress or without a response.
+    // First look up attempts in the run history, which covers recent runs, including those in
+    // progress or without a response.
     let runs = schedule.and_then(|name| run_views(&context.catalog, &context.view, &name).ok());
     let attempts = runs.into_iter().flatten().filter(|run| run.run == id);
     let (mut is_known, mut spans) = (false, Vec::new());
@@ -49,7 +50,8 @@ pub(super) async fn select(
             spans.push(span(context, instance, since, at(&attempt.ended_at)));
         }
     }
-    // Each completed attempt also has a completion line, retained as long as its output.
+    // Also search the logs for each attempt's completion line, which is retained as long as the
+    // attempt's output.
     let ends = LogFilter {
         names: selection.names.clone(),
         stream: Some(Stream::System),

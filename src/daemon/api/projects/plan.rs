@@ -37,8 +37,8 @@ const SHOWN: [&str; 8] = [
 ];
 
 impl ApiContext {
-    /// Computes the plan and sets the jobs of `target`. Also returns the state that the plan is
-    /// based on.
+    /// Computes the release plan and records in `target` which jobs must run. Also returns the
+    /// snapshot of current state that the plan is based on.
     pub(super) fn plan(
         &self,
         name: &ProjectName,
@@ -168,7 +168,7 @@ impl ApiContext {
                 .iter()
                 .any(|change| change.kind == "component" && change.name == name.as_str());
             let component = self.catalog.read().wanted(name, wanted);
-            // `plan` has already reported these errors.
+            // Ignore validation and binding errors, which `plan` has already reported.
             if is_changed
                 && let Ok(component) = component
                 && let Ok((bound, _)) = self.bind(component)
@@ -310,7 +310,8 @@ fn jobs(
     concerned.filter(runs).cloned().collect()
 }
 
-/// The `before` jobs of the changed components. `changed` has their old and new definitions.
+/// Maps each changed component to its pre-deploy (`before`) job. `changed` holds the components'
+/// old and new definitions.
 fn migrations(
     definitions: &Definitions,
     target: &ProjectSnapshot,

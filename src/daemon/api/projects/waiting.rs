@@ -12,8 +12,8 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::releases::SnapshotKind;
 use crate::registry::rows::revisions;
 
-/// Returns one wait reason per component. Includes unchanged components, because a migration hangs
-/// if no node can run its database.
+/// Returns the reason the release is waiting, for each component that has one. Includes unchanged
+/// components, because a migration job hangs if no node can run its database.
 pub(super) fn reasons(
     catalog: &Catalog,
     view: &ClusterView,

@@ -48,7 +48,8 @@ impl AcmeError {
     }
 }
 
-/// A record's decrypted `order`. Deliberately does not implement `Debug`.
+/// An in-progress ACME order, stored encrypted in the certificate record. Does not implement
+/// `Debug`, as it holds a private key.
 #[derive(Serialize, Deserialize)]
 struct PendingOrder {
     url: String,
@@ -177,7 +178,7 @@ async fn order_error(order: &mut Order) -> AcmeError {
     }
 }
 
-/// A certificate signing request.
+/// Builds a DER-encoded certificate signing request for `name`.
 fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
     let mut parameters = CertificateParams::new([name.to_owned()])?;
     parameters.distinguished_name = DistinguishedName::new();
@@ -263,7 +264,8 @@ impl From<Error> for AcmeError {
         let Error::Api(problem) = &error else {
             return format!("cannot talk to the CA: {}", cause(&error)).into();
         };
-        // `orderNotReady` occurs when another node completes the order concurrently.
+        // Treat `orderNotReady` as transient too: it occurs when another node completes the order
+        // concurrently.
         let is = |kind| {
             problem
                 .r#type

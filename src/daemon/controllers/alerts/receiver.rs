@@ -49,8 +49,10 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
+    /// Validates the receiver URL and normalizes it for `format`.
+    ///
     /// # Errors
-    /// The URL is invalid. The message is a fragment that follows the word "url".
+    /// The URL is invalid. The message is a sentence fragment that follows the word "url".
     pub(crate) fn new(url: &str, format: AlertFormat) -> Result<Self, &'static str> {
         const NO_URL: &str = "must be https://HOST/PATH, http://HOST/PATH or mailto:ADDRESS";
         if url.len() > URL_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -88,6 +90,8 @@ impl Receiver {
         Ok(Self { format, url, to })
     }
 
+    /// Checks that this node has the prerequisites to deliver notifications.
+    ///
     /// # Errors
     /// The format is mail and `sendmail` is not installed.
     pub(crate) async fn check(&self) -> Result<(), MailError> {

@@ -78,7 +78,7 @@ impl Controller for ImageController {
         let marks: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
         let marks = marks.into_iter().take(MAX_PUBLISHED).collect();
         let change = InfoChange(Box::new(move |info| info.images = marks));
-        // The channel is only closed when the daemon stops.
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
         let now = self.clock.mono();
         if self.next_cleanup <= now {

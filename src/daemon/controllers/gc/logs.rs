@@ -1,4 +1,5 @@
-//! Enforces log retention, and restores the disk reserve if it was used.
+//! Enforces log retention, and recreates the ballast file that reserves disk space if it was
+//! released.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

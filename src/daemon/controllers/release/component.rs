@@ -49,8 +49,9 @@ pub(super) async fn commit(
     }
 }
 
-/// The definition to write, given what has happened to the component during the migration. Scaling and
-/// restarts are preserved, an automatic rollback is overwritten, and any other change is a conflict.
+/// Computes the definition to write, accounting for changes made to the component while its
+/// pre-deploy job ran. Scaling and restarts are preserved, an automatic rollback is overwritten,
+/// and any other change is a conflict.
 fn resolve(
     definitions: &Definitions,
     name: &ComponentName,
@@ -79,7 +80,8 @@ fn resolve(
     }
     let doc = merge(&old.to_doc(), &new.to_doc(), &current.value.to_doc());
     let merged = Component::parse_stored(name, &doc, definitions.image_volumes.of(name));
-    // The migration has run, so the deploy wins if the two changes are incompatible.
+    // If the merged definition is invalid, use the release's definition unmerged, because its
+    // migration has already run.
     Ok((merged.unwrap_or(new), expect))
 }
 

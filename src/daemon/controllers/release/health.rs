@@ -54,7 +54,8 @@ impl HealthTracker {
         if let (true, ChangeReason::Rollback { problem, .. }) = (differs, &revision.why) {
             return Health::Failed(problem.clone());
         }
-        // A first revision has no baseline, and so gets no verdict on its responses.
+        // Skip the bake time for a first revision, which has no baseline error rate to compare
+        // against.
         let is_baking =
             revision.number > 1 && release.undo_to.is_none() && release.introduced(name, &revision);
         if is_baking && let Some(Outcome::Errors { problem }) = &revision.outcome {
@@ -101,7 +102,8 @@ impl HealthTracker {
         let has_enough = match component.min_instances {
             _ if component.is_global => ready >= fitting.max(1),
             0 if component.kind == Kind::Worker || revision.is_healthy() => true,
-            // The component may have scaled back to zero while idle.
+            // Having been ready once is enough, because the component may have scaled back to zero
+            // while idle.
             0 => self.was_ready.contains(name) && (ready > 0 || problem.is_none()),
             min => ready >= min,
         };
@@ -111,7 +113,8 @@ impl HealthTracker {
         }
         if component.min_instances == 0 && !has_enough && self.woken.insert(name.clone()) {
             let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
-            // A failure here is reported like any other start failure.
+            // Start an instance in the background. The result is ignored, because start failures
+            // are reported through node status.
             telemetry::spawn("start of a release", async move {
                 cron_store.warm(&name, PREWARM_TIMEOUT).await
             });

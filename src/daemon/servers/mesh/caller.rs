@@ -195,7 +195,8 @@ impl Caller {
             }
         }
         for (address, (socket, task)) in &mut self.bound {
-            // With host networking, another process may need the port.
+            // Stop listening on unused addresses: with host networking, another process may need
+            // the port.
             if self.names.is_on_host && !wanted.contains_key(address) {
                 *task = None;
                 let _ = net::shutdown(&*socket, Shutdown::Read);
@@ -228,7 +229,8 @@ impl Caller {
             if let Workload::Image(image) = &component.workload {
                 let (runtime, image) = (Arc::clone(&services.runtime), image.clone());
                 let exposed = {
-                    // The Docker client must not pool a connection on this thread's runtime.
+                    // Run the query on the main runtime, so that the Docker client does not pool a
+                    // connection tied to this thread's runtime.
                     let _workers = self.shared.workers.enter();
                     telemetry::spawn("ports", async move { runtime.exposed_ports(&image).await })
                 };
@@ -248,7 +250,8 @@ impl Caller {
                 ports.remove(&port.get());
             }
         }
-        // Skip the instance's own ports, or it could not bind the wildcard address.
+        // Do not listen on ports that the instance uses itself, which would prevent it from binding
+        // them on the wildcard address.
         for port in self.names.own_ports.clone() {
             if port != CALL_PORT && ports.remove(&port) {
                 let name = &callee.name;
@@ -261,7 +264,8 @@ impl Caller {
         ports
     }
 
-    /// Listens on one address. The outer error is a socket holder failure.
+    /// Listens on one address. The outer error is a socket holder failure; the inner error means
+    /// that this address could not be opened.
     async fn open(&mut self, address: SocketAddrV4, target: Target) -> io::Result<io::Result<()>> {
         if !self.bound.contains_key(&address) {
             if let (true, Some(holder)) = (self.unbound.is_empty(), &mut self.holder) {

@@ -17,7 +17,8 @@ use crate::runtime::mesh_names::{CALL_PORT, CONTAINER_RANGE};
 /// Adds the rule in a process's network namespace. Requires root and `iptables`, as Docker does.
 pub(super) async fn add(pid: i32) -> io::Result<()> {
     let (done, result) = tokio::sync::oneshot::channel();
-    // Use a dedicated thread, because it never leaves the namespace.
+    // Use a dedicated thread, because the thread that enters the container's network namespace
+    // never switches back.
     let thread = std::thread::Builder::new().name("redirect".to_owned());
     thread.spawn(move || done.send(run(pid)))?;
     result.await.map_err(io::Error::other)?

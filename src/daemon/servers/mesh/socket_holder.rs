@@ -21,7 +21,8 @@ pub(super) fn listen(folder: &Path) -> io::Result<UnixListener> {
     let (path, _folder) = socket_path(folder)?;
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
-    // A container may run as any user. Parent directory permissions keep host users out.
+    // Make the socket world-writable, because a container may run as any user. Parent directory
+    // permissions keep host users out.
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     Ok(listener)
 }

@@ -73,7 +73,8 @@ impl From<PutComponent> for Edit {
     }
 }
 
-/// Restores an earlier definition: that of a revision, or the last one that did not fail.
+/// Restores the definition of revision `to`, or by default of the latest earlier revision that did
+/// not fail.
 pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
     Edit::new(move |definitions, now| {
         definitions.require_component(&name)?;
@@ -97,7 +98,8 @@ pub(crate) fn record_outcome(
         let Some(revision) =
             revisions::current_revision(definitions, &name).filter(|one| one.number == number)
         else {
-            // Lost the race to another node.
+            // The revision is no longer current, for example because another node already rolled it
+            // back.
             return Ok(EditOutcome::default());
         };
         let release = match outcome.problem() {
@@ -190,7 +192,8 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
         let owner = projects::Owner::Component(name.clone());
-        // An open release keeps its lock until its job has exited, and then fails with a conflict.
+        // Keep the rows of an in-progress release: it must hold its lock until its job has exited,
+        // and then fails with a conflict.
         if definitions
             .projects
             .of(&owner)
@@ -198,7 +201,8 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         {
             writes.extend(projects::remove_rows(definitions, &owner)?);
         }
-        // Volumes outlive their component, and another one may use them.
+        // Keep a binding that lists volumes: they outlive the component, and another component may
+        // mount them.
         if (definitions.node_bindings.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
             writes.push(node_bindings::write(&name, None)?);
         }

@@ -76,8 +76,8 @@ impl Definitions {
         sharers
     }
 
-    /// Like `sharers`, but includes the pending components in `coming`. Sharing is transitive, so
-    /// the first one stored picks a node for all.
+    /// Like `sharers`, but also considers components that are about to be stored. Volume sharing is
+    /// transitive, so the first component stored determines the node of the whole group.
     pub(crate) fn future_sharers(
         &self,
         component: &Component,

@@ -150,7 +150,7 @@ fn catch_up_follows_missed_policy() {
     }
     // A run is still on time after another node took over.
     assert_eq!(Fixture::new(json!({"missed": "none"})).tick(604), [600]);
-    // Nothing starts after its deadline.
+    // Missed runs older than the start deadline are not caught up.
     assert_eq!(
         Fixture::new(json!({"missed": "all", "start_deadline": "2m"})).tick(630),
         [540, 600]
@@ -298,7 +298,7 @@ fn lost_run_is_retried_unless_at_most_once() {
         assert_eq!(world.ended(), [(60, 1, Status::Lost)], "{delivery}");
         assert_eq!(world.tick(63), [0; 0], "{delivery}");
     }
-    // An earlier incarnation of the same node is gone as well.
+    // A run held by an earlier incarnation of the same node also counts as lost.
     let mut world = Fixture::new(json!({}));
     assert_eq!(world.tick(60), [60]);
     world.moves_to(NodeIncarnation {
@@ -367,7 +367,8 @@ fn run_completed_across_partition_does_not_block() {
     assert_eq!(world.tick(60), [60]);
     let mut cut_off = world.ledger.clone();
     let first = cut_off.open()[0].clone();
-    // The other side marks the run as lost and retries it, then learns that it had succeeded.
+    // The node across the network partition marks the run as lost and retries it, then finds that
+    // the first attempt succeeded.
     world.gone.push(A);
     world.moves_to(B);
     assert_eq!((world.tick(62), world.tick(73)), (vec![], vec![60]));

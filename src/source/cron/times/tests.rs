@@ -13,7 +13,7 @@ use crate::model::source::Trigger;
 const ZONES: [(&str, [i8; 2]); 6] = [
     ("Europe/Berlin", [1, 2]),
     ("America/New_York", [1, 2]),
-    // Shifts by 30 minutes.
+    // DST shifts the clock by only 30 minutes in this zone.
     ("Australia/Lord_Howe", [1, 2]),
     // Transitions at midnight; no DST since 2019.
     ("America/Sao_Paulo", [0, 23]),
@@ -72,7 +72,7 @@ fn supports_fields_macros_intervals_and_one_shots() {
         after,
         &["2026-11-29T00:00:00Z", "2026-12-06T00:00:00Z"],
     );
-    // The phase does not depend on the time of the query.
+    // Intervals are aligned to the Unix epoch, regardless of when the next fire time is queried.
     check(
         json!({"schedule": "@every 7s"}),
         after,
@@ -167,7 +167,7 @@ fn search_terminates_without_future_match() {
             .count(),
         18
     );
-    // The hour of the DST gap, on the date of the 2027 transition.
+    // 02:30 on March 28 falls in the DST gap in 2027, so that year is skipped.
     let skipped =
         json!({"schedule": "30 2 28 3 *", "timezone": "Europe/Berlin", "dst_gap": "skip"});
     check(skipped, "2026-04-01T00:00:00Z", &["2028-03-28T00:30:00Z"]);

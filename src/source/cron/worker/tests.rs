@@ -22,7 +22,7 @@ fn id(second: u64) -> RunId {
 struct Node {
     worker: Worker,
     facts: WorkerContext,
-    /// The runs that the worker wants to record.
+    /// The run history in the worker's pending write.
     new: Option<RunHistory>,
 }
 
@@ -281,7 +281,7 @@ fn disk_stall_forces_fetch_before_send() {
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.at(62_000, Input::Stop), [""; 0]);
     assert_eq!(node.at(64_000, Input::Tick), ["release"]);
-    // The next owner missed the record and fired the same scheduled time.
+    // The next owner did not receive this node's history write and fired the same scheduled time.
     let mut theirs = node.facts.ledger.clone().expect("recorded runs");
     theirs.decided = Wall(NOON + 60_000);
     assert_eq!(node.recorded(75_000), ["fetch from 2"]);

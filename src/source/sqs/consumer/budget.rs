@@ -9,7 +9,7 @@ use crate::base::time::Mono;
 pub(super) struct QueueUsage {
     /// Messages that wait or are being handled.
     pub(super) held: usize,
-    /// Messages that receives in progress may return.
+    /// Maximum number of messages that in-flight receive calls may return.
     pub(super) asked: usize,
     /// Whether the last receive returned a full batch.
     pub(super) is_busy: bool,

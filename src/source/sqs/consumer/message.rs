@@ -1,4 +1,4 @@
-//! A message of a queue.
+//! SQS message types.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -37,7 +37,7 @@ impl Outbox {
         self.line.len() + self.alone.len()
     }
 
-    /// The entries of the next call, if one is due. `hurry` does not wait for more messages.
+    /// Takes the message keys for the next batch call, if it is due. `flush` skips the linger time.
     pub(super) fn take(&mut self, now: Mono, hurry: bool) -> Option<Vec<u64>> {
         if let Some(first) = self.alone.first().copied().filter(|(at, _)| *at <= now) {
             self.alone.remove(&first);

@@ -121,7 +121,8 @@ pub struct Poller {
 }
 
 impl Poller {
-    /// The poller of partition `index` of `partitions`. It first lists the queues.
+    /// Creates the poller for partition `index` of `partitions`. Its first output is a request to
+    /// list the queues.
     pub fn new(settings: Sqs, index: u32, partitions: u32, now: Mono, mut rng: Rng) -> Self {
         Self {
             throttle: Throttle::new(share(&settings, index, partitions), rng.child("throttle")),
@@ -153,7 +154,8 @@ impl Poller {
             return false;
         }
         if prefix {
-            // A prefix often matches dead-letter queues as well. Dead letters must not be handled again.
+            // Exclude dead-letter queues, which a prefix often matches too, so that dead letters
+            // are not redelivered.
             let known = self.queues.values().map(|queue| &queue.attributes);
             let all = known.chain(listing.new.iter().map(|(_, attributes)| attributes));
             for redrive in all.flatten().filter_map(|one| one.redrive.as_ref()) {
@@ -176,7 +178,8 @@ impl Poller {
         true
     }
 
-    /// The queues could not be listed. Returns whether that keeps the poller from starting.
+    /// Handles a failed queue listing. Returns `true` if no listing has succeeded yet, so the
+    /// poller cannot start.
     pub fn handle_list_failed(&mut self, now: Mono) -> bool {
         self.find_failures = self.find_failures.map(|count| count.saturating_add(1));
         let pause = |failures| FIND.pause(failures, self.rng.next_u64());
@@ -184,14 +187,14 @@ impl Poller {
         self.find_failures.is_some()
     }
 
-    /// The result of [`Output::ReadAttributes`].
+    /// Handles the result of [`Output::ReadAttributes`].
     pub fn handle_attributes(&mut self, queue: &str, attributes: QueueAttributes) {
         if let Some(queue) = self.queues.get_mut(queue) {
             queue.attributes = Some(attributes);
         }
     }
 
-    /// The result of [`Effect::Receive`].
+    /// Handles the result of [`Effect::Receive`].
     pub fn handle_received(
         &mut self,
         now: Mono,
@@ -211,7 +214,8 @@ impl Poller {
         self.count_partitions(now);
     }
 
-    /// See [`Consumer::handle_called`].
+    /// Passes the per-entry results of an SQS call to the queue's consumer; see
+    /// [`Consumer::handle_called`].
     pub fn handle_called(&mut self, now: Mono, queue: &str, call: u64, results: &[EntryResult]) {
         if let Some(queue) = self.queues.get_mut(queue) {
             queue.consumer.handle_called(now, call, results);
@@ -293,8 +297,8 @@ impl Poller {
             self.look_at = now.after(BACKLOG_INTERVAL);
             for queue in self.queues.values_mut() {
                 let received = queue.consumer.counters().received;
-                // A queue at its in-flight limit delivers nothing new, but we must notice when it
-                // is below the limit again.
+                // Also refresh a queue at its in-flight limit, although it delivers nothing, to
+                // detect when it drops below the limit.
                 if received != std::mem::replace(&mut queue.looked, received) || queue.is_at_limit()
                 {
                     self.outputs

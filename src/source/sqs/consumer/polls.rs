@@ -50,7 +50,7 @@ pub(super) enum ScalingHint {
 pub(super) struct Poll {
     max: usize,
     wait: Duration,
-    /// The attempt id (the number of the first call) and the number of repetitions.
+    /// The receive attempt ID (the ID of the first call) and the retry count.
     again: Option<(u64, u32)>,
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// With this many messages in flight we stop receiving from a queue. It is nine tenths of the limit
-/// of SQS, because a FIFO queue does not report the limit but returns no more messages.
+/// Number of in-flight messages at which receiving stops: 90% of the SQS limit. A FIFO queue at the
+/// limit returns no messages instead of an error.
 const IN_FLIGHT_MAX: u64 = 120_000 * 9 / 10;
 
 /// A queue's name and resolved URL.

@@ -47,7 +47,7 @@ fn messages(ids: std::ops::Range<u64>) -> Vec<Message> {
     ids.map(|id| message(id, id, None, 1)).collect()
 }
 
-/// A consumer with a limit, and its first effects.
+/// Creates a consumer with a concurrency limit, and returns it with its initial effects.
 fn new_consumer(options: Options, limit: usize) -> (Consumer, Vec<Effect>) {
     let mut consumer = Consumer::new(options, Rng::from_seed(1));
     consumer.set_limit(at(0), limit);
@@ -800,7 +800,6 @@ impl Simulation {
         match self.by_receipt(receipt) {
             Some(stored) if stored.visible > now => {
                 stored.visible = now + u64::try_from(after.as_millis()).expect("small");
-                // A message at its maximum receive count is dead-lettered on the next receive.
                 EntryResult::Done
             }
             _ => EntryResult::Gone,
@@ -895,7 +894,8 @@ impl Simulation {
         }
     }
 
-    /// Runs until `end` in ms, or until `done`.
+    /// Runs the simulation until the virtual time `end` (in milliseconds), or until `done` returns
+    /// true.
     fn run(&mut self, consumer: &mut Consumer, end: u64, done: impl Fn(&Self, &Consumer) -> bool) {
         let mut turns = 0;
         while self.now < end && !done(self, consumer) {
@@ -921,7 +921,7 @@ impl Simulation {
     }
 }
 
-/// Totals of all simulations of one kind.
+/// Totals across all simulation runs for one queue type (standard or FIFO).
 #[derive(Debug, Default)]
 struct SimulationStats {
     worlds: u64,

@@ -31,7 +31,7 @@ pub(super) struct Throttle {
     /// Time of the last multiplicative decrease. Earlier deliveries do not trigger another.
     cut: Option<Mono>,
     paused: Option<Mono>,
-    /// The number of consecutive rejected rounds.
+    /// Number of consecutive delivery rounds in which the component was overloaded or unavailable.
     refused: u32,
     rng: Rng,
 }
@@ -51,7 +51,7 @@ impl Throttle {
         }
     }
 
-    /// Changes the maximum.
+    /// Sets the upper bound of the concurrency limit.
     pub(super) fn set_max(&mut self, max: u32) {
         self.max = max;
     }
@@ -64,12 +64,12 @@ impl Throttle {
             .min(self.max)
     }
 
-    /// Nothing may be delivered before this time.
+    /// Returns the time until which deliveries are paused, if any.
     pub(super) fn paused(&self) -> Option<Mono> {
         self.paused
     }
 
-    /// Records the outcome of a delivery of `count` messages that started at `begun`. `pause` is
+    /// Records the outcome of a delivery of `count` messages that began at `started_at`. `pause` is
     /// the backoff requested by the component, or the retry delay for [`Outcome::Unserved`].
     pub(super) fn handle(
         &mut self,
@@ -91,8 +91,8 @@ impl Throttle {
             }
             Outcome::TimedOut => self.cut(now, is_new),
             Outcome::Busy(_) | Outcome::Unserved => {
-                // The messages of a round are rejected individually, but should trigger only one
-                // backoff.
+                // Back off only once for a group of concurrent deliveries, although each is
+                // rejected individually.
                 if is_new {
                     let wait = call_delay(self.refused, &mut self.rng);
                     self.refused = self.refused.saturating_add(1);

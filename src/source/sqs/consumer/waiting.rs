@@ -76,8 +76,8 @@ impl WaitingMessages {
         self.waiting -= usize::from(removed);
     }
 
-    /// Takes the next messages to be delivered together, up to `max`. One for which `alone` is true
-    /// is delivered by itself.
+    /// Takes up to `max` messages to deliver as one batch. A message for which `alone` returns true
+    /// forms a batch by itself.
     pub(super) fn next(&mut self, max: usize, alone: impl Fn(u64) -> bool) -> Vec<u64> {
         let group = if self.fifo {
             self.ready.first().map(|(_, group)| Arc::clone(group))

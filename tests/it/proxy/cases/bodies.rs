@@ -127,7 +127,8 @@ async fn unbuffered_bodies_apply_backpressure() {
             "{sent} bytes were taken from the client while the instance read nothing"
         );
     }
-    // Unread bytes hide the client's EOF from the proxy, so the request ends by deadline.
+    // Disconnect the client. Unread bytes hide its EOF from the proxy, so the request ends only at
+    // its deadline.
     drop(client);
     rig.all_released().await;
 }

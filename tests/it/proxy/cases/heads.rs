@@ -273,7 +273,7 @@ async fn informational_responses_are_not_treated_as_final() {
     client.send(GET).await;
     // Early Hints that arrive with the final response are useless and dropped.
     if TOPOLOGY == Topology::Hop {
-        // Early Hints do not cross a hop, so the client cannot wait for them.
+        // Sleep instead of waiting for the Early Hints, which are not forwarded between nodes.
         tokio::time::sleep(Duration::from_millis(100)).await;
     } else {
         let hints = client.until("\r\n\r\n").await;
@@ -320,7 +320,8 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
         300
     );
     assert_eq!(answer.to_lowercase().matches("\r\nx-n").count(), 300);
-    // Header names between nodes are lower case, so their case is lost there.
+    // Skip the case check for forwarded requests, because header names are lowercased between
+    // nodes.
     if TOPOLOGY != Topology::Hop {
         assert!(
             answer.contains("X-API-Version: 3") && answer.contains("X-API-Key: 1"),
