@@ -21,8 +21,8 @@ use maelstrom::placement::{Candidate, leader, rendezvous};
 const FAULTY_TICKS: u64 = 600;
 const TICKS: u64 = 1500;
 
-const QUIET: Duration = Duration::from_secs(20);
-const SUBJECTS: u64 = 4;
+const QUIET_PERIOD: Duration = Duration::from_secs(20);
+const COMPONENT_COUNT: u64 = 4;
 
 /// Failure detection delay in ticks.
 const DETECTION_TICKS: u64 = 3;
@@ -34,9 +34,9 @@ type Violation = &'static str;
 struct Delivery {
     marks: Vec<NotificationEntry>,
     /// Tick at which the receiver accepts the notification, if ever.
-    arrives: Option<u64>,
+    arrives_at: Option<u64>,
     /// Tick at which the sender gets the result.
-    ends: u64,
+    completes_at: u64,
     result: Result<(), NotificationError>,
 }
 
@@ -58,7 +58,7 @@ struct Node {
 #[derive(Clone, Copy, PartialEq)]
 enum FaultMode {
     None,
-    Deaths,
+    Crashes,
     FullDisks,
 }
 
@@ -71,14 +71,14 @@ struct Simulation {
     /// The open problems, each with the tick at which it began.
     open: BTreeMap<String, u64>,
     /// The problems that were open at any time.
-    begun: BTreeSet<String>,
+    ever_opened: BTreeSet<String>,
     /// Notifications received per problem: true for open, false for resolved.
     received: BTreeMap<String, Vec<bool>>,
 }
 
 fn notifier(rng: &mut Rng) -> Notifier {
     let alert = Alert {
-        quiet: QUIET,
+        quiet: QUIET_PERIOD,
         ..Alert::with_defaults(AlertFormat::Webhook)
     };
     Notifier::new(alert, rng.child("notifier"))
@@ -93,19 +93,19 @@ fn key() -> Key {
 }
 
 fn notification_log(registry: &Registry) -> NotificationLog {
-    let copies = registry
+    let siblings = registry
         .register(&key())
         .into_iter()
         .flat_map(|one| one.siblings());
-    let copies = copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
-    copies.reduce(NotificationLog::merge).unwrap_or_default()
+    let siblings = siblings.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+    siblings.reduce(NotificationLog::merge).unwrap_or_default()
 }
 
 impl Simulation {
     fn change_problems(&mut self) {
-        let key = format!("crash/c{}", self.rng.below(SUBJECTS));
+        let key = format!("crash/c{}", self.rng.below(COMPONENT_COUNT));
         if self.rng.below(25) == 0 && self.open.remove(&key).is_none() {
-            self.begun.insert(key.clone());
+            self.ever_opened.insert(key.clone());
             self.open.insert(key, self.tick);
         }
     }
@@ -118,7 +118,7 @@ impl Simulation {
         let is_sending = self.nodes[at].delivery.is_some();
         match self.rng.below(if is_sending { 10 } else { 150 }) {
             // The last node never crashes, so every problem is observed.
-            0 | 1 if self.faults == FaultMode::Deaths && at + 1 < self.nodes.len() => {
+            0 | 1 if self.faults == FaultMode::Crashes && at + 1 < self.nodes.len() => {
                 let node = &mut self.nodes[at];
                 (node.down, node.delivery) = (self.tick..until, None);
                 node.notifier = notifier(&mut self.rng);
@@ -139,8 +139,8 @@ impl Simulation {
         let is_reached = from.side == self.nodes[to].side && !from.down.contains(&self.tick);
         let node = &self.nodes[to];
         let register = from.registry.register(&key());
-        let news = register.filter(|one| Some(*one) != node.registry.register(&key()));
-        if let Some(register) = news
+        let update = register.filter(|one| Some(*one) != node.registry.register(&key()));
+        if let Some(register) = update
             .filter(|_| is_reached && node.full_until <= self.tick)
             .cloned()
         {
@@ -153,7 +153,7 @@ impl Simulation {
     fn deliver(&mut self, marks: Vec<NotificationEntry>) -> Delivery {
         let (soon, late) = (self.tick + 1, self.tick + SEND_TIMEOUT.as_secs());
         let failed = Err(String::new().into());
-        let (arrives, ends, result) = match self.rng.below(3) {
+        let (arrives_at, completes_at, result) = match self.rng.below(3) {
             _ if self.tick >= self.failing_until => (Some(soon), soon + self.rng.below(3), Ok(())),
             0 => (None, soon, failed),
             1 => (None, late, failed),
@@ -161,8 +161,8 @@ impl Simulation {
         };
         Delivery {
             marks,
-            arrives,
-            ends,
+            arrives_at,
+            completes_at,
             result,
         }
     }
@@ -184,7 +184,11 @@ impl Simulation {
         });
         let is_owner = leader(&election_key(), candidates) == Some(self.nodes[at].registry.node());
         let node = &mut self.nodes[at];
-        for delivery in node.delivery.iter().filter(|one| one.arrives == Some(tick)) {
+        for delivery in node
+            .delivery
+            .iter()
+            .filter(|one| one.arrives_at == Some(tick))
+        {
             for mark in &delivery.marks {
                 self.received
                     .entry(mark.problem.key.clone())
@@ -192,7 +196,7 @@ impl Simulation {
                     .push(mark.is_open());
             }
         }
-        if let Some(delivery) = node.delivery.take_if(|one| one.ends == tick) {
+        if let Some(delivery) = node.delivery.take_if(|one| one.completes_at == tick) {
             node.notifier.handle_sent(delivery.result, now);
         }
         let open = self.open.iter().map(|(key, since)| Problem {
@@ -207,8 +211,8 @@ impl Simulation {
         node.notifier
             .handle_tick(open.collect(), node.stored.clone(), is_owner, now);
         if let Some(save) = node.notifier.poll_save(now.mono) {
-            let has_room = node.full_until <= tick;
-            if has_room {
+            let has_disk_space = node.full_until <= tick;
+            if has_disk_space {
                 let bytes = serde_json::to_vec(&save.after).expect("JSON").into();
                 let write = Write {
                     key: key(),
@@ -218,7 +222,7 @@ impl Simulation {
                 node.registry.write(vec![write], now.wall).expect("written");
                 node.stored = notification_log(&node.registry);
             }
-            node.notifier.handle_saved(has_room, now.mono);
+            node.notifier.handle_saved(has_disk_space, now.mono);
         }
         if let Some(message) = node.notifier.poll_send(now.mono) {
             self.nodes[at].delivery = Some(self.deliver(message.marks));
@@ -228,7 +232,7 @@ impl Simulation {
     /// Checks the delivery properties. Returns the number of duplicate notifications.
     fn check_properties(&self) -> Result<u64, Violation> {
         let mut duplicates = 0;
-        for key in &self.begun {
+        for key in &self.ever_opened {
             let received = self
                 .received
                 .get(key)
@@ -239,7 +243,10 @@ impl Simulation {
             } else if received.last() != Some(&self.open.contains_key(key)) {
                 return Err("what the receiver has heard last is true");
             }
-            duplicates += received.windows(2).filter(|two| two[0] == two[1]).count() as u64;
+            duplicates += received
+                .windows(2)
+                .filter(|pair| pair[0] == pair[1])
+                .count() as u64;
         }
         if duplicates > 0 && self.faults == FaultMode::None {
             Err("nothing is told twice without a fault")
@@ -254,8 +261,8 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
     let mut rng = Rng::from_seed(seed);
     let faults = [
         FaultMode::None,
-        FaultMode::Deaths,
-        FaultMode::Deaths,
+        FaultMode::Crashes,
+        FaultMode::Crashes,
         FaultMode::FullDisks,
     ][rng.below(4) as usize];
     // Sort the ids in election order, so that the node that never crashes is the last to lead.
@@ -269,32 +276,32 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         down: 0..0,
         full_until: 0,
     });
-    let mut world = Simulation {
+    let mut sim = Simulation {
         nodes: nodes.collect(),
         rng,
         tick: 0,
         faults,
         failing_until: 0,
         open: BTreeMap::new(),
-        begun: BTreeSet::new(),
+        ever_opened: BTreeSet::new(),
         received: BTreeMap::new(),
     };
-    while world.tick < TICKS {
-        world.tick += 1;
-        if world.tick >= FAULTY_TICKS {
-            world.nodes.iter_mut().for_each(|node| node.side = 0);
+    while sim.tick < TICKS {
+        sim.tick += 1;
+        if sim.tick >= FAULTY_TICKS {
+            sim.nodes.iter_mut().for_each(|node| node.side = 0);
         } else {
-            world.change_problems();
+            sim.change_problems();
             if faults != FaultMode::None {
-                world.fault();
+                sim.fault();
             }
         }
-        for at in 0..world.nodes.len() {
-            if !world.nodes[at].down.contains(&world.tick) {
-                world.sync(at);
-                world.step_node(at);
+        for at in 0..sim.nodes.len() {
+            if !sim.nodes[at].down.contains(&sim.tick) {
+                sim.sync(at);
+                sim.step_node(at);
             }
         }
     }
-    world.check_properties()
+    sim.check_properties()
 }

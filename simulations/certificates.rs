@@ -13,7 +13,7 @@ use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
 use maelstrom::pki::certificates::{
-    self, AcmeAction, Certificate, CertificateRecord, OrderErrorKind, Outcome,
+    self, AcmeAction, AcmeOutcome, Certificate, CertificateRecord, OrderErrorKind,
 };
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
 use maelstrom::placement::{Candidate, rendezvous};
@@ -25,7 +25,7 @@ const TICKS: u64 = 2000;
 
 /// Certificate lifetime in ticks.
 const LIFETIME_TICKS: u64 = 600;
-const NAMES: [&str; 2] = ["a.example", "b.example"];
+const DOMAINS: [&str; 2] = ["a.example", "b.example"];
 
 /// Failure detection delay in ticks.
 const DETECTION_TICKS: u64 = 3;
@@ -60,10 +60,10 @@ struct Simulation {
     has_partitions: bool,
     nodes: Vec<Node>,
     orders: Vec<Order>,
-    ca_away_until: u64,
+    ca_down_until: u64,
     /// Controller crashes by phase: before ordering, before validation, before issuance, after
     /// issuance.
-    deaths: [u64; 4],
+    crashes: [u64; 4],
 }
 
 fn wall(tick: u64) -> Wall {
@@ -80,14 +80,15 @@ fn key(name: &str) -> Key {
 
 impl Node {
     fn read(&mut self, name: &str) {
-        let copies = self
+        let siblings = self
             .registry
             .register(&key(name))
             .into_iter()
             .flat_map(|one| one.siblings());
-        let copies = copies.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+        let siblings =
+            siblings.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
         self.records.extend(
-            copies
+            siblings
                 .reduce(CertificateRecord::merge)
                 .map(|record| (name.to_owned(), record)),
         );
@@ -108,14 +109,14 @@ impl Simulation {
                         1 + usize::from(order.is_checked) + usize::from(order.issued.is_some())
                     };
                     let stage = self.order_of(&step).map_or(0, |order| progress(order));
-                    self.deaths[stage] += 1;
+                    self.crashes[stage] += 1;
                 }
             }
             4 if self.has_partitions => {
                 (self.nodes.iter_mut()).for_each(|node| node.side = self.rng.below(2))
             }
             5 => self.nodes.iter_mut().for_each(|node| node.side = 0),
-            6 => self.ca_away_until = until,
+            6 => self.ca_down_until = until,
             _ => {}
         }
     }
@@ -128,28 +129,29 @@ impl Simulation {
     }
 
     fn sync(&mut self, to: usize) {
-        for (from, name) in (0..self.nodes.len()).flat_map(|from| NAMES.map(|name| (from, name))) {
+        for (from, name) in (0..self.nodes.len()).flat_map(|from| DOMAINS.map(|name| (from, name)))
+        {
             let (from, node, key) = (&self.nodes[from], &self.nodes[to], key(name));
             let is_reached = from.side == node.side && !from.down.contains(&self.tick);
-            let news = from.registry.register(&key);
-            if let Some(news) = news
+            let update = from.registry.register(&key);
+            if let Some(update) = update
                 .filter(|one| is_reached && Some(*one) != node.registry.register(&key))
                 .cloned()
             {
-                self.nodes[to].registry.merge(key, news);
+                self.nodes[to].registry.merge(key, update);
                 self.nodes[to].read(name);
             }
         }
     }
 
     /// Simulates one call to the CA. Returns `None` if the step needs more calls.
-    fn call(&mut self, name: &str, step: &AcmeAction) -> Option<Outcome> {
-        let (tick, no_answer) = (
+    fn call(&mut self, name: &str, step: &AcmeAction) -> Option<AcmeOutcome> {
+        let (tick, no_response) = (
             self.tick,
-            Outcome::Failed(OrderErrorKind::Transient, String::new()),
+            AcmeOutcome::Failed(OrderErrorKind::Transient, String::new()),
         );
-        if tick < self.ca_away_until {
-            return Some(no_answer);
+        if tick < self.ca_down_until {
+            return Some(no_response);
         }
         let outcome = match self.order_of(step) {
             None => {
@@ -158,11 +160,11 @@ impl Simulation {
                     is_checked: false,
                     issued: None,
                 });
-                Some(Outcome::Ordered((self.orders.len() - 1).to_string()))
+                Some(AcmeOutcome::Ordered((self.orders.len() - 1).to_string()))
             }
             Some(Order {
                 issued: Some(at), ..
-            }) => Some(Outcome::Issued(Certificate {
+            }) => Some(AcmeOutcome::Issued(Certificate {
                 chain: String::new(),
                 key: String::new(),
                 issuer: String::new(),
@@ -178,7 +180,7 @@ impl Simulation {
             }
         };
         let is_lost = tick < FAULTY_TICKS && self.rng.below(10) == 0;
-        if is_lost { Some(no_answer) } else { outcome }
+        if is_lost { Some(no_response) } else { outcome }
     }
 
     fn step_node(&mut self, at: usize, wanted: &BTreeSet<String>) {
@@ -197,9 +199,9 @@ impl Simulation {
         };
         let node = &mut self.nodes[at];
         let (scope, mono) = (Scope::Leader(election_key()), Mono(tick * 1_000_000_000));
-        let is_orderer = node.queue.poll(&(), &scope, &view, mono).is_some();
+        let is_leader = node.queue.poll(&(), &scope, &view, mono).is_some();
         let Some((name, step, before)) = node.work.clone() else {
-            let next = certificates::next(wanted, &node.records, now).filter(|_| is_orderer);
+            let next = certificates::next(wanted, &node.records, now).filter(|_| is_leader);
             node.work =
                 next.map(|(name, step)| (name.clone(), step, node.records.get(&name).cloned()));
             return;
@@ -228,7 +230,7 @@ impl Simulation {
     }
 
     fn check_properties(&self) -> Result<[u64; 4], Violation> {
-        for name in NAMES {
+        for name in DOMAINS {
             let end = |node: &Node| Some(node.records.get(name)?.certificate.as_ref()?.not_after);
             if self
                 .nodes
@@ -243,14 +245,14 @@ impl Simulation {
             if !self.has_partitions
                 && issued
                     .windows(2)
-                    .any(|two| two[1] - two[0] < LIFETIME_TICKS / 3 * 2)
+                    .any(|pair| pair[1] - pair[0] < LIFETIME_TICKS / 3 * 2)
             {
                 return Err(
                     "without a partition no certificate is issued before the last one is due",
                 );
             }
         }
-        Ok(self.deaths)
+        Ok(self.crashes)
     }
 }
 
@@ -267,29 +269,29 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
         side: 0,
         down: 0..0,
     });
-    let mut world = Simulation {
+    let mut sim = Simulation {
         nodes: nodes.collect(),
         has_partitions: rng.below(3) == 0,
         rng,
         tick: 0,
         orders: Vec::new(),
-        ca_away_until: 0,
-        deaths: [0; 4],
+        ca_down_until: 0,
+        crashes: [0; 4],
     };
-    let wanted = certificates::wanted(NAMES.into_iter(), &BTreeMap::new());
-    while world.tick < TICKS {
-        world.tick += 1;
-        if world.tick < FAULTY_TICKS {
-            world.fault();
+    let wanted = certificates::wanted(DOMAINS.into_iter(), &BTreeMap::new());
+    while sim.tick < TICKS {
+        sim.tick += 1;
+        if sim.tick < FAULTY_TICKS {
+            sim.fault();
         } else {
-            world.nodes.iter_mut().for_each(|node| node.side = 0);
+            sim.nodes.iter_mut().for_each(|node| node.side = 0);
         }
-        for at in 0..world.nodes.len() {
-            if !world.nodes[at].down.contains(&world.tick) {
-                world.sync(at);
-                world.step_node(at, &wanted);
+        for at in 0..sim.nodes.len() {
+            if !sim.nodes[at].down.contains(&sim.tick) {
+                sim.sync(at);
+                sim.step_node(at, &wanted);
             }
         }
     }
-    world.check_properties()
+    sim.check_properties()
 }

@@ -11,7 +11,7 @@ use maelstrom::base::id::NodeId;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Wall;
 use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
-use maelstrom::pki::keyring::{Generation, Keyring, ROW, must_stop};
+use maelstrom::pki::keyring::{Keyring, ROW, SecretGeneration, must_stop};
 
 /// Number of initial ticks in which rotations and faults may begin. A fault of up to `SHORT_FAULT`
 /// ticks ends well before any rotation's deadline.
@@ -27,11 +27,11 @@ type Violation = &'static str;
 
 struct Node {
     /// The cluster secret with which the node joined.
-    own: [u8; 32],
+    join_secret: [u8; 32],
     registry: Registry,
     keyring: Keyring,
     /// Ticks during which the node is isolated. It may still rotate the secret.
-    away: Range<u64>,
+    isolated: Range<u64>,
 }
 
 fn key() -> Key {
@@ -45,9 +45,10 @@ impl Node {
             .iter()
             .flat_map(|one| one.siblings())
             .filter_map(|one| one.row.as_ref());
-        let copies = rows
-            .flat_map(|row| serde_json::from_slice::<Vec<Generation>>(&row.bytes).expect("JSON"));
-        self.keyring = Keyring::new(self.own, copies);
+        let generations = rows.flat_map(|row| {
+            serde_json::from_slice::<Vec<SecretGeneration>>(&row.bytes).expect("JSON")
+        });
+        self.keyring = Keyring::new(self.join_secret, generations);
     }
 
     fn write(&mut self, keyring: &Keyring, now: Wall) {
@@ -71,19 +72,21 @@ impl Node {
         self.trusts(other.keyring.live())
     }
 
-    fn trusts(&self, signers: &[Generation]) -> bool {
+    fn trusts(&self, signers: &[SecretGeneration]) -> bool {
         let live = self.keyring.live();
-        signers
-            .iter()
-            .any(|one| live.iter().any(|own| own.secret == one.secret))
+        signers.iter().any(|one| {
+            live.iter()
+                .any(|join_secret| join_secret.secret == one.secret)
+        })
     }
 
     /// Whether this node, after dialing all nodes, would conclude that a rotation has locked it out
     /// and shut down.
     fn stops(&self, nodes: &[Self]) -> bool {
-        let is_told = |other: &Self| self.trusts(other.keyring.ended()) && !other.accepts(self);
+        let signals_lockout =
+            |other: &Self| self.trusts(other.keyring.ended()) && !other.accepts(self);
         let reached = nodes.iter().filter(|other| other.accepts(self)).count() - 1;
-        nodes.iter().any(is_told) && must_stop(reached, nodes.len() - 1)
+        nodes.iter().any(signals_lockout) && must_stop(reached, nodes.len() - 1)
     }
 }
 
@@ -96,10 +99,10 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
     let mut nodes = Vec::from_iter((0..count).map(|index| {
         let from = rng.below(FAULTY_TICKS);
         Node {
-            own: FIRST_SECRET,
+            join_secret: FIRST_SECRET,
             registry: Registry::restore(NodeId(index), Hlc::default(), []),
             keyring: Keyring::new(FIRST_SECRET, []),
-            away: match index {
+            isolated: match index {
                 0 if has_late_node => 0..FAULTY_TICKS + GRACE + SHORT_FAULT,
                 _ => from..from + rng.below(2) * rng.below(SHORT_FAULT),
             },
@@ -118,7 +121,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 .rotated(secret, now, Duration::from_secs(GRACE));
             node.write(&rotated, now);
         }
-        if has_late_node && tick == nodes[0].away.end {
+        if has_late_node && tick == nodes[0].isolated.end {
             if nodes[1..].iter().any(|node| node.accepts(&nodes[0])) {
                 return Err("after the deadline the old secret lets nobody in");
             }
@@ -133,14 +136,16 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 return Err("a node that has missed the rotation stops");
             }
             // Simulate `maelstromd join`, which gives the node the newest secret.
-            (nodes[0].own, late) = (nodes[1].keyring.newest().secret, 1);
+            (nodes[0].join_secret, late) = (nodes[1].keyring.newest().secret, 1);
             nodes[0].read();
         }
         for at in 0..nodes.len() {
             let reaches = |other: &Node| {
-                let is_there = |node: &Node| !node.away.contains(&tick);
+                let is_connected = |node: &Node| !node.isolated.contains(&tick);
                 std::ptr::eq(other, &nodes[at])
-                    || (is_there(other) && is_there(&nodes[at]) && other.accepts(&nodes[at]))
+                    || (is_connected(other)
+                        && is_connected(&nodes[at])
+                        && other.accepts(&nodes[at]))
             };
             let holders = Vec::from_iter(
                 nodes
@@ -148,13 +153,13 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                     .map(|one| reaches(one).then(|| one.keyring.newest().id())),
             );
             let peer = Some(&nodes[rng.below(count) as usize]).filter(|peer| reaches(peer));
-            let copy = peer.and_then(|peer| peer.registry.register(&key()).cloned());
+            let register = peer.and_then(|peer| peer.registry.register(&key()).cloned());
             let node = &mut nodes[at];
             if let Some(completed) = node.keyring.completed(&holders, now) {
                 node.write(&completed, now);
             }
-            if let Some(copy) = copy {
-                node.registry.merge(key(), copy);
+            if let Some(register) = register {
+                node.registry.merge(key(), register);
                 node.read();
             }
         }

@@ -12,7 +12,7 @@ mod mixed;
 mod simulation;
 
 use maelstrom::gossip::{Event, State};
-use mixed::{FaultCounts, ROUGH};
+use mixed::{FaultCounts, UNRELIABLE_NETWORK};
 use simulation::{Simulation, node};
 
 use crate::net::{Host, LinkConditions};
@@ -45,15 +45,14 @@ fn check(seeds: u64, scenario: impl Fn(u64) -> Simulation + Sync) {
     });
 }
 
-fn half(world: &Simulation, seed: u64) -> BTreeSet<Host> {
-    (0..world.hosts())
+fn half(sim: &Simulation, seed: u64) -> BTreeSet<Host> {
+    (0..sim.hosts())
         .filter(|host| (*host as u64 + seed).is_multiple_of(2))
         .collect()
 }
 
-fn downs(world: &Simulation) -> u64 {
-    world
-        .events
+fn downs(sim: &Simulation) -> u64 {
+    sim.events
         .iter()
         .filter(|(_, _, event)| matches!(event, Event::Down(_)))
         .count() as u64
@@ -62,16 +61,16 @@ fn downs(world: &Simulation) -> u64 {
 #[test]
 fn membership_converges_within_seconds_through_one_seed_node() {
     for hosts in [3, 10, 50] {
-        for weather in [LinkConditions::CALM, ROUGH] {
+        for conditions in [LinkConditions::CALM, UNRELIABLE_NETWORK] {
             check(2, |seed| {
-                let mut world = Simulation::empty(seed, hosts, weather);
-                (0..hosts).for_each(|host| world.start(host, Some(0)));
+                let mut sim = Simulation::empty(seed, hosts, conditions);
+                (0..hosts).for_each(|host| sim.start(host, Some(0)));
                 assert!(
-                    world.wait(SECOND * 5, Simulation::is_converged),
+                    sim.wait(SECOND * 5, Simulation::is_converged),
                     "{hosts}: {:?}",
-                    world.unconverged_pairs()
+                    sim.unconverged_pairs()
                 );
-                world
+                sim
             });
         }
     }
@@ -81,15 +80,15 @@ fn membership_converges_within_seconds_through_one_seed_node() {
 fn a_silent_host_is_detected_by_all_members() {
     for hosts in [3, 10, 50] {
         check(4, |seed| {
-            let mut world = Simulation::joined(seed, hosts, LinkConditions::CALM);
+            let mut sim = Simulation::joined(seed, hosts, LinkConditions::CALM);
             let gone = seed as usize % hosts;
-            world.lose_host(gone);
+            sim.lose_host(gone);
             assert!(
-                world.wait(SECOND * 2, |world| world.all_see(gone, State::Down)),
+                sim.wait(SECOND * 2, |sim| sim.all_see(gone, State::Down)),
                 "seed {seed}"
             );
-            assert_eq!(world.count.false_downs, 0);
-            world
+            assert_eq!(sim.count.false_downs, 0);
+            sim
         });
     }
 }
@@ -98,17 +97,17 @@ fn a_silent_host_is_detected_by_all_members() {
 fn a_killed_process_is_detected_by_all_members_within_a_second() {
     for hosts in [3, 10, 50] {
         check(4, |seed| {
-            let mut world = Simulation::joined(seed, hosts, LinkConditions::CALM);
+            let mut sim = Simulation::joined(seed, hosts, LinkConditions::CALM);
             let gone = seed as usize % hosts;
-            world.kill(gone);
+            sim.kill(gone);
             // No member watches this process over a separate connection, so the next ping finds
             // the port closed.
             let time = Duration::from_millis(1000);
             assert!(
-                world.wait(time, |world| world.all_see(gone, State::Down)),
+                sim.wait(time, |sim| sim.all_see(gone, State::Down)),
                 "seed {seed}"
             );
-            world
+            sim
         });
     }
 }
@@ -117,12 +116,12 @@ fn a_killed_process_is_detected_by_all_members_within_a_second() {
 fn a_watched_process_crash_is_known_everywhere_within_200_ms() {
     for hosts in [2, 3, 50] {
         check(4, |seed| {
-            let mut world = Simulation::preloaded(seed, hosts, LOSSY);
-            world.run(SECOND * 2);
-            world.kill_watched(1);
-            world.run(SECOND / 5);
-            assert!(world.all_see(1, State::Down), "{hosts}, seed {seed}");
-            world
+            let mut sim = Simulation::preloaded(seed, hosts, LOSSY);
+            sim.run(SECOND * 2);
+            sim.kill_watched(1);
+            sim.run(SECOND / 5);
+            assert!(sim.all_see(1, State::Down), "{hosts}, seed {seed}");
+            sim
         });
     }
 }
@@ -132,26 +131,22 @@ fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_dow
     for hosts in [3, 5, 12] {
         for unreachable in [0..1, 1..hosts] {
             check(6, |seed| {
-                let mut world = Simulation::preloaded(seed, hosts, LinkConditions::CALM);
-                world.keeps_events = true;
-                world.run(SECOND * 2);
-                world.partition(&unreachable.clone().collect(), true);
+                let mut sim = Simulation::preloaded(seed, hosts, LinkConditions::CALM);
+                sim.keeps_events = true;
+                sim.run(SECOND * 2);
+                sim.partition(&unreachable.clone().collect(), true);
                 // Vary the partition's length by seed, so that it heals at different stages of the
                 // faulty node's suspicions.
-                world.run(SECOND * 3 + SECOND * seed as u32 * 7 / 10);
-                assert!(world.all_see(0, State::Down), "{hosts}, seed {seed}");
-                world.heal();
-                world.run(SECOND * 4);
-                assert!(
-                    world.is_converged(),
-                    "{hosts}: {:?}",
-                    world.unconverged_pairs()
-                );
+                sim.run(SECOND * 3 + SECOND * seed as u32 * 7 / 10);
+                assert!(sim.all_see(0, State::Down), "{hosts}, seed {seed}");
+                sim.heal();
+                sim.run(SECOND * 4);
+                assert!(sim.is_converged(), "{hosts}: {:?}", sim.unconverged_pairs());
                 let is_false = |by, event: &Event| {
                     by != 0 && matches!(event, Event::Down(peer) if peer.node != node(0))
                 };
-                assert!(!world.any_event(is_false), "{hosts}, seed {seed}");
-                world
+                assert!(!sim.any_event(is_false), "{hosts}, seed {seed}");
+                sim
             });
         }
     }
@@ -160,53 +155,53 @@ fn a_node_that_cannot_receive_or_cannot_send_gets_no_healthy_member_declared_dow
 #[test]
 fn nodes_behind_nat_stay_alive_and_still_detect_failures() {
     check(4, |seed| {
-        let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
-        world.isolate_behind(seed as usize);
-        world.run(SECOND * 30);
-        assert_eq!((downs(&world), world.count.renewals), (0, 0), "seed {seed}");
-        world.lose_host(9);
-        assert!(world.wait(SECOND * 3, |world| world.all_see(9, State::Down)));
-        world
+        let mut sim = Simulation::joined(seed, 16, LinkConditions::CALM);
+        sim.isolate_behind(seed as usize);
+        sim.run(SECOND * 30);
+        assert_eq!((downs(&sim), sim.count.renewals), (0, 0), "seed {seed}");
+        sim.lose_host(9);
+        assert!(sim.wait(SECOND * 3, |sim| sim.all_see(9, State::Down)));
+        sim
     });
 }
 
 #[test]
 fn traffic_returns_to_one_ping_and_ack_per_period_after_loss_and_relaying() {
     check(2, |seed| {
-        let mut world = Simulation::joined(seed, 12, LOSSY);
-        world.set_link_conditions(LinkConditions::CALM);
-        world.isolate_behind(0);
-        world.run(SECOND * 5);
-        world.heal();
-        world.run(SECOND * 10);
-        let before = world.count.packets;
-        world.run(SECOND * 10);
-        assert_eq!((world.count.packets - before + 60) / (12 * 10), 8);
-        world
+        let mut sim = Simulation::joined(seed, 12, LOSSY);
+        sim.set_link_conditions(LinkConditions::CALM);
+        sim.isolate_behind(0);
+        sim.run(SECOND * 5);
+        sim.heal();
+        sim.run(SECOND * 10);
+        let before = sim.count.packets;
+        sim.run(SECOND * 10);
+        assert_eq!((sim.count.packets - before + 60) / (12 * 10), 8);
+        sim
     });
 }
 
 #[test]
 fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() {
     check(4, |seed| {
-        let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
+        let mut sim = Simulation::joined(seed, 16, LinkConditions::CALM);
         // Simulate queueing delay inside the nodes, which the transport's RTT does not show.
-        world.set_link_conditions(LinkConditions {
+        sim.set_link_conditions(LinkConditions {
             fastest: Duration::from_millis(100),
             slowest: Duration::from_millis(250),
             ..LinkConditions::CALM
         });
-        world.run(SECOND * 10);
-        let before = world.count.packets;
-        world.run(SECOND * 20);
-        let rate = (world.count.packets - before) / (16 * 20);
+        sim.run(SECOND * 10);
+        let before = sim.count.packets;
+        sim.run(SECOND * 20);
+        let rate = (sim.count.packets - before) / (16 * 20);
         assert!(rate < 8, "seed {seed}: {rate} packets per node and second");
-        assert_eq!(downs(&world), 0, "seed {seed}");
-        world.set_link_conditions(LinkConditions::CALM);
-        world.run(SECOND * 8);
-        world.lose_host(3);
-        assert!(world.wait(SECOND * 3, |world| world.all_see(3, State::Down)));
-        world
+        assert_eq!(downs(&sim), 0, "seed {seed}");
+        sim.set_link_conditions(LinkConditions::CALM);
+        sim.run(SECOND * 8);
+        sim.lose_host(3);
+        assert!(sim.wait(SECOND * 3, |sim| sim.all_see(3, State::Down)));
+        sim
     });
 }
 
@@ -214,13 +209,13 @@ fn overloaded_nodes_send_less_than_idle_ones_and_recover_their_detection_time() 
 fn a_slow_relay_does_not_collapse_under_retransmissions() {
     for rate in [500, 250] {
         check(2, |seed| {
-            let mut world = Simulation::joined(seed, 16, LinkConditions::CALM);
-            world.isolate_behind(0);
-            world.run(SECOND * 10);
-            world.throttle(0, rate, SECOND / 2);
-            world.run(SECOND * 30);
-            assert_eq!(downs(&world), 0, "{rate} per second, seed {seed}");
-            world
+            let mut sim = Simulation::joined(seed, 16, LinkConditions::CALM);
+            sim.isolate_behind(0);
+            sim.run(SECOND * 10);
+            sim.throttle(0, rate, SECOND / 2);
+            sim.run(SECOND * 30);
+            assert_eq!(downs(&sim), 0, "{rate} per second, seed {seed}");
+            sim
         });
     }
 }
@@ -229,39 +224,35 @@ fn a_slow_relay_does_not_collapse_under_retransmissions() {
 fn a_restarted_node_is_seen_with_its_new_start_by_all_members() {
     for pause in [0, 300, 5000] {
         check(4, |seed| {
-            let mut world = Simulation::joined(
+            let mut sim = Simulation::joined(
                 seed,
                 8,
                 if seed < 2 {
                     LinkConditions::CALM
                 } else {
-                    ROUGH
+                    UNRELIABLE_NETWORK
                 },
             );
-            world.kill(3);
-            world.run(Duration::from_millis(pause));
-            world.start(3, Some(5));
-            let is_new = |world: &Simulation| {
+            sim.kill(3);
+            sim.run(Duration::from_millis(pause));
+            sim.start(3, Some(5));
+            let is_new = |sim: &Simulation| {
                 let is_new = |by: Host| {
-                    world.member(by).is_some_and(|core| {
+                    sim.member(by).is_some_and(|core| {
                         core.members()
                             .any(|m| m.peer.node == node(3) && m.peer.start == 2)
                     })
                 };
-                world.is_converged() && world.running().filter(|by| *by != 3).all(is_new)
+                sim.is_converged() && sim.running().filter(|by| *by != 3).all(is_new)
             };
             assert!(
-                world.wait(SECOND * 6, is_new),
+                sim.wait(SECOND * 6, is_new),
                 "seed {seed}: {:?}",
-                world.unconverged_pairs()
+                sim.unconverged_pairs()
             );
-            world.run(SECOND * 5);
-            assert!(
-                is_new(&world),
-                "seed {seed}: {:?}",
-                world.unconverged_pairs()
-            );
-            world
+            sim.run(SECOND * 5);
+            assert!(is_new(&sim), "seed {seed}: {:?}", sim.unconverged_pairs());
+            sim
         });
     }
 }
@@ -271,23 +262,23 @@ fn a_partition_heals_by_itself_and_nobody_stays_down() {
     for hosts in [2, 3, 5, 20] {
         for is_one_way in [false, true] {
             check(2, |seed| {
-                let mut world = Simulation::joined(seed, hosts, LinkConditions::CALM);
-                let side = half(&world, seed);
-                world.partition(&side, is_one_way);
-                world.run(SECOND * 20);
-                world.heal();
+                let mut sim = Simulation::joined(seed, hosts, LinkConditions::CALM);
+                let side = half(&sim, seed);
+                sim.partition(&side, is_one_way);
+                sim.run(SECOND * 20);
+                sim.heal();
                 assert!(
-                    world.wait(SECOND * 15, Simulation::is_converged),
+                    sim.wait(SECOND * 15, Simulation::is_converged),
                     "{hosts}, seed {seed}: {:?}",
-                    world.unconverged_pairs()
+                    sim.unconverged_pairs()
                 );
-                world.run(SECOND * 10);
+                sim.run(SECOND * 10);
                 assert!(
-                    world.is_converged(),
+                    sim.is_converged(),
                     "it stays so: {:?}",
-                    world.unconverged_pairs()
+                    sim.unconverged_pairs()
                 );
-                world
+                sim
             });
         }
     }
@@ -296,47 +287,47 @@ fn a_partition_heals_by_itself_and_nobody_stays_down() {
 #[test]
 fn a_member_that_was_wrongly_declared_down_comes_back() {
     check(4, |seed| {
-        let mut world = Simulation::joined(seed, 10, LinkConditions::CALM);
-        world.partition(&BTreeSet::from([4]), false);
-        assert!(world.wait(SECOND * 4, |world| {
-            (0..10).all(|by| by == 4 || world.seen(by, 4) == Some(State::Down))
+        let mut sim = Simulation::joined(seed, 10, LinkConditions::CALM);
+        sim.partition(&BTreeSet::from([4]), false);
+        assert!(sim.wait(SECOND * 4, |sim| {
+            (0..10).all(|by| by == 4 || sim.seen(by, 4) == Some(State::Down))
         }));
-        world.heal();
+        sim.heal();
         assert!(
-            world.wait(SECOND * 12, Simulation::is_converged),
+            sim.wait(SECOND * 12, Simulation::is_converged),
             "seed {seed}: {:?}",
-            world.unconverged_pairs()
+            sim.unconverged_pairs()
         );
-        assert!(world.any_event(|by, event| by == 4 && matches!(event, Event::Renewed(_))));
-        world
+        assert!(sim.any_event(|by, event| by == 4 && matches!(event, Event::Renewed(_))));
+        sim
     });
 }
 
 #[test]
 fn graceful_leave_reaches_all_members_and_is_not_a_failure() {
-    for (hosts, weather) in [
+    for (hosts, conditions) in [
         (3, LinkConditions::CALM),
         (20, LinkConditions::CALM),
-        (20, ROUGH),
-        (80, ROUGH),
+        (20, UNRELIABLE_NETWORK),
+        (80, UNRELIABLE_NETWORK),
     ] {
         check(2, |seed| {
-            let mut world = if hosts > 50 {
-                Simulation::preloaded(seed, hosts, weather)
+            let mut sim = if hosts > 50 {
+                Simulation::preloaded(seed, hosts, conditions)
             } else {
-                Simulation::joined(seed, hosts, weather)
+                Simulation::joined(seed, hosts, conditions)
             };
-            world.keeps_events = true;
-            world.run(SECOND);
-            world.leave(1);
+            sim.keeps_events = true;
+            sim.run(SECOND);
+            sim.leave(1);
             assert!(
-                world.wait(SECOND, |world| world.all_see(1, State::Left)),
+                sim.wait(SECOND, |sim| sim.all_see(1, State::Left)),
                 "{hosts}, seed {seed}"
             );
-            world.run(SECOND * 5);
-            assert!(world.all_see(1, State::Left));
-            assert!(!world.any_event(|_, event| matches!(event, Event::Down(_))));
-            world
+            sim.run(SECOND * 5);
+            assert!(sim.all_see(1, State::Left));
+            assert!(!sim.any_event(|_, event| matches!(event, Event::Down(_))));
+            sim
         });
     }
 }
@@ -345,43 +336,43 @@ fn graceful_leave_reaches_all_members_and_is_not_a_failure() {
 fn lossy_network_causes_no_false_positives() {
     for hosts in [3, 10, 30] {
         check(2, |seed| {
-            let mut world = Simulation::joined(seed, hosts, ROUGH);
-            world.run(SECOND * 60);
+            let mut sim = Simulation::joined(seed, hosts, UNRELIABLE_NETWORK);
+            sim.run(SECOND * 60);
             assert_eq!(
-                (world.count.false_downs, downs(&world), world.count.renewals),
+                (sim.count.false_downs, downs(&sim), sim.count.renewals),
                 (0, 0, 0),
                 "{hosts}, seed {seed}"
             );
             assert!(
-                world.wait(SECOND * 3, Simulation::is_converged),
+                sim.wait(SECOND * 3, Simulation::is_converged),
                 "{:?}",
-                world.unconverged_pairs()
+                sim.unconverged_pairs()
             );
-            world
+            sim
         });
     }
 }
 
 #[test]
 fn a_paused_member_comes_back_and_declares_no_healthy_one_down() {
-    for (hosts, weather) in [
+    for (hosts, conditions) in [
         (3, LinkConditions::CALM),
         (10, LinkConditions::CALM),
-        (20, ROUGH),
+        (20, UNRELIABLE_NETWORK),
     ] {
         check(4, |seed| {
-            let mut world = Simulation::joined(seed, hosts, weather);
-            world.stall(1, SECOND * 10);
-            world.run(SECOND * 10);
+            let mut sim = Simulation::joined(seed, hosts, conditions);
+            sim.stall(1, SECOND * 10);
+            sim.run(SECOND * 10);
             assert!(
-                world.wait(SECOND * 10, Simulation::is_converged),
+                sim.wait(SECOND * 10, Simulation::is_converged),
                 "{hosts}, seed {seed}: {:?}",
-                world.unconverged_pairs()
+                sim.unconverged_pairs()
             );
-            world.run(SECOND * 10);
-            assert_eq!(world.count.false_downs, 0, "{hosts}, seed {seed}");
-            assert!(world.is_converged());
-            world
+            sim.run(SECOND * 10);
+            assert_eq!(sim.count.false_downs, 0, "{hosts}, seed {seed}");
+            assert!(sim.is_converged());
+            sim
         });
     }
 }
@@ -389,72 +380,70 @@ fn a_paused_member_comes_back_and_declares_no_healthy_one_down() {
 #[test]
 fn losing_more_than_a_third_freezes_the_membership_until_they_return() {
     check(4, |seed| {
-        let mut world = Simulation::joined(seed, 9, LinkConditions::CALM);
-        world.partition(&BTreeSet::from([1, 4, 5, 8]), false);
-        world.run(SECOND * 6);
+        let mut sim = Simulation::joined(seed, 9, LinkConditions::CALM);
+        sim.partition(&BTreeSet::from([1, 4, 5, 8]), false);
+        sim.run(SECOND * 6);
         assert!(
-            (0..9).all(|host| world.member(host).is_some_and(|core| core.is_frozen())),
+            (0..9).all(|host| sim.member(host).is_some_and(|core| core.is_frozen())),
             "seed {seed}"
         );
-        world.heal();
-        let is_thawed = |world: &Simulation| {
-            world
-                .running()
-                .all(|by| world.member(by).is_some_and(|m| !m.is_frozen()))
+        sim.heal();
+        let is_thawed = |sim: &Simulation| {
+            sim.running()
+                .all(|by| sim.member(by).is_some_and(|m| !m.is_frozen()))
         };
         assert!(
-            world.wait(SECOND * 20, is_thawed),
+            sim.wait(SECOND * 20, is_thawed),
             "seed {seed}: {:?}",
-            world.unconverged_pairs()
+            sim.unconverged_pairs()
         );
-        world
+        sim
     });
 }
 
 #[test]
 fn older_process_detects_cloned_data_directory() {
     check(2, |seed| {
-        let mut world = Simulation::empty(seed, 6, LinkConditions::CALM);
-        (0..5).for_each(|host| world.start(host, Some(0)));
-        world.run(SECOND * 5);
-        world.start_copy(2, 5, 0);
-        world.run(SECOND * 5);
+        let mut sim = Simulation::empty(seed, 6, LinkConditions::CALM);
+        (0..5).for_each(|host| sim.start(host, Some(0)));
+        sim.run(SECOND * 5);
+        sim.start_copy(2, 5, 0);
+        sim.run(SECOND * 5);
         assert!(
-            world.any_event(|by, event| by == 2 && matches!(event, Event::DuplicateNodeId { .. })),
+            sim.any_event(|by, event| by == 2 && matches!(event, Event::DuplicateNodeId { .. })),
             "seed {seed}"
         );
         assert!(
-            !world.any_event(|by, event| by == 5 && matches!(event, Event::DuplicateNodeId { .. }))
+            !sim.any_event(|by, event| by == 5 && matches!(event, Event::DuplicateNodeId { .. }))
         );
-        world
+        sim
     });
 }
 
 #[test]
 fn a_suspicion_is_resolved_even_if_the_member_that_raised_it_dies() {
     check(12, |seed| {
-        let mut world = Simulation::joined(seed, 10, LinkConditions::CALM);
-        world.lose_host(4);
-        let accuser = |world: &Simulation| {
+        let mut sim = Simulation::joined(seed, 10, LinkConditions::CALM);
+        sim.lose_host(4);
+        let accuser = |sim: &Simulation| {
             let is_it =
                 |event: &Event| matches!(event, Event::Suspect(peer) if peer.node == node(4));
-            world
-                .events
+            sim.events
                 .iter()
                 .find(|(_, _, event)| is_it(event))
                 .map(|(_, by, _)| *by)
         };
-        assert!(world.wait(SECOND * 3, |world| accuser(world).is_some()));
-        let lost = BTreeSet::from([accuser(&world).expect("somebody"), 3, 5]);
-        lost.iter().for_each(|host| world.lose_host(*host));
+        assert!(sim.wait(SECOND * 3, |sim| accuser(sim).is_some()));
+        let lost = BTreeSet::from([accuser(&sim).expect("somebody"), 3, 5]);
+        lost.iter().for_each(|host| sim.lose_host(*host));
         assert!(
-            world.wait(SECOND * 6, |world| world.all_see(4, State::Down)),
+            sim.wait(SECOND * 6, |sim| sim.all_see(4, State::Down)),
             "seed {seed}"
         );
-        assert!(world.wait(SECOND * 3, |world| {
-            lost.iter().all(|host| world.all_see(*host, State::Down))
+        assert!(sim.wait(SECOND * 3, |sim| {
+            lost.iter().all(|host| sim.all_see(*host, State::Down))
         }));
-        world
+        sim
     });
 }
 

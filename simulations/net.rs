@@ -85,25 +85,25 @@ pub struct Net<M> {
     next: u64,
     now: Mono,
     rng: Rng,
-    weather: LinkConditions,
+    conditions: LinkConditions,
     cut: BTreeSet<(Host, Host)>,
     /// The additional delay from one host to another.
-    far: BTreeMap<(Host, Host), Duration>,
+    extra_latencies: BTreeMap<(Host, Host), Duration>,
     /// For each stalled link, the time until which its messages are held back.
     clogged: BTreeMap<(Host, Host), Mono>,
     trace: Hash64,
 }
 
 impl<M: Clone> Net<M> {
-    pub fn new(rng: Rng, weather: LinkConditions) -> Self {
+    pub fn new(rng: Rng, conditions: LinkConditions) -> Self {
         Self {
             queue: BinaryHeap::new(),
             next: 0,
             now: Mono(0),
             rng,
-            weather,
+            conditions,
             cut: BTreeSet::new(),
-            far: BTreeMap::new(),
+            extra_latencies: BTreeMap::new(),
             clogged: BTreeMap::new(),
             trace: Hash64::default(),
         }
@@ -113,8 +113,8 @@ impl<M: Clone> Net<M> {
         self.now
     }
 
-    pub fn set_link_conditions(&mut self, weather: LinkConditions) {
-        self.weather = weather;
+    pub fn set_link_conditions(&mut self, conditions: LinkConditions) {
+        self.conditions = conditions;
     }
 
     /// Drops all messages from one host to another. The opposite direction needs a cut of its own.
@@ -135,12 +135,15 @@ impl<M: Clone> Net<M> {
 
     /// Sets the additional delay from one host to another.
     pub fn set_extra_latency(&mut self, from: Host, to: Host, more: Duration) {
-        self.far.insert((from, to), more);
+        self.extra_latencies.insert((from, to), more);
     }
 
     /// The additional delay from one host to another.
     pub fn extra_latency(&self, from: Host, to: Host) -> Duration {
-        self.far.get(&(from, to)).copied().unwrap_or_default()
+        self.extra_latencies
+            .get(&(from, to))
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Holds back all messages from one host to another until this time.
@@ -162,10 +165,10 @@ impl<M: Clone> Net<M> {
 
     /// Sends a datagram, which may be lost, duplicated or reordered.
     pub fn send(&mut self, from: Host, to: Host, message: M) {
-        if self.is_cut(from, to) || self.rng.below(1000) < self.weather.loss {
+        if self.is_cut(from, to) || self.rng.below(1000) < self.conditions.loss {
             return;
         }
-        if self.rng.below(1000) < self.weather.twice {
+        if self.rng.below(1000) < self.conditions.twice {
             let at = self.arrival(from, to);
             self.put(
                 at,
@@ -188,8 +191,8 @@ impl<M: Clone> Net<M> {
             return;
         }
         let mut at = self.arrival(from, to);
-        while self.rng.below(1000) < self.weather.loss {
-            at = at.after(self.weather.slowest * 2);
+        while self.rng.below(1000) < self.conditions.loss {
+            at = at.after(self.conditions.slowest * 2);
         }
         self.put(at, NetEvent::Deliver { from, to, message });
     }
@@ -234,16 +237,16 @@ impl<M: Clone> Net<M> {
 
     fn arrival(&mut self, from: Host, to: Host) -> Mono {
         let spread = self
-            .weather
+            .conditions
             .slowest
-            .saturating_sub(self.weather.fastest)
+            .saturating_sub(self.conditions.fastest)
             .as_nanos() as u64;
-        let late = Duration::from_nanos(self.rng.below(spread + 1));
-        let begun = self
+        let jitter = Duration::from_nanos(self.rng.below(spread + 1));
+        let departure = self
             .clogged
             .get(&(from, to))
             .map_or(self.now, |until| self.now.max(*until));
-        begun.after(self.weather.fastest + late + self.extra_latency(from, to))
+        departure.after(self.conditions.fastest + jitter + self.extra_latency(from, to))
     }
 
     fn put(&mut self, at: Mono, event: NetEvent<M>) {

@@ -93,11 +93,11 @@ impl Node {
         let register = self.registry.get(PROJECT_ROW, "shop")?;
         let (version, mut parsed) = (register.version(), self.parsed.borrow_mut());
         if parsed.as_ref().is_none_or(|(known, _)| *known != version) {
-            let copies = register
+            let siblings = register
                 .siblings()
                 .iter()
                 .filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
-            *parsed = Project::merge(copies).map(|project| (version, project));
+            *parsed = Project::merge(siblings).map(|project| (version, project));
         }
         parsed.as_ref().map(|(_, project)| project.clone())
     }
@@ -140,11 +140,11 @@ impl Node {
 impl Simulation {
     /// The live nodes that a node reaches, itself included.
     fn reached(&self, index: usize) -> BTreeSet<NodeId> {
-        let is_near =
+        let is_reachable =
             |one: &&Node| one.down_until <= self.tick && one.side == self.nodes[index].side;
         self.nodes
             .iter()
-            .filter(is_near)
+            .filter(is_reachable)
             .map(|one| one.registry.node())
             .collect()
     }
@@ -415,7 +415,7 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
         queue: WorkQueue::new(DEFAULT_BACKOFF),
     };
     let nodes = (0..2 + rng.below(4)).map(node).collect();
-    let mut world = Simulation {
+    let mut sim = Simulation {
         rng,
         tick: 0,
         nodes,
@@ -424,19 +424,19 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
         has_faults: !seed.is_multiple_of(4),
         jobs: BTreeMap::new(),
     };
-    while world.tick < TICKS {
-        world.tick += 1;
-        if world.tick < FAULTY_TICKS {
-            world.fault()
+    while sim.tick < TICKS {
+        sim.tick += 1;
+        if sim.tick < FAULTY_TICKS {
+            sim.fault()
         } else {
-            world.nodes.iter_mut().for_each(|node| node.side = 0)
+            sim.nodes.iter_mut().for_each(|node| node.side = 0)
         }
-        for at in 0..world.nodes.len() {
-            if world.nodes[at].down_until <= world.tick {
-                world.sync(at);
-                world.drive(at)?;
+        for at in 0..sim.nodes.len() {
+            if sim.nodes[at].down_until <= sim.tick {
+                sim.sync(at);
+                sim.drive(at)?;
             }
         }
     }
-    world.check_properties()
+    sim.check_properties()
 }

@@ -17,12 +17,12 @@ fn count() -> u64 {
     seed_runner::count("REGISTRY_SEEDS", 300, 10_000)
 }
 
-fn run_scenarios(worlds: u64, collect: TombstoneGc) -> seed_runner::SeedResults<Coverage> {
+fn run_scenarios(seeds: u64, collect: TombstoneGc) -> seed_runner::SeedResults<Coverage> {
     let run = |seed| {
         let (end, seen) = Simulation::run(seed, collect);
         end.map(|trace| (trace, seen))
     };
-    seed_runner::run_seeds(worlds, run, Coverage::add)
+    seed_runner::run_seeds(seeds, run, Coverage::add)
 }
 
 #[test]
@@ -30,8 +30,8 @@ fn replicas_converge_without_lost_writes_or_resurrected_deletes() {
     let seen = run_scenarios(count(), TombstoneGc::Proven).hold();
     println!("{seen:?}");
     // Require every coverage point to have been hit, so that the test cannot pass vacuously.
-    let blind = seen.uncovered();
-    assert!(blind.is_empty(), "never happened: {blind:?}");
+    let uncovered = seen.uncovered();
+    assert!(uncovered.is_empty(), "never happened: {uncovered:?}");
 }
 
 #[test]
@@ -44,7 +44,9 @@ fn removing_tombstones_by_age_alone_is_caught_by_the_same_seeds() {
         all.failed.iter().take(5).collect::<Vec<_>>()
     );
     assert!(
-        all.failed.iter().any(|(_, why)| why.contains("came back")),
+        all.failed
+            .iter()
+            .any(|(_, reason)| reason.contains("came back")),
         "the worlds are too kind: {:?}",
         all.seen
     );

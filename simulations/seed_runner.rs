@@ -8,7 +8,7 @@ const DETERMINISM_CHECK_EVERY: u64 = 10;
 
 /// Aggregated results of many seeds.
 pub struct SeedResults<S> {
-    worlds: u64,
+    seed_count: u64,
     /// Failures, by seed.
     pub failed: Vec<(u64, String)>,
     /// Merged observations of all passing runs.
@@ -21,13 +21,13 @@ impl<S> SeedResults<S> {
         let failed: Vec<String> = self
             .failed
             .iter()
-            .map(|(seed, why)| format!("seed {seed}: {why}"))
+            .map(|(seed, reason)| format!("seed {seed}: {reason}"))
             .collect();
         assert!(
             failed.is_empty(),
             "{} of {} worlds:\n{}",
             failed.len(),
-            self.worlds,
+            self.seed_count,
             failed.join("\n")
         );
         self.seen
@@ -37,41 +37,41 @@ impl<S> SeedResults<S> {
 /// Number of seeds: the environment variable if set, else `quick` in debug builds and `many` in
 /// optimized ones.
 pub fn count(variable: &str, quick: u64, many: u64) -> u64 {
-    let usual = if cfg!(debug_assertions) { quick } else { many };
-    std::env::var(variable).map_or(usual, |seeds| {
+    let default_count = if cfg!(debug_assertions) { quick } else { many };
+    std::env::var(variable).map_or(default_count, |seeds| {
         seeds
             .parse()
             .unwrap_or_else(|_| panic!("{variable} is a number"))
     })
 }
 
-/// Runs seeds 0 to `worlds`. `run` returns a trace, which must be deterministic, and the
+/// Runs seeds 0 to `seed_count`. `run` returns a trace, which must be deterministic, and the
 /// observations.
 pub fn run_seeds<T: PartialEq, S: Default + Send>(
-    worlds: u64,
+    seed_count: u64,
     run: impl Fn(u64) -> Result<(T, S), String> + Sync,
     add: fn(&mut S, &S),
 ) -> SeedResults<S> {
     let part = |first: u64, step: u64| {
-        let mut tried = SeedResults {
-            worlds,
+        let mut results = SeedResults {
+            seed_count,
             failed: Vec::new(),
             seen: S::default(),
         };
-        for seed in (first..worlds).step_by(usize::try_from(step).expect("few threads")) {
+        for seed in (first..seed_count).step_by(usize::try_from(step).expect("few threads")) {
             match run(seed) {
                 Ok((trace, seen)) => {
                     if (seed / step).is_multiple_of(DETERMINISM_CHECK_EVERY)
                         && run(seed).map(|(again, _)| again) != Ok(trace)
                     {
-                        tried.failed.push((seed, "two runs differ".to_owned()));
+                        results.failed.push((seed, "two runs differ".to_owned()));
                     }
-                    add(&mut tried.seen, &seen);
+                    add(&mut results.seen, &seen);
                 }
-                Err(why) => tried.failed.push((seed, why)),
+                Err(reason) => results.failed.push((seed, reason)),
             }
         }
-        tried
+        results
     };
     let threads = thread::available_parallelism().map_or(2, usize::from) as u64;
     thread::scope(|scope| {
@@ -79,7 +79,7 @@ pub fn run_seeds<T: PartialEq, S: Default + Send>(
             .map(|first| scope.spawn(move || part(first, threads)))
             .collect();
         let mut all = SeedResults {
-            worlds,
+            seed_count,
             failed: Vec::new(),
             seen: S::default(),
         };

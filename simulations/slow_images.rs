@@ -14,11 +14,11 @@ use maelstrom::model::Component;
 use maelstrom::model::failure::Phase;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_target::NodeTarget;
-use maelstrom::node::instances::Instances;
+use maelstrom::node::instances::InstanceManager;
 
 /// A node whose runtime starts the first definition immediately and the second only on demand.
 struct Simulation {
-    node: Instances,
+    node: InstanceManager,
     name: ComponentName,
     now: Duration,
     /// Instances of the second definition whose image is being pulled.
@@ -30,7 +30,7 @@ struct Simulation {
 
 impl Simulation {
     fn new() -> Self {
-        let node = Instances::new(Rng::from_seed(7), Arc::new(EndpointSets::default()));
+        let node = InstanceManager::new(Rng::from_seed(7), Arc::new(EndpointSets::default()));
         let name = "api".parse().expect("a name");
         let (fetching, stopped) = (Vec::new(), Vec::new());
         Self {
@@ -44,13 +44,13 @@ impl Simulation {
         }
     }
 
-    fn handle_input(&mut self, fact: ActivationInput) {
+    fn handle_input(&mut self, input: ActivationInput) {
         let now = u64::try_from(self.now.as_millis()).expect("a short test");
         let now = Now {
             mono: Mono(0).after(self.now),
             wall: Wall(now),
         };
-        self.node.handle(self.name.clone(), fact, now);
+        self.node.handle(self.name.clone(), input, now);
         while let Some((_, effect)) = self.node.poll_effect() {
             self.apply_effect(effect, now);
         }
@@ -98,8 +98,8 @@ impl Simulation {
     }
 
     /// Sends an event every second, which must get a permit at once.
-    fn serve(&mut self, for_: Duration) {
-        let end = self.now + for_;
+    fn serve(&mut self, duration: Duration) {
+        let end = self.now + duration;
         while self.now < end {
             self.now += Duration::from_secs(1);
             self.handle_input(ActivationInput::Tick);
@@ -154,45 +154,42 @@ impl Simulation {
 
 #[test]
 fn the_old_instance_serves_every_event_while_the_new_image_is_fetched_for_minutes() {
-    let mut world = Simulation::new();
-    world.define("old");
-    world.serve(Duration::from_secs(5));
-    world.define("new");
-    world.serve(Duration::from_secs(600));
+    let mut sim = Simulation::new();
+    sim.define("old");
+    sim.serve(Duration::from_secs(5));
+    sim.define("new");
+    sim.serve(Duration::from_secs(600));
     let mut expected = vec![
         ("new".to_owned(), InstanceState::Pulling),
         ("old".to_owned(), InstanceState::Ready),
     ];
-    let mut found = world.instances();
+    let mut found = sim.instances();
     found.sort();
     expected.sort();
     assert_eq!(
-        (found, world.fetching.len()),
+        (found, sim.fetching.len()),
         (expected, 1),
         "one fetch, and nothing is given up for it"
     );
-    assert!(world.stopped.is_empty());
-    let id = world.fetching.remove(0);
-    world.come_up(id);
-    world.serve(Duration::from_secs(5));
-    assert_eq!(
-        world.instances(),
-        [("new".to_owned(), InstanceState::Ready)]
-    );
-    assert_eq!(world.stopped.len(), 1);
+    assert!(sim.stopped.is_empty());
+    let id = sim.fetching.remove(0);
+    sim.come_up(id);
+    sim.serve(Duration::from_secs(5));
+    assert_eq!(sim.instances(), [("new".to_owned(), InstanceState::Ready)]);
+    assert_eq!(sim.stopped.len(), 1);
 }
 
 #[test]
 fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
-    let mut world = Simulation::new();
-    world.define("old");
-    world.serve(Duration::from_secs(5));
-    world.define("new");
+    let mut sim = Simulation::new();
+    sim.define("old");
+    sim.serve(Duration::from_secs(5));
+    sim.define("new");
     for _ in 0..5 {
-        world.serve(Duration::from_secs(60));
-        for id in std::mem::take(&mut world.fetching) {
+        sim.serve(Duration::from_secs(60));
+        for id in std::mem::take(&mut sim.fetching) {
             let (phase, reason) = (Phase::Pull, "registry cannot be reached".to_owned());
-            world.handle_input(ActivationInput::StartFailed {
+            sim.handle_input(ActivationInput::StartFailed {
                 id,
                 phase,
                 reason,
@@ -200,28 +197,24 @@ fn an_image_that_cannot_be_fetched_leaves_the_old_instance_running() {
             });
         }
         assert!(
-            world
-                .instances()
+            sim.instances()
                 .contains(&("old".to_owned(), InstanceState::Ready))
         );
     }
-    assert!(world.stopped.is_empty());
+    assert!(sim.stopped.is_empty());
 }
 
 #[test]
-fn an_image_pull_for_a_replaced_definition_is_cancelled() {
-    let mut world = Simulation::new();
-    world.define("old");
-    world.serve(Duration::from_secs(5));
-    world.define("new");
-    world.serve(Duration::from_secs(5));
-    let id = world.fetching.remove(0);
+fn an_image_pull_for_a_replaced_definition_is_canceled() {
+    let mut sim = Simulation::new();
+    sim.define("old");
+    sim.serve(Duration::from_secs(5));
+    sim.define("new");
+    sim.serve(Duration::from_secs(5));
+    let id = sim.fetching.remove(0);
     // Simulate a rollback.
-    world.define("old");
-    world.serve(Duration::from_secs(5));
-    assert_eq!(
-        world.instances(),
-        [("old".to_owned(), InstanceState::Ready)]
-    );
-    assert_eq!(world.stopped, [id]);
+    sim.define("old");
+    sim.serve(Duration::from_secs(5));
+    assert_eq!(sim.instances(), [("old".to_owned(), InstanceState::Ready)]);
+    assert_eq!(sim.stopped, [id]);
 }

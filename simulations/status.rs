@@ -84,7 +84,7 @@ impl Simulation {
         let doc = serde_json::json!({
             "command": "api", "min": 2, "max": 2, "concurrency": concurrency, "constraints": ["runs=true"],
         });
-        let mut world = Self {
+        let mut sim = Self {
             net: Net::new(Rng::from_seed(1), LinkConditions::CALM),
             nodes: Vec::new(),
             endpoints: Vec::new(),
@@ -93,19 +93,19 @@ impl Simulation {
             calls: BTreeMap::new(),
             busy: None,
         };
-        (0..size).for_each(|host| world.join(host));
-        world.run(5_000);
-        let now = world.now();
-        for node in &mut world.nodes {
+        (0..size).for_each(|host| sim.join(host));
+        sim.run(5_000);
+        let now = sim.now();
+        for node in &mut sim.nodes {
             node.handle_changed([api()], now);
         }
-        world.run(2_000);
+        sim.run(2_000);
         // Serve one request before measuring, because a revision's first response triggers a status
         // broadcast to all nodes.
-        world.serve(1);
-        assert!(world.owner() > 1);
-        world.calls.clear();
-        world
+        sim.serve(1);
+        assert!(sim.owner() > 1);
+        sim.calls.clear();
+        sim
     }
 
     fn join(&mut self, host: Host) {
@@ -166,12 +166,12 @@ impl Simulation {
         match message {
             Message::Packet(bytes) => _ = node.handle_packet(id(from), &bytes, now),
             Message::Call(number, request) => {
-                let answer =
+                let response =
                     (self.busy != Some(to)).then(|| node.handle_request(id(from), request, now));
                 self.net
-                    .send_stream(to, from, Message::Response(number, answer.flatten()));
+                    .send_stream(to, from, Message::Response(number, response.flatten()));
             }
-            Message::Response(number, answer) => node.handle_response(number, answer, now),
+            Message::Response(number, response) => node.handle_response(number, response, now),
         }
         self.tick(to);
     }
@@ -273,10 +273,10 @@ fn request_status_goes_only_to_the_owner_at_any_cluster_size() {
     // With a concurrency of 1, each request saturates its instance.
     for concurrency in [1, 80] {
         let [small, large] = [3, 30].map(|size| {
-            let mut world = Simulation::new(size, concurrency);
-            world.serve(20);
-            assert_eq!(Vec::from_iter(world.calls.keys()), [&world.owner()]);
-            world.bytes()
+            let mut sim = Simulation::new(size, concurrency);
+            sim.serve(20);
+            assert_eq!(Vec::from_iter(sim.calls.keys()), [&sim.owner()]);
+            sim.bytes()
         });
         assert!(large <= small + small / 10, "{small} and {large} bytes");
     }
@@ -284,30 +284,30 @@ fn request_status_goes_only_to_the_owner_at_any_cluster_size() {
 
 #[test]
 fn a_new_owner_gets_the_counters_although_they_do_not_change() {
-    let mut world = Simulation::new(6, 80);
-    let _held = [(); 3].map(|()| world.acquire(0));
-    let counters = |world: &Simulation, host: Host| {
-        let evidence = world.nodes[host].view().status().evidence(&api(), "v1");
-        (world.events(host), evidence.all.good)
+    let mut sim = Simulation::new(6, 80);
+    let _held = [(); 3].map(|()| sim.acquire(0));
+    let counters = |sim: &Simulation, host: Host| {
+        let evidence = sim.nodes[host].view().status().evidence(&api(), "v1");
+        (sim.events(host), evidence.all.good)
     };
-    world.run(200);
-    let first = world.owner();
-    assert_eq!(counters(&world, first), (3, 1));
-    world.isolate(first);
-    world.run(5_000);
-    let second = world.owner();
+    sim.run(200);
+    let first = sim.owner();
+    assert_eq!(counters(&sim, first), (3, 1));
+    sim.isolate(first);
+    sim.run(5_000);
+    let second = sim.owner();
     assert_ne!(first, second);
-    assert_eq!(counters(&world, second), (3, 1));
-    world.net.heal();
-    world.run(10_000);
-    assert_eq!(counters(&world, first), (3, 1));
-    assert_eq!(counters(&world, second), (0, 0));
+    assert_eq!(counters(&sim, second), (3, 1));
+    sim.net.heal();
+    sim.run(10_000);
+    assert_eq!(counters(&sim, first), (3, 1));
+    assert_eq!(counters(&sim, second), (0, 0));
 }
 
 #[test]
 fn queueing_is_reported_to_other_hosts_at_once_and_to_all_nodes_if_sustained() {
-    let mut world = Simulation::new(5, 1);
-    let (held, now) = (world.acquire(0), world.now());
+    let mut sim = Simulation::new(5, 1);
+    let (held, now) = (sim.acquire(0), sim.now());
     for ticket in 0..4 {
         let waiter = Waiter {
             ticket,
@@ -320,65 +320,64 @@ fn queueing_is_reported_to_other_hosts_at_once_and_to_all_nodes_if_sustained() {
             client: None,
             instance: None,
         };
-        world.nodes[0].handle_input(&api(), ActivationInput::Wait(waiter), now);
+        sim.nodes[0].handle_input(&api(), ActivationInput::Wait(waiter), now);
     }
-    let observers = [world.owner(), 1, world.bystander()];
-    world.run(20);
-    assert_eq!(observers.map(|host| world.events(host)), [5, 2, 0]);
-    world.run(700);
-    assert_eq!(observers.map(|host| world.events(host)), [5, 2, 2]);
-    let now = world.now();
-    (0..4).for_each(|ticket| {
-        world.nodes[0].handle_input(&api(), ActivationInput::Cancel(ticket), now)
-    });
+    let observers = [sim.owner(), 1, sim.bystander()];
+    sim.run(20);
+    assert_eq!(observers.map(|host| sim.events(host)), [5, 2, 0]);
+    sim.run(700);
+    assert_eq!(observers.map(|host| sim.events(host)), [5, 2, 2]);
+    let now = sim.now();
+    (0..4)
+        .for_each(|ticket| sim.nodes[0].handle_input(&api(), ActivationInput::Cancel(ticket), now));
     held.release(now.mono);
-    world.run(120);
-    assert_eq!(observers.map(|host| world.events(host)), [0; 3]);
+    sim.run(120);
+    assert_eq!(observers.map(|host| sim.events(host)), [0; 3]);
 }
 
 #[test]
 fn a_forwarding_node_avoids_a_peer_until_its_piggybacked_load_expires() {
-    let mut world = Simulation::new(4, 80);
-    let view = Arc::clone(world.nodes[world.bystander()].view());
-    let component = Arc::clone(&world.component);
+    let mut sim = Simulation::new(4, 80);
+    let view = Arc::clone(sim.nodes[sim.bystander()].view());
+    let component = Arc::clone(&sim.component);
     let choices = || [0, 1].map(|random| view.destination(&component, &[], false, random));
     view.status().routes.begin(&api(), id(0)).complete(30);
     assert_eq!(choices(), [Destination::Node(id(1)); 2]);
-    world.run(2_000);
+    sim.run(2_000);
     assert!(choices().contains(&Destination::Node(id(0))));
 }
 
 #[test]
 fn a_node_that_was_declared_down_catches_up_without_snapshots() {
-    let mut world = Simulation::new(10, 80);
-    let absent = world.bystander();
-    world.isolate(absent);
-    world.rename(0);
-    world.run(20_000);
-    world.rename(absent);
-    assert_eq!(world.nodes[0].view().status().nodes.len(), 9);
-    world.net.heal();
-    world.run(20_000);
-    for node in &world.nodes {
+    let mut sim = Simulation::new(10, 80);
+    let absent = sim.bystander();
+    sim.isolate(absent);
+    sim.rename(0);
+    sim.run(20_000);
+    sim.rename(absent);
+    assert_eq!(sim.nodes[0].view().status().nodes.len(), 9);
+    sim.net.heal();
+    sim.run(20_000);
+    for node in &sim.nodes {
         let status = node.view().status();
         assert_eq!((status.nodes.len(), status.loads[&api()].len()), (10, 2));
         for host in [0, absent] {
             assert_eq!(status.node_name(id(host)), format!("renamed{host}"));
         }
     }
-    assert!(world.bytes() < LOG_BYTES, "{} bytes", world.bytes());
+    assert!(sim.bytes() < LOG_BYTES, "{} bytes", sim.bytes());
 }
 
 #[test]
 fn retries_to_a_busy_node_back_off_and_send_only_what_it_missed() {
-    let mut world = Simulation::new(3, 80);
-    world.busy = Some(2);
-    world.rename(0);
+    let mut sim = Simulation::new(3, 80);
+    sim.busy = Some(2);
+    sim.rename(0);
     // Changes keep coming for 12 s, and must not shorten the backoff.
-    world.serve(40);
-    assert!(world.calls[&2].len() <= 20, "{:?}", world.calls);
-    world.busy = None;
-    world.run(2_100);
-    assert_eq!(world.nodes[2].view().status().node_name(id(0)), "renamed0");
-    assert!(world.bytes() < LOG_BYTES, "{} bytes", world.bytes());
+    sim.serve(40);
+    assert!(sim.calls[&2].len() <= 20, "{:?}", sim.calls);
+    sim.busy = None;
+    sim.run(2_100);
+    assert_eq!(sim.nodes[2].view().status().node_name(id(0)), "renamed0");
+    assert!(sim.bytes() < LOG_BYTES, "{} bytes", sim.bytes());
 }

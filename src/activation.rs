@@ -55,7 +55,7 @@ use stop_reason::StopReason;
 
 /// During start backoff, an event is queued if the next attempt is due within this time. Otherwise
 /// it is rejected with the last start error.
-const BACKOFF_HOLD: Duration = Duration::from_millis(500);
+const MAX_BACKOFF_WAIT: Duration = Duration::from_millis(500);
 
 /// After draining this long, an instance is assumed to have a long-running request, and its memory
 /// no longer counts as about to be freed.
@@ -100,7 +100,7 @@ pub struct Activation {
     start_cooldown_until: Mono,
     next_load_check: Mono,
     /// When [`Activation::reconcile`] last ran.
-    settled: Mono,
+    last_reconciled: Mono,
     /// Total number of events served by all instances, as of the last load check.
     last_served: u64,
     /// Per-instance concurrency added on top of the default limit.
@@ -137,7 +137,7 @@ impl Activation {
             ignored_port: None,
             start_cooldown_until: Mono(0),
             next_load_check: Mono(0),
-            settled: Mono(0),
+            last_reconciled: Mono(0),
             last_served: 0,
             extra_requests: 0,
             state_hash: (0, 0),
@@ -351,24 +351,24 @@ impl Activation {
     /// Applies an input and reconciles.
     pub fn handle(
         &mut self,
-        fact: ActivationInput,
+        input: ActivationInput,
         now: Now,
-        room: Headroom,
+        headroom: Headroom,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
-        self.apply(fact, now, rng, out);
-        self.reconcile(now, room, rng, out);
+        self.apply(input, now, rng, out);
+        self.reconcile(now, headroom, rng, out);
     }
 
     /// Applies an input without reconciling, so that all instances adopted at daemon startup are
     /// loaded before the first decision.
-    pub fn load(&mut self, fact: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
-        self.apply(fact, now, rng, out);
+    pub fn load(&mut self, input: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
+        self.apply(input, now, rng, out);
     }
 
-    fn apply(&mut self, fact: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
-        match fact {
+    fn apply(&mut self, input: ActivationInput, now: Now, rng: &mut Rng, out: &mut Vec<Effect>) {
+        match input {
             ActivationInput::Define(component, fingerprint) => {
                 self.define(component, fingerprint, now, out)
             }
@@ -422,10 +422,10 @@ impl Activation {
             }
             ActivationInput::Exited {
                 id,
-                how,
+                how: exit_status,
                 is_success,
                 log,
-            } => self.exited(id, how, is_success, log, now, rng, out),
+            } => self.exited(id, exit_status, is_success, log, now, rng, out),
             ActivationInput::Frozen(id, result) => self.frozen(&id, result, out),
             ActivationInput::Thawed(id, result) => self.thawed(&id, result, now, out),
             ActivationInput::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
@@ -465,8 +465,8 @@ impl Activation {
             ActivationInput::TooLarge => self.too_large(now.mono, out),
             ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
             ActivationInput::Terminate(id) => {
-                let is_it = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
-                self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_it);
+                let is_target = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
+                self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_target);
             }
             ActivationInput::Evict(id, by) => self.evict(&id, &by, now, out),
             ActivationInput::InsufficientMemory { left, capacity } => {
@@ -622,18 +622,18 @@ impl Activation {
         if closed {
             let unused = now.mono.since(instance.last_used());
             instance.state = State::Stopping;
-            let why = StopReason::Evicted(unused, by.clone());
+            let reason = StopReason::Evicted(unused, by.clone());
             out.push(Effect::Log(
                 Some(id.clone()),
                 None,
-                format!("stopping: {why}"),
+                format!("stopping: {reason}"),
             ));
-            instance.stop_reason = Some(why);
+            instance.stop_reason = Some(reason);
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             self.start_cooldown_until = now.mono.after(EVICTION_COOLDOWN);
         } else if instance.has_only_idle_connections() {
-            let why = StopReason::Unneeded(by.clone());
-            self.drain_where(now.mono, &why, out, |candidate| candidate.id == id);
+            let reason = StopReason::Unneeded(by.clone());
+            self.drain_where(now.mono, &reason, out, |candidate| candidate.id == id);
             self.start_cooldown_until = now.mono.after(EVICTION_COOLDOWN);
         }
     }
@@ -700,11 +700,11 @@ impl Activation {
     /// instances are unreachable. `None` if the event may be queued.
     fn backoff_failure(&self, now: Mono) -> Option<Failure> {
         let mut alive = self.instances.values().filter(|one| !one.is_terminating());
-        let is_hopeless = match alive.next() {
-            None => self.starts.next_try().since(now) > BACKOFF_HOLD,
+        let should_fail_fast = match alive.next() {
+            None => self.starts.next_try().since(now) > MAX_BACKOFF_WAIT,
             Some(first) => first.is_unreachable && alive.all(|one| one.is_unreachable),
         };
-        is_hopeless.then(|| self.starts.failure(&self.component.name, now))?
+        should_fail_fast.then(|| self.starts.failure(&self.component.name, now))?
     }
 
     fn reject_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {

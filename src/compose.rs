@@ -87,9 +87,9 @@ pub struct Project {
 }
 
 impl ComposeFiles {
-    /// Discovers, parses and merges the files. On failure, records an error in `notes` and returns
+    /// Discovers, parses and merges the files. On failure, records an error in `diagnostics` and returns
     /// `None`.
-    pub fn open(options: &Options, notes: &Diagnostics) -> Option<Self> {
+    pub fn open(options: &Options, diagnostics: &Diagnostics) -> Option<Self> {
         let given = options
             .files
             .iter()
@@ -103,16 +103,16 @@ impl ComposeFiles {
             // `COMPOSE_FILE` may be set in `.env`. Discard diagnostics here; the second read below
             // reports them.
             let variables = Variables::read(options, &dir, &Diagnostics::default());
-            paths = find(&dir, variables.get("COMPOSE_FILE"), notes)?;
+            paths = find(&dir, variables.get("COMPOSE_FILE"), diagnostics)?;
             dir = paths.first()?.parent()?.to_owned();
         }
         let dir = mounts::normal(&dir);
-        let variables = Variables::read(options, &dir, notes);
+        let variables = Variables::read(options, &dir, diagnostics);
         let mut root: Option<Node> = None;
         for path in &paths {
-            let shown = path.strip_prefix(&options.working_dir).unwrap_or(path);
-            let mut file = Node::read(path, &shown.to_string_lossy(), notes)?;
-            extend_services(&mut file, &dir, notes)?;
+            let display_name = path.strip_prefix(&options.working_dir).unwrap_or(path);
+            let mut file = Node::read(path, &display_name.to_string_lossy(), diagnostics)?;
+            extend_services(&mut file, &dir, diagnostics)?;
             match &mut root {
                 Some(root) => root.merge(file),
                 None => root = Some(file),
@@ -121,13 +121,13 @@ impl ComposeFiles {
         let root = root?;
         let in_file = root
             .get("name")
-            .map(|name| variables.interpolated(name, notes));
+            .map(|name| variables.interpolated(name, diagnostics));
         let name = (options.name.as_deref())
             .or_else(|| variables.get("COMPOSE_PROJECT_NAME"))
             .or_else(|| in_file.as_ref()?.text())
             .map_or_else(|| project_name_from_dir(&dir), str::to_owned);
         if let Err(error) = check_name(&name) {
-            notes.fail(format!(
+            diagnostics.fail(format!(
                 "the name of the project, {name:?}, {error}; choose one with --project-name"
             ));
         }
@@ -141,7 +141,7 @@ impl ComposeFiles {
             options.profiles.iter().cloned().collect()
         };
         let variables = variables.with("COMPOSE_PROJECT_NAME", &name);
-        (!notes.has_errors()).then_some(Self {
+        (!diagnostics.has_errors()).then_some(Self {
             name,
             dir,
             root,
@@ -152,7 +152,7 @@ impl ComposeFiles {
 }
 
 /// Finds the compose files in `from` or its ancestors, as Docker Compose does.
-fn find(from: &Path, listed: Option<&str>, notes: &Diagnostics) -> Option<Vec<PathBuf>> {
+fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<Vec<PathBuf>> {
     if let Some(listed) = listed.filter(|listed| !listed.is_empty()) {
         return Some(listed.split(':').map(|file| from.join(file)).collect());
     }
@@ -160,7 +160,7 @@ fn find(from: &Path, listed: Option<&str>, notes: &Diagnostics) -> Option<Vec<Pa
         .ancestors()
         .flat_map(|dir| FILE_NAMES.map(|name| dir.join(name)));
     let Some(first) = candidates.find(|path| path.is_file()) else {
-        notes.fail(format!(
+        diagnostics.fail(format!(
             "there is no {} here or in a folder above; name the file with -f",
             FILE_NAMES.join(", ")
         ));
@@ -172,7 +172,7 @@ fn find(from: &Path, listed: Option<&str>, notes: &Diagnostics) -> Option<Vec<Pa
     let second = overrides.find(|name| first.with_file_name(name).is_file());
     if let Some(second) = &second {
         let first = first.file_name().unwrap_or_default().display();
-        notes.note_global(format!(
+        diagnostics.note_global(format!(
             "{second} is merged in, as docker compose does; `-f {first}` leaves it out"
         ));
     }
@@ -194,7 +194,7 @@ fn project_name_from_dir(dir: &Path) -> String {
 }
 
 /// Resolves `extends` by merging each service over its base service.
-fn extend_services(file: &mut Node, dir: &Path, notes: &Diagnostics) -> Option<()> {
+fn extend_services(file: &mut Node, dir: &Path, diagnostics: &Diagnostics) -> Option<()> {
     let original = file.clone();
     for (_, service) in file
         .get_mut("services")
@@ -208,13 +208,13 @@ fn extend_services(file: &mut Node, dir: &Path, notes: &Diagnostics) -> Option<(
             };
             if let Some(other) = extends.get("file").and_then(Node::text) {
                 if Path::new(other.trim_start_matches("./")).parent() != Some(Path::new("")) {
-                    notes.error(
+                    diagnostics.error(
                         &extends,
                         "extends takes only a file in the folder of the project; copy the keys",
                     );
                     return None;
                 }
-                from = Node::read(&dir.join(other), other, notes)?;
+                from = Node::read(&dir.join(other), other, diagnostics)?;
             }
             let name = extends
                 .get("service")
@@ -223,13 +223,13 @@ fn extend_services(file: &mut Node, dir: &Path, notes: &Diagnostics) -> Option<(
                 .unwrap_or_default();
             let base = from.get("services").and_then(|all| all.child(name));
             let Some(mut base) = base.filter(|_| depth < EXTENDS_MAX).cloned() else {
-                notes.error(
+                diagnostics.error(
                     &extends,
                     format!("extends: there is no service {name:?}, or it extends this one"),
                 );
                 return None;
             };
-            base.place = service.place.clone();
+            base.location = service.location.clone();
             base.merge(service.clone());
             *service = base;
         }

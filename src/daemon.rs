@@ -42,11 +42,11 @@ pub use lifecycle::signals::Signals;
 pub use lifecycle::successor::DrainingDaemon;
 
 use crate::base::clock::Clock;
-use agent::task::{InfoChange, Message};
+use agent::task::{Message, NodeInfoUpdate};
 use cluster::saved_state::SavedState;
 use lifecycle::listeners::Sockets;
 use lifecycle::shutdown::Shutdown;
-use servers::{MeshServer, Ports, Servers};
+use servers::{MeshServer, ServerSockets, Servers};
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
 /// Kept short: database queries finish in milliseconds, and a worker's blocking wait for its next
@@ -58,7 +58,7 @@ const FINAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Daemon {
     config: Config,
     shutdown: Shutdown,
-    registry: cluster::replica::Registry,
+    registry: cluster::replica::RegistryHandle,
     node: agent::AgentHandle,
     servers: Servers,
     calls: MeshServer,
@@ -101,7 +101,7 @@ impl Daemon {
             rng.child("discovery"),
         )
         .await?;
-        let ports = Ports::open(&config, sockets).await?;
+        let ports = ServerSockets::open(&config, sockets).await?;
 
         // Bind only after locking the data directory, because that lock also guards the admin
         // socket.
@@ -117,7 +117,7 @@ impl Daemon {
         };
         let runtime = agent::open_runtime(&config, owner, sockets.has_predecessor()).await?;
         let registry = cluster::replica::start(saved, &cluster, clock, rng.child("replica"));
-        let is_newcomer = joining.is_newcomer;
+        let is_joining = joining.is_newcomer;
         let mut node = agent::start(
             &config,
             (cluster, joining),
@@ -154,11 +154,10 @@ impl Daemon {
             _ = &mut node.is_planned => {}
             _ = node.fatal.wait_for(Option::is_some) => {}
         }
-        if is_newcomer {
+        if is_joining {
             registry.wait_for_initial_sync(&services.cluster).await;
         }
-        let (servers, calls) =
-            servers::start(&config, ports, &services, monitor, &shutdown.servers);
+        let (servers, mesh) = servers::start(&config, ports, &services, monitor, &shutdown.servers);
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());
         let (me, runtime) = (services.me, services.runtime.name());
         tracing::info!(
@@ -171,7 +170,7 @@ impl Daemon {
             registry,
             node,
             servers,
-            calls,
+            calls: mesh,
             admin_api,
         })
     }
@@ -260,7 +259,7 @@ impl Daemon {
 
     /// Updates this node's published info.
     async fn update_info(&self, change: impl FnOnce(&mut NodeInfo) + Send + 'static) {
-        let message = Message::UpdateInfo(InfoChange(Box::new(change)));
+        let message = Message::UpdateInfo(NodeInfoUpdate(Box::new(change)));
         self.send(message).await;
     }
 

@@ -11,7 +11,7 @@ mod status;
 mod tracker;
 
 pub use analysis::BakeAnalysis;
-pub use evaluate::{Decision, Observation, decide};
+pub use evaluate::{RolloutDecision, StartupObservation, decide};
 pub use revisions::{ChangeReason, Outcome, REVISION_HISTORY_LIMIT, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
 pub use tracker::{CHECK_INTERVAL, RolloutTracker};

@@ -32,11 +32,11 @@ use serde::{Deserialize, Serialize};
 pub use self::peer::{Peer, is_different_process};
 
 use self::detector::{Detector, SuspicionCause};
-use self::mass_failure::MassFailure;
+use self::mass_failure::MassFailureDetector;
 use self::member_list::MemberList;
 use self::packet::{PACKET_MAX, Packet};
-use self::relay::Routes;
-use self::swim::{Entry, GossipScope, Swim};
+use self::relay::RelayTable;
+use self::swim::{GossipScope, MemberEntry, Swim};
 use self::sync::AntiEntropy;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
@@ -51,10 +51,10 @@ const TOKENS_MAX: u32 = 64;
 
 /// Timer lateness that indicates a local stall, after which missing acks are no evidence of peer
 /// failure.
-const STALL: Duration = Duration::from_millis(300);
+const STALL_THRESHOLD: Duration = Duration::from_millis(300);
 
 /// After a stall this long, buffered gossip may describe a partition that has since healed.
-const LONG_STALL: Duration = Duration::from_secs(1);
+const LONG_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How long gossip is discarded after a long stall, while the socket buffer drains.
 const DRAIN_TIME: Duration = Duration::from_millis(100);
@@ -205,8 +205,8 @@ pub struct Membership {
     members: MemberList,
     detector: Detector,
     sync: AntiEntropy,
-    routes: Routes,
-    mass_failure: MassFailure,
+    routes: RelayTable,
+    mass_failure: MassFailureDetector,
     banned: BTreeSet<NodeId>,
     tokens_spent: BTreeMap<NodeId, u32>,
     outputs: VecDeque<Output>,
@@ -242,8 +242,8 @@ impl Membership {
             members: MemberList::default(),
             detector: Detector::default(),
             sync: AntiEntropy::default(),
-            routes: Routes::default(),
-            mass_failure: MassFailure::default(),
+            routes: RelayTable::default(),
+            mass_failure: MassFailureDetector::default(),
             banned: BTreeSet::new(),
             tokens_spent: BTreeMap::new(),
             outputs: VecDeque::new(),
@@ -315,11 +315,11 @@ impl Membership {
         }
         self.step(now, |this| {
             if let Some(peer) = this.members.live(node) {
-                this.apply(Entry::down(peer), GossipScope::Cluster);
+                this.apply(MemberEntry::down(peer), GossipScope::Cluster);
             }
             this.banned.insert(node);
             this.members.remove(node);
-            this.apply(Entry::down(Peer::tombstone(node)), GossipScope::Local);
+            this.apply(MemberEntry::down(Peer::tombstone(node)), GossipScope::Local);
         });
     }
 
@@ -395,7 +395,7 @@ impl Membership {
 
     /// Whether this node has synchronized with another member. Until then its list may be partial.
     pub fn has_synced(&self) -> bool {
-        self.sync.is_informed
+        self.sync.has_synced
     }
 
     /// Whether more than a third of the members failed at once, so that placement should pause.
@@ -420,11 +420,11 @@ impl Membership {
         }
         let delay = now.since(self.poll_timeout()?.max(self.now));
         self.now = now;
-        if delay > STALL {
+        if delay > STALL_THRESHOLD {
             self.detector.restart();
             self.swim.discard_updates();
         }
-        if delay > LONG_STALL {
+        if delay > LONG_STALL_THRESHOLD {
             self.discard_gossip_until = now.after(DRAIN_TIME);
         }
         let digest = self.members.digest();

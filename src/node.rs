@@ -45,8 +45,8 @@ use crate::placement::scheduler::SchedulingSpec;
 use crate::placement::{Explanation, Node as PlacementNode, Scheduler};
 use crate::source::cron::claim::CLOCK_TOLERANCE;
 
-use bootstrap::Bootstrap;
-use instances::Instances;
+use bootstrap::BootstrapTracker;
+use instances::InstanceManager;
 use status::NodeInfo;
 use status_sync::StatusSync;
 
@@ -190,7 +190,7 @@ pub struct Node {
     nodes: BTreeMap<NodeId, PlacementNode>,
     scheduler: Scheduler,
     has_planned: bool,
-    instances: Instances,
+    instances: InstanceManager,
     /// Whether new targets are ignored because a successor process will adopt the instances.
     keeps_instances: bool,
     /// The operator-set mode, and whether a drain keeps node-bound instances.
@@ -201,7 +201,7 @@ pub struct Node {
     reported: BTreeMap<ComponentName, load::ReportedLoad>,
     next_load_check: Option<Mono>,
     leases: SingletonLeases,
-    bootstrap: Bootstrap,
+    bootstrap: BootstrapTracker,
     /// Assignment of event source partitions to nodes. `None` until this node has reached its
     /// cluster.
     assignments: Option<Assignments>,
@@ -239,7 +239,7 @@ impl Node {
         }
         leases.handle_known(known.voters.clone());
         let membership = Membership::new(me, rng.child("membership"), now.mono);
-        let instances = Instances::new(rng.child("instances"), endpoint_sets)
+        let instances = InstanceManager::new(rng.child("instances"), endpoint_sets)
             .with_capacity(info.memory)
             .with_starts(starts_max);
         let mut node = Self {
@@ -266,7 +266,7 @@ impl Node {
             reported: BTreeMap::new(),
             next_load_check: None,
             leases,
-            bootstrap: Bootstrap::default(),
+            bootstrap: BootstrapTracker::default(),
             assignments: (!is_joining).then(|| Assignments::new(me.node, now.mono)),
             sources: BTreeSet::new(),
             readiness: (false, true),
@@ -308,7 +308,7 @@ impl Node {
         &self.nodes
     }
 
-    pub fn instances(&self) -> &Instances {
+    pub fn instances(&self) -> &InstanceManager {
         &self.instances
     }
 
@@ -432,25 +432,25 @@ impl Node {
     }
 
     /// Handles the response to [`Output::Call`], or `None` if the call failed.
-    pub fn handle_response(&mut self, number: u64, answer: Option<NodeResponse>, now: Now) {
+    pub fn handle_response(&mut self, number: u64, response: Option<NodeResponse>, now: Now) {
         let Some((from, pending)) = self.calls.remove(&number) else {
             return;
         };
         match pending {
             PendingRpc::Delta => {
-                let ack = match answer {
+                let ack = match response {
                     Some(NodeResponse::Delta(ack)) => Some(ack),
                     _ => None,
                 };
                 self.status_sync.handle_ack(from, number, ack, now.mono);
             }
             PendingRpc::Refresh => {
-                let is_granted = matches!(answer, Some(NodeResponse::Refresh(true)));
+                let is_granted = matches!(response, Some(NodeResponse::Refresh(true)));
                 self.status_sync
                     .handle_refresh(from, number, is_granted, now.mono);
             }
             PendingRpc::Votes(number) => {
-                if let Some(NodeResponse::Votes(votes, state)) = answer {
+                if let Some(NodeResponse::Votes(votes, state)) = response {
                     self.handle_join_state(from, state, now);
                     self.handle_votes(from, number, &votes, now);
                 }
@@ -485,15 +485,15 @@ impl Node {
     }
 
     fn handle_votes(&mut self, from: NodeId, number: u64, votes: &LeaseResponse, now: Now) {
-        let was_newcomer = self.leases.is_joining();
-        if was_newcomer {
+        let was_joining = self.leases.is_joining();
+        if was_joining {
             let mut members = self.membership.members();
             let is_any_away = members.any(|member| member.state == State::Left);
-            let is_informed = self.membership.has_synced();
-            self.leases.set_only_one_away(is_informed && !is_any_away);
+            let has_synced = self.membership.has_synced();
+            self.leases.set_only_one_away(has_synced && !is_any_away);
         }
         self.leases.handle_response(from, number, votes, now.mono);
-        if was_newcomer && !self.leases.is_joining() {
+        if was_joining && !self.leases.is_joining() {
             self.become_voter(now);
         }
     }
@@ -545,20 +545,20 @@ impl Node {
     }
 
     fn define(&mut self, name: &ComponentName, now: Now) {
-        let fact = match self.component(name) {
+        let input = match self.component(name) {
             Some((component, fingerprint)) => ActivationInput::Define(component, fingerprint),
             None => ActivationInput::Remove,
         };
-        self.instances.handle(name.clone(), fact, now);
+        self.instances.handle(name.clone(), input, now);
     }
 
     /// Handles an input event for a local component, loading its definition on first use.
-    pub fn handle_input(&mut self, name: &ComponentName, fact: ActivationInput, now: Now) {
+    pub fn handle_input(&mut self, name: &ComponentName, input: ActivationInput, now: Now) {
         if self.instances.get(name).is_none() {
             self.define(name, now);
         }
-        let is_new_event = matches!(fact, ActivationInput::Wait(_));
-        self.instances.handle(name.clone(), fact, now);
+        let is_new_event = matches!(input, ActivationInput::Wait(_));
+        self.instances.handle(name.clone(), input, now);
         // Notify the component's owner immediately when the first event is queued, and whenever the
         // queue length doubles.
         let waiting = self.instances.get(name).map_or(0, |one| one.waiting());
@@ -570,11 +570,11 @@ impl Node {
     /// Adopts instances started by a previous daemon process. Each comes with the input event to
     /// pass to its component's activation.
     pub fn adopt(&mut self, found: Vec<(InstanceId, ActivationInput)>, now: Now) {
-        for (id, fact) in found {
+        for (id, input) in found {
             if self.instances.get(&id.component()).is_none() {
                 self.define(&id.component(), now);
             }
-            self.instances.adopt(id, fact, now);
+            self.instances.adopt(id, input, now);
         }
         self.instances.settle_all(now);
     }
@@ -661,16 +661,16 @@ impl Node {
 
     /// Updates disk health. While the disk is failing, peers take over the event sources if they
     /// can.
-    pub fn handle_disk(&mut self, works: bool) {
-        self.readiness.1 = works;
+    pub fn handle_disk(&mut self, is_healthy: bool) {
+        self.readiness.1 = is_healthy;
         self.publish_readiness();
     }
 
     fn publish_readiness(&mut self) {
-        let (has_listened, has_disk) = self.readiness;
+        let (has_synced, has_disk) = self.readiness;
         self.update_info(|info| {
-            info.serves_sources = has_listened && has_disk;
-            info.lacks_disk = has_listened && !has_disk;
+            info.serves_sources = has_synced && has_disk;
+            info.lacks_disk = has_synced && !has_disk;
         });
     }
 

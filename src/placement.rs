@@ -35,5 +35,5 @@ pub use scale::{Autoscaler, ScaleReason, ScalingPolicy};
 pub use scheduler::Scheduler;
 pub use snapshot::PlacementSnapshot;
 pub use view::{
-    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton, View,
+    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton,
 };

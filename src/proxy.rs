@@ -45,7 +45,7 @@ mod upstream;
 #[cfg(feature = "daemon")]
 pub use asset_cache::AssetCache;
 #[cfg(feature = "daemon")]
-pub use body::{Body, BodyError, ByteCount, Payload};
+pub use body::{Body, BodyError, ByteCounter, Payload};
 #[cfg(feature = "daemon")]
 pub use forward::{Forwarder, Options, StreamHandoff, Timing, UpstreamConnection};
 #[cfg(feature = "daemon")]

@@ -96,24 +96,24 @@ impl InstanceSpec {
             .env
             .iter()
             .map(|(name, value)| (&**name, &**value));
-        let given = self.cfg.iter().filter_map(|given| match &given.to {
+        let setting = self.cfg.iter().filter_map(|setting| match &setting.to {
             // A value that is not UTF-8 cannot become a variable.
             InjectionMode::Variable(name) => {
-                Some((&**name, std::str::from_utf8(&given.value).ok()?))
+                Some((&**name, std::str::from_utf8(&setting.value).ok()?))
             }
             InjectionMode::File { .. } => None,
         });
-        env.chain(given).collect()
+        env.chain(setting).collect()
     }
 }
 
 /// Expands each `$(NAME)` that refers to a setting, non-recursively.
 fn with_settings(word: &str, cfg: &[SettingValue]) -> String {
     let value = |name: &str| {
-        let given = cfg
-            .iter()
-            .find(|given| matches!(&given.to, InjectionMode::Variable(known) if **known == *name));
-        std::str::from_utf8(&given?.value).ok()
+        let setting = cfg.iter().find(
+            |setting| matches!(&setting.to, InjectionMode::Variable(known) if **known == *name),
+        );
+        std::str::from_utf8(&setting?.value).ok()
     };
     let mut parts = word.split("$(");
     let mut filled = parts.next().unwrap_or_default().to_owned();
@@ -227,16 +227,16 @@ pub struct InstanceExit {
     /// Whether the instance was OOM-killed.
     pub out_of_memory: bool,
     /// Whether a host-wide or daemon-cgroup OOM kill occurred around the same time.
-    pub is_machine_full: bool,
+    pub is_host_oom: bool,
     /// Image and host CPU architectures, if they differ.
-    pub processors: Option<(String, String)>,
+    pub architectures: Option<(String, String)>,
 }
 
 impl fmt::Display for InstanceExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.out_of_memory, self.code) {
             (true, _) => f.write_str("ran out of memory and was killed (raise memory.limit)"),
-            (false, Some(SIGKILL)) if self.is_machine_full => f.write_str(
+            (false, Some(SIGKILL)) if self.is_host_oom => f.write_str(
                 "was killed by signal 9, probably because the machine has no memory left",
             ),
             (false, Some(code)) if code > 128 && code < 192 => {
@@ -245,7 +245,7 @@ impl fmt::Display for InstanceExit {
             (false, Some(code)) => write!(f, "exited with code {code}"),
             (false, None) => f.write_str("ended with an unknown exit code"),
         }?;
-        match &self.processors {
+        match &self.architectures {
             Some((image, machine)) => write!(
                 f,
                 " (its image is made for {image}, and this machine has {machine})"
@@ -333,8 +333,8 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Configures isolation for future instances. Only the first call has an effect.
-    fn confine(&self, confinement: IsolationConfig) {
-        let _ = confinement;
+    fn confine(&self, isolation: IsolationConfig) {
+        let _ = isolation;
     }
 
     /// Returns diagnostics about a component's user on this node and the paths it cannot read.

@@ -30,10 +30,10 @@ use std::process::{Command, ExitCode};
 
 pub use function::NOT_STARTED;
 pub use settings::VARIABLE;
-use settings::{Kind, MeshSettings, Settings};
+use settings::{MeshSettings, Settings, SupervisorMode};
 
 /// Exit code for supervisor or configuration errors, as in `docker run`.
-const FAULT: u8 = 125;
+const SUPERVISOR_ERROR_CODE: u8 = 125;
 
 /// A fatal error of the supervisor itself.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
     let code = supervise(arguments).unwrap_or_else(|error| {
         log::note(&with_causes(&error));
-        FAULT
+        SUPERVISOR_ERROR_CODE
     });
     ExitCode::from(code)
 }
@@ -68,7 +68,7 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
     if command.is_empty() {
         return Err(SupervisorError::NoCommand);
     }
-    if settings.kind == Kind::Keeper {
+    if settings.kind == SupervisorMode::Keeper {
         let kept = socket_holder::run_process(command[0].as_ref(), command.len() > 1);
         return kept
             .map(|()| 0)
@@ -81,9 +81,9 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
             .map_err(|error| SupervisorError::System("make a /tmp for this instance", error))?;
     }
     if let Some(calls) = &settings.calls {
-        prepare_calls(calls, settings.kind)?;
+        prepare_mesh(calls, settings.kind)?;
     }
-    if settings.kind == Kind::Exec {
+    if settings.kind == SupervisorMode::Exec {
         if let Some(user) = &settings.user {
             let entered = user.enter(command[0].as_ref());
             entered.map_err(|error| SupervisorError::System("start", error))?;
@@ -97,26 +97,26 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
     let tasks = tokio::task::LocalSet::new();
     let result = tasks.block_on(&runtime, async {
         match settings.kind {
-            Kind::Job => job::run(&settings, &command).await,
-            Kind::Function => function::run(&settings, &command).await,
-            Kind::Check | Kind::Exec | Kind::Keeper => Ok(0),
+            SupervisorMode::Job => job::run(&settings, &command).await,
+            SupervisorMode::Function => function::run(&settings, &command).await,
+            SupervisorMode::Check | SupervisorMode::Exec | SupervisorMode::Keeper => Ok(0),
         }
     });
     // Persist the exit code. For a job that ran, this repeats the write made before its response
     // was sent.
-    settings.store_exit_code(*result.as_ref().unwrap_or(&FAULT));
+    settings.store_exit_code(*result.as_ref().unwrap_or(&SUPERVISOR_ERROR_CODE));
     result
 }
 
 /// Sets up the service mesh, blocking until it is ready for calls.
-fn prepare_calls(calls: &MeshSettings, kind: Kind) -> Result<(), SupervisorError> {
+fn prepare_mesh(calls: &MeshSettings, kind: SupervisorMode) -> Result<(), SupervisorError> {
     if let Some(hosts) = &calls.hosts {
         mounts::replace_hosts(hosts)
             .map_err(|error| SupervisorError::System("give this instance a hosts file", error))?;
     }
     let started = match &calls.folder {
-        Some(folder) if kind == Kind::Exec => socket_holder::start_process(folder),
-        Some(folder) => socket_holder::start_thread(folder, calls),
+        Some(dir) if kind == SupervisorMode::Exec => socket_holder::start_process(dir),
+        Some(dir) => socket_holder::start_thread(dir, calls),
         None => Ok(()),
     };
     started.map_err(|error| SupervisorError::System("open the sockets for calls", error))

@@ -58,7 +58,7 @@ use crate::base::time::Wall;
 pub const DATAGRAM_MIN: usize = 1162;
 
 /// Inbound queue capacity: one second of probes in a 1,000-node cluster.
-const QUEUE: usize = 1024;
+const EVENT_QUEUE_CAPACITY: usize = 1024;
 
 /// Flush poll interval during shutdown; longer than a LAN round trip.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -86,11 +86,11 @@ struct Inner {
     hello: Mutex<Hello>,
     clock: Arc<dyn Fn() -> Wall + Send + Sync>,
     /// When this process started.
-    began: tokio::time::Instant,
+    started_at: tokio::time::Instant,
     events: mpsc::Sender<TransportEvent>,
     /// Number of in-flight handshakes that check whether this node's ID is already in use. Until
     /// they complete, this node must not reject another process with the same ID as a duplicate.
-    asking: AtomicUsize,
+    identity_checks: AtomicUsize,
     table: Mutex<PeerTable>,
     data_links: Mutex<Vec<DataLink>>,
     data_dials: Mutex<BTreeMap<(NodeId, ConnectionKind), Arc<data::DialState>>>,
@@ -106,7 +106,7 @@ struct Inner {
     /// Serializes relay discovery.
     searching: tokio::sync::Mutex<()>,
     limiter: LogRateLimiter,
-    rejecting: probe::PortProber,
+    port_prober: probe::PortProber,
     watches: Mutex<BTreeMap<NodeId, tokio::task::JoinHandle<()>>>,
     watch_path: &'static str,
 }
@@ -203,8 +203,8 @@ impl Transport {
         if hello.address.port() == 0 {
             hello.address.set_port(local.port());
         }
-        let (events, incoming) = mpsc::channel(QUEUE);
-        let (data_streams, data_arrived) = mpsc::channel(settings::DATA_STREAMS);
+        let (events, incoming) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let (data_streams, data_arrived) = mpsc::channel(settings::DATA_ACCEPT_BACKLOG);
         let (joins, joins_arrived) = mpsc::channel(join::JOINS_MAX);
         let inner = Arc::new(Inner {
             node: hello.node,
@@ -218,10 +218,10 @@ impl Transport {
                 clippy::disallowed_methods,
                 reason = "like its timers, the transport measures time that has passed"
             )]
-            began: tokio::time::Instant::now(),
+            started_at: tokio::time::Instant::now(),
             clock,
             events,
-            asking: AtomicUsize::new(0),
+            identity_checks: AtomicUsize::new(0),
             data_links: Mutex::new(Vec::new()),
             data_dials: Mutex::new(BTreeMap::new()),
             data_streams,
@@ -230,10 +230,10 @@ impl Transport {
             joins,
             joins_arrived: tokio::sync::Mutex::new(joins_arrived),
             joining: Semaphore::new(join::JOINS_MAX),
-            relayed: Arc::new(Semaphore::new(link::BUDGET / frame::BUDGET_UNIT)),
+            relayed: Arc::new(Semaphore::new(link::RECEIVE_BUDGET / frame::BUDGET_UNIT)),
             searching: tokio::sync::Mutex::default(),
             limiter: LogRateLimiter::default(),
-            rejecting: probe::PortProber::default(),
+            port_prober: probe::PortProber::default(),
             watches: Mutex::default(),
             watch_path,
         });
@@ -278,7 +278,7 @@ impl Transport {
         address: SocketAddr,
         deadline: Duration,
     ) -> Result<(), DialError> {
-        let _asking = IdentityCheckGuard::new(&self.0.asking);
+        let _identity_check = IdentityCheckGuard::new(&self.0.identity_checks);
         let config = self.0.configs.lock().client(ConnectionKind::Data);
         let connected = self.0.connect(config, address, None);
         let connected = tokio::time::timeout(deadline, connected).await;
@@ -318,19 +318,20 @@ impl Transport {
         if bytes.len() > MESSAGE_MAX {
             return Err(PushError::TooLong(bytes.len()));
         }
-        let room = {
+        let capacity = {
             let mut table = self.0.table.lock();
             if table.current(node).is_none() {
                 self.0.start_dial(&mut table, node, address)?;
             }
-            let room = Arc::clone(&table.peer(node).room);
-            room.try_acquire_many_owned(frame::budget_units(bytes.len()))
+            let capacity = Arc::clone(&table.peer(node).capacity);
+            capacity
+                .try_acquire_many_owned(frame::budget_units(bytes.len()))
                 .map_err(|_| PushError::Full)?
         };
         let inner = Arc::clone(&self.0);
         telemetry::spawn("peer send", async move {
             let sent = push(&inner, node, address, &bytes).await;
-            drop(room);
+            drop(capacity);
             if !sent {
                 // Fails only if the daemon has dropped the receiver.
                 let _ = inner.events.send(TransportEvent::PushFailed { node }).await;
@@ -353,11 +354,11 @@ impl Transport {
         if bytes.len() > MESSAGE_MAX {
             return Err(CallError::TooLong(bytes.len()));
         }
-        let answered = async {
+        let responded = async {
             if (self.0.is_cut_off(node, address) || relay::is_in_use(&self.0, node))
-                && let Some(answer) = relay::call_via_relay(&self.0, node, address, &bytes).await
+                && let Some(response) = relay::call_via_relay(&self.0, node, address, &bytes).await
             {
-                return Ok(answer);
+                return Ok(response);
             }
             let link = self.0.link(node, address).await?;
             link.call(&bytes, deadline)
@@ -376,7 +377,7 @@ impl Transport {
                     }
                 })
         };
-        tokio::time::timeout(deadline, answered)
+        tokio::time::timeout(deadline, responded)
             .await
             .unwrap_or(Err(CallError::Deadline))
     }
@@ -393,9 +394,9 @@ impl Transport {
     }
 
     fn close_banned(&self, node: NodeId) {
-        let why = DialError::BannedByPeer(node).to_string();
+        let reason = DialError::BannedByPeer(node).to_string();
         self.0.each_link(node, |link| {
-            link.end(CloseCode::Banned, CloseReason::Failed(why.clone()))
+            link.end(CloseCode::Banned, CloseReason::Failed(reason.clone()))
         });
         self.close_data(node, CloseCode::Banned);
     }

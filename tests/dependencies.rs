@@ -85,15 +85,15 @@ fn comments_strings_tests_and_local_modules_do_not_count_as_use() {
 }
 
 #[test]
-fn every_licence_is_one_of_those_allowed() {
+fn every_license_is_allowed() {
     let policy = policy();
     let allowed = texts(&policy["licenses"]["allow"]);
     let faults: Vec<String> = packages()
         .iter()
         .filter_map(|package| {
             let licence = package["license"].as_str().unwrap_or_default();
-            let fine = !licence.is_empty() && licence_allowed(licence, &allowed);
-            (!fine).then(|| {
+            let is_allowed = !licence.is_empty() && license_allowed(licence, &allowed);
+            (!is_allowed).then(|| {
                 format!(
                     "{} has licence {licence:?}; deny.toml allows {allowed:?}",
                     package["id"]
@@ -172,14 +172,14 @@ fn spdx_expressions_are_parsed_correctly() {
     let allowed: BTreeSet<String> = ["MIT", "Unicode-3.0", "Apache-2.0 WITH X"]
         .map(str::to_owned)
         .into();
-    for fine in [
+    for is_allowed in [
         "MIT",
         "GPL-3.0 OR MIT",
         "GPL-3.0/MIT",
         "(GPL-3.0 OR MIT) AND Unicode-3.0",
         "Apache-2.0 WITH X",
     ] {
-        assert!(licence_allowed(fine, &allowed), "{fine}");
+        assert!(license_allowed(is_allowed, &allowed), "{is_allowed}");
     }
     for bad in [
         "GPL-3.0",
@@ -188,7 +188,7 @@ fn spdx_expressions_are_parsed_correctly() {
         "Apache-2.0",
         "",
     ] {
-        assert!(!licence_allowed(bad, &allowed), "{bad}");
+        assert!(!license_allowed(bad, &allowed), "{bad}");
     }
 }
 
@@ -240,7 +240,7 @@ fn production_paths(files: &[File]) -> BTreeSet<String> {
 
 /// Evaluates an SPDX license expression against the allowed licenses. `AND` binds more tightly than
 /// `OR`, and `/` is legacy syntax for `OR`.
-fn licence_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
+fn license_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let expression = expression
         .replace('/', " OR ")
         .replace('(', " ( ")
@@ -250,21 +250,21 @@ fn licence_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
 }
 
 fn any(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
-    let mut fine = all(words, at, allowed);
+    let mut is_allowed = all(words, at, allowed);
     while words.get(*at) == Some(&"OR") {
         *at += 1;
-        fine |= all(words, at, allowed);
+        is_allowed |= all(words, at, allowed);
     }
-    fine
+    is_allowed
 }
 
 fn all(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
-    let mut fine = one(words, at, allowed);
+    let mut is_allowed = one(words, at, allowed);
     while words.get(*at) == Some(&"AND") {
         *at += 1;
-        fine &= one(words, at, allowed);
+        is_allowed &= one(words, at, allowed);
     }
-    fine
+    is_allowed
 }
 
 fn one(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
@@ -273,9 +273,9 @@ fn one(words: &[&str], at: &mut usize, allowed: &BTreeSet<String>) -> bool {
     };
     *at += 1;
     if *word == "(" {
-        let fine = any(words, at, allowed);
+        let is_allowed = any(words, at, allowed);
         *at += 1;
-        return fine;
+        return is_allowed;
     }
     let mut name = (*word).to_owned();
     if words.get(*at) == Some(&"WITH") {

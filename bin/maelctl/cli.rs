@@ -24,7 +24,7 @@ Examples:
   maelctl logs -f hello
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     Run `maelctl COMMAND --help` for details, or `maelctl help exit-codes` for the exit codes.";
 
 /// Deploy and manage applications on a Maelstrom cluster
@@ -33,7 +33,7 @@ const AFTER: &str = "\
     name = "maelctl",
     version,
     before_help = EXAMPLES,
-    after_help = AFTER,
+    after_help = AFTER_HELP,
     disable_help_subcommand = true,
     max_term_width = 110
 )]

@@ -44,18 +44,18 @@ mod volume;
 pub(crate) enum Command {
     /// Deploy or update a project from a Compose file
     #[command(aliases = ["up", "deploy"])]
-    Apply(apply::Apply),
+    Apply(apply::ApplyArgs),
     /// Preview the changes that `maelctl apply` would make
-    Diff(apply::Diff),
+    Diff(apply::DiffArgs),
     /// Roll back a project to an earlier release
     #[command(before_help = "Examples:\n  maelctl rollback shop\n  maelctl rollback shop --to 3\n")]
     Rollback(project::RollbackArgs),
     /// Remove the project defined by a Compose file
     #[command(alias = "down")]
-    Delete(apply::Delete),
+    Delete(apply::DeleteArgs),
     /// Manage projects and their releases
     #[command(subcommand, alias = "projects")]
-    Project(project::Project),
+    Project(project::ProjectCommand),
     /// Export a project as a Compose file, without secret values
     #[command(before_help = "Examples:\n  maelctl export shop > compose.yaml\n")]
     Export(project::ProjectNameArg),
@@ -67,7 +67,7 @@ pub(crate) enum Command {
     Es(es::EventSourceCommand),
     /// Manage cron schedules and view their run history
     #[command(subcommand)]
-    Cron(cron::Cron),
+    Cron(cron::CronCommand),
     /// Manage settings that are passed to components
     #[command(subcommand, aliases = ["config", "setting", "settings"])]
     Cfg(cfg::SettingCommand),
@@ -76,27 +76,27 @@ pub(crate) enum Command {
     Secret(cfg::SecretCommand),
     /// Inspect, redrive and purge SQS queues
     #[command(subcommand, alias = "queues")]
-    Queue(queue::Queue),
+    Queue(queue::QueueCommand),
     /// Manage cluster nodes
     #[command(subcommand, alias = "nodes")]
-    Node(node::Node),
+    Node(node::NodeCommand),
     /// Manage persistent volumes
     #[command(subcommand, alias = "volumes")]
     Volume(volume::Volume),
     /// Manage TLS certificates
     #[command(subcommand, alias = "certs")]
-    Cert(cert::Cert),
+    Cert(cert::CertCommand),
     /// Manage alert notifications
     #[command(subcommand, alias = "alerts")]
-    Alert(alert::Alert),
+    Alert(alert::AlertCommand),
     /// Manage API tokens for users and CI
     #[command(subcommand, alias = "tokens")]
     Token(token::Token),
     /// Rotate the cluster key
     #[command(subcommand)]
-    Cluster(cluster::Cluster),
+    Cluster(cluster::ClusterCommand),
     /// Explain a failed request or a component's placement
-    Explain(explain::Explain),
+    Explain(explain::ExplainArgs),
     /// Open the dashboard in a browser
     #[command(alias = "dashboard")]
     Ui(ui::Args),
@@ -157,7 +157,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
     match command {
         Command::Apply(args) => apply::apply(args, context).await,
         Command::Diff(args) => apply::diff(args, context).await,
-        Command::Rollback(args) => project::run(project::Project::Undo(args), context).await,
+        Command::Rollback(args) => project::run(project::ProjectCommand::Undo(args), context).await,
         Command::Delete(args) => apply::delete(args, context).await,
         Command::Project(command) => project::run(command, context).await,
         Command::Export(which) => project::export(&which, context).await,

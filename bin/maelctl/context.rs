@@ -59,21 +59,21 @@ impl Context {
             style: Style {
                 wide: global.output == Format::Wide,
                 headers: !global.no_headers,
-                colour: terminal && !global.no_color && !set("NO_COLOR") && !dumb,
+                color: terminal && !global.no_color && !set("NO_COLOR") && !dumb,
             },
             now: Wall::default().after(now),
         })
     }
 
     /// Formats the time since an RFC 3339 timestamp, e.g. `3m12s`.
-    pub(crate) fn ago(&self, moment: &str) -> String {
-        let at = Wall::parse(moment);
+    pub(crate) fn ago(&self, timestamp: &str) -> String {
+        let at = Wall::parse(timestamp);
         at.map_or_else(|| "?".to_owned(), |at| age(self.now.0.saturating_sub(at.0)))
     }
 
     /// Formats the time until an RFC 3339 timestamp.
-    pub(crate) fn until(&self, moment: &str) -> String {
-        let at = Wall::parse(moment);
+    pub(crate) fn until(&self, timestamp: &str) -> String {
+        let at = Wall::parse(timestamp);
         at.map_or_else(|| "?".to_owned(), |at| age(at.0.saturating_sub(self.now.0)))
     }
 
@@ -110,20 +110,18 @@ impl Context {
     }
 
     /// Prompts for confirmation. Returns true for `y` or `yes`.
-    pub(crate) fn confirm(&self, question: &str) -> Result<bool, Failure> {
+    pub(crate) fn confirm(&self, prompt: &str) -> Result<bool, Failure> {
         let failed = |error: io::Error| {
             Failure::new(
                 Exit::Failure,
                 format!("cannot ask for confirmation: {error}"),
             )
         };
-        let mut answer = String::new();
-        io::stderr()
-            .write_all(question.as_bytes())
-            .map_err(failed)?;
-        io::stdin().read_line(&mut answer).map_err(failed)?;
+        let mut response = String::new();
+        io::stderr().write_all(prompt.as_bytes()).map_err(failed)?;
+        io::stdin().read_line(&mut response).map_err(failed)?;
         Ok(matches!(
-            answer.trim().to_ascii_lowercase().as_str(),
+            response.trim().to_ascii_lowercase().as_str(),
             "y" | "yes"
         ))
     }
@@ -219,8 +217,8 @@ impl Context {
         let mut failures = Vec::new();
         for name in names {
             if let Err(failure) = action(name).await {
-                let is_over = failure.exit == Exit::Unreachable || failure.is_interrupted();
-                if names.len() == 1 || is_over {
+                let is_fatal = failure.exit == Exit::Unreachable || failure.is_interrupted();
+                if names.len() == 1 || is_fatal {
                     return Err(failure);
                 }
                 let _ = failure.report(self.format);
@@ -243,24 +241,24 @@ impl Context {
     pub(crate) fn put(
         &self,
         kind: &str,
-        answer: Result<PutResponse, ClientError>,
+        response: Result<PutResponse, ClientError>,
         dry_run: bool,
     ) -> Result<(), Failure> {
-        let answer = answer?;
-        for warning in &answer.warnings {
+        let response = response?;
+        for warning in &response.warnings {
             self.print_status(&format!("warning: {warning}"));
         }
-        for note in &answer.notes {
+        for note in &response.notes {
             self.print_status(&format!("note: {note}"));
         }
-        let mut text = format!("{kind} {} {}", answer.name, answer.changed);
+        let mut text = format!("{kind} {} {}", response.name, response.changed);
         if dry_run {
             text.push_str(" (dry run)");
         }
         if self.style.wide {
-            text.push_str(&format!(", version {}", answer.version));
+            text.push_str(&format!(", version {}", response.version));
         }
-        self.show(&answer, &answer.name, text)
+        self.show(&response, &response.name, text)
     }
 }
 

@@ -79,7 +79,7 @@ pub(crate) struct Contexts {
 
 /// Returns Maelstrom's subdirectory of the directory in the given XDG environment variable, or of
 /// the fallback under `$HOME` if the variable is unset.
-pub(crate) fn xdg_dir(variable: &str, usual: &str) -> Option<PathBuf> {
+pub(crate) fn xdg_dir(variable: &str, fallback: &str) -> Option<PathBuf> {
     let set = |name| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())
@@ -87,7 +87,7 @@ pub(crate) fn xdg_dir(variable: &str, usual: &str) -> Option<PathBuf> {
     };
     Some(
         set(variable)
-            .or_else(|| Some(set("HOME")?.join(usual)))?
+            .or_else(|| Some(set("HOME")?.join(fallback)))?
             .join("maelstrom"),
     )
 }
@@ -150,10 +150,10 @@ impl Contexts {
                 return Err(missing.hint("`maelctl context ls` lists the contexts"));
             }
         };
-        let wrong = |error| Failure::new(Exit::Failure, format!("context {name}: {error}"));
+        let invalid = |error| Failure::new(Exit::Failure, format!("context {name}: {error}"));
         texts
             .into_iter()
-            .map(|text| text.parse().map_err(wrong))
+            .map(|text| text.parse().map_err(invalid))
             .collect()
     }
 }

@@ -6,7 +6,7 @@ mod clap_markdown;
 mod reference;
 
 use clap::{Arg, Command};
-use maelstrom::model::aliases::{ALIASES, SHORT};
+use maelstrom::model::aliases::{ALIASES, SHORTHANDS};
 use maelstrom::model::schema::{FieldSpec, FieldType, Heading};
 use maelstrom::model::units::{BYTES_FORM, DURATION_FORM, format_bytes, format_duration};
 use maelstrom::model::{Component, Source};
@@ -183,7 +183,7 @@ fn component_reference_is_up_to_date() {
         let title = position(&group[0]).0.title().unwrap_or("Common fields");
         page += &format!("## {title}\n\n{}", table(FIELD_COLUMNS, rows));
     }
-    let short = SHORT
+    let short = SHORTHANDS
         .iter()
         .map(|(group, part)| [format!("`{group}`"), format!("`{group}.{part}`")]);
     let aliases = ALIASES

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use clap::Args;
 use maelstrom::admin::api::{BODY_MAX, VersionPrecondition};
-use maelstrom::model::aliases::{ALIASES, SHORT};
+use maelstrom::model::aliases::{ALIASES, SHORTHANDS};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -94,14 +94,14 @@ impl Document {
             Some("yml" | "yaml") => false,
             _ => text.trim_start().starts_with('{'),
         };
-        let wrong = |line: u64, column: u64, what: &str| {
-            Failure::new(Exit::Failure, format!("{name}:{line}:{column}: {what}"))
+        let syntax_error = |line: u64, column: u64, message: &str| {
+            Failure::new(Exit::Failure, format!("{name}:{line}:{column}: {message}"))
         };
         let value: Value = if json {
             serde_json::from_str(text).map_err(|error| {
-                let what = error.to_string();
-                let what = what.split(" at line ").next().unwrap_or_default();
-                wrong(error.line() as u64, error.column() as u64, what)
+                let message = error.to_string();
+                let message = message.split(" at line ").next().unwrap_or_default();
+                syntax_error(error.line() as u64, error.column() as u64, message)
             })?
         } else {
             serde_saphyr::from_str(text).map_err(|error| {
@@ -110,19 +110,19 @@ impl Document {
                     .location()
                     .map_or((1, 1), |at| (at.line(), at.column()));
                 if matches!(error, serde_saphyr::Error::MultipleDocuments { .. }) {
-                    return wrong(
+                    return syntax_error(
                         line,
                         column,
                         "the file has more than one document; use one definition per file",
                     );
                 }
-                wrong(line, column, &first_line(&error.to_string()))
+                syntax_error(line, column, &first_line(&error.to_string()))
             })?
         };
         let Value::Object(mut object) = value else {
-            let what =
+            let message =
                 "this is not a definition; expected an object such as {\"image\": \"nginx:1\"}";
-            return Err(wrong(1, 1, what));
+            return Err(syntax_error(1, 1, message));
         };
         // Output of `show -o yaml` wraps the definition in status fields.
         if let Some(Value::Object(definition)) = object.get_mut("definition") {
@@ -202,7 +202,7 @@ impl Document {
 
     /// Returns a field as an object, converting it if necessary.
     fn object(&mut self, field: &str) -> &mut Map<String, Value> {
-        let part = SHORT
+        let part = SHORTHANDS
             .iter()
             .find(|(short, _)| *short == field)
             .map(|(_, part)| *part);

@@ -80,9 +80,9 @@ pub(crate) struct Failure {
     details: Vec<String>,
     hint: Option<String>,
     /// The node's API error, for JSON output.
-    refused: Option<Box<ApiError>>,
+    api_error: Option<Box<ApiError>>,
     /// Exit code of a remote process, overriding `exit`.
-    program: Option<u8>,
+    code_override: Option<u8>,
 }
 
 impl Failure {
@@ -95,8 +95,8 @@ impl Failure {
             message: message.into(),
             details: Vec::new(),
             hint: None,
-            refused: None,
-            program: None,
+            api_error: None,
+            code_override: None,
         }
     }
 
@@ -112,7 +112,7 @@ impl Failure {
 
     /// Overrides the exit code, e.g. with that of a remote process.
     pub(crate) fn with_code(mut self, code: u8) -> Self {
-        self.program = Some(code);
+        self.code_override = Some(code);
         self
     }
 
@@ -123,7 +123,7 @@ impl Failure {
 
     /// Whether the command was interrupted by Ctrl-C.
     pub(crate) fn is_interrupted(&self) -> bool {
-        self.program == Some(Self::INTERRUPTED)
+        self.code_override == Some(Self::INTERRUPTED)
     }
 
     pub(crate) fn message(&self) -> &str {
@@ -141,7 +141,7 @@ impl Failure {
             // Ignore errors writing to stderr: there is nowhere to report them.
             let _ = std::io::stderr().write_all(text.as_bytes());
         }
-        self.program
+        self.code_override
             .map_or_else(|| self.exit.into(), ExitCode::from)
     }
 
@@ -158,8 +158,8 @@ impl Failure {
     }
 
     fn json(&self) -> String {
-        let error = match &self.refused {
-            Some(refused) => serde_json::json!(refused),
+        let error = match &self.api_error {
+            Some(api_error) => serde_json::json!(api_error),
             None => {
                 serde_json::json!({"code": self.exit, "message": self.message, "hint": self.hint})
             }
@@ -199,14 +199,14 @@ impl From<ClientError> for Failure {
             error @ ClientError::Protocol { .. } => Self::new(Exit::Failure, error.to_string())
                 .hint("check --node: it takes the address of the admin API, by default port 8374, \
                        not the port for requests to components"),
-            ClientError::Api(refused) => refused.into(),
+            ClientError::Api(api_error) => api_error.into(),
         }
     }
 }
 
 impl From<ApiError> for Failure {
-    fn from(refused: ApiError) -> Self {
-        let exit = match refused.code {
+    fn from(api_error: ApiError) -> Self {
+        let exit = match api_error.code {
             ErrorCode::Unauthorized => Exit::Auth,
             ErrorCode::NotFound => Exit::NotFound,
             ErrorCode::Conflict | ErrorCode::Busy => Exit::Conflict,
@@ -220,11 +220,11 @@ impl From<ApiError> for Failure {
         };
         Self {
             exit,
-            message: refused.message.clone(),
-            details: refused.fields.iter().map(ToString::to_string).collect(),
-            hint: refused.hint.clone(),
-            refused: Some(Box::new(refused)),
-            program: None,
+            message: api_error.message.clone(),
+            details: api_error.fields.iter().map(ToString::to_string).collect(),
+            hint: api_error.hint.clone(),
+            api_error: Some(Box::new(api_error)),
+            code_override: None,
         }
     }
 }

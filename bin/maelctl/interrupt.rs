@@ -17,36 +17,36 @@ const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// Awaits a job's response, canceling the job on Ctrl-C. The given message is shown if no job could
 /// be canceled.
 pub(crate) async fn cancel_on_interrupt<T>(
-    answer: impl Future<Output = T>,
-    at_once: &str,
+    response: impl Future<Output = T>,
+    interrupt_message: &str,
     context: &Context,
 ) -> Result<T, Failure> {
-    let mut answer = std::pin::pin!(answer);
+    let mut response = std::pin::pin!(response);
     tokio::select! {
-        answer = &mut answer => return Ok(answer),
+        response = &mut response => return Ok(response),
         () = wait_for_ctrl_c() => {}
     }
     context.print_status("ending the job and waiting for it; Ctrl-C again leaves at once");
-    let ending = async {
+    let cancellation = async {
         match context.client.end_call().await {
             Ok(_) => std::future::pending().await,
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {
                 // The job may have just exited, so wait briefly for its response.
                 tokio::time::sleep(RESPONSE_GRACE).await;
-                interrupted(at_once)
+                interrupted(interrupt_message)
             }
             Err(error) => {
                 let error = Failure::from(error);
                 interrupted(&format!(
-                    "{at_once}; the job could not be ended: {}",
+                    "{interrupt_message}; the job could not be ended: {}",
                     error.message()
                 ))
             }
         }
     };
     tokio::select! {
-        answer = &mut answer => Ok(answer),
-        failure = ending => Err(failure),
+        response = &mut response => Ok(response),
+        failure = cancellation => Err(failure),
         () = wait_for_ctrl_c() => Err(interrupted("the job was told to end, and may take 10 seconds for it")),
     }
 }
@@ -54,12 +54,12 @@ pub(crate) async fn cancel_on_interrupt<T>(
 /// Awaits an operation that continues on the node after Ctrl-C. On Ctrl-C, fails with the given
 /// message.
 pub(crate) async fn detach_on_interrupt<T>(
-    answer: impl Future<Output = Result<T, Failure>>,
-    goes_on: &str,
+    response: impl Future<Output = Result<T, Failure>>,
+    detach_message: &str,
 ) -> Result<T, Failure> {
     tokio::select! {
-        answer = answer => answer,
-        () = wait_for_ctrl_c() => Err(interrupted(goes_on)),
+        response = response => response,
+        () = wait_for_ctrl_c() => Err(interrupted(detach_message)),
     }
 }
 

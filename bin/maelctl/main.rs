@@ -33,7 +33,7 @@ use exit::Exit;
 
 fn main() -> ExitCode {
     match clap_complete::CompleteEnv::with_factory(Cli::command)
-        .var(names::VARIABLE)
+        .var(names::COMPLETE_ENV_VAR)
         .completer("maelctl")
         .try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref())
     {
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         Ok(false) => {}
         Err(error) => error.exit(),
     }
-    if let Some(dir) = std::env::var_os(man::VARIABLE) {
+    if let Some(dir) = std::env::var_os(man::OUTPUT_DIR_ENV) {
         let written = man::generate(Cli::command(), dir.as_ref());
         written.unwrap_or_else(|error| clap::Error::from(error).exit());
         return ExitCode::SUCCESS;

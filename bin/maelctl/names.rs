@@ -9,7 +9,7 @@ use maelstrom::admin::client::{Client, ClientError, Target};
 use crate::contexts::ClientConfig;
 
 /// Environment variable through which a shell requests completions.
-pub(crate) const VARIABLE: &str = "MAELCTL_COMPLETE";
+pub(crate) const COMPLETE_ENV_VAR: &str = "MAELCTL_COMPLETE";
 
 /// Query timeout; slower completion feels unresponsive.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -86,8 +86,8 @@ fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -
         .enable_all()
         .build()
         .ok()?;
-    let answer =
+    let response =
         runtime.block_on(async { tokio::time::timeout(QUERY_TIMEOUT, list(&client)).await });
     runtime.shutdown_background();
-    Some(answer.ok()?.ok()?.items)
+    Some(response.ok()?.ok()?.items)
 }

@@ -11,14 +11,14 @@ mod details;
 pub(crate) use details::DetailView;
 
 /// The space between two columns.
-const GAP: &str = "  ";
+const COLUMN_GAP: &str = "  ";
 
 /// Table rendering options.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Style {
     pub(crate) wide: bool,
     pub(crate) headers: bool,
-    pub(crate) colour: bool,
+    pub(crate) color: bool,
 }
 
 /// A table without borders, its columns aligned.
@@ -57,10 +57,10 @@ impl<'a, T> Table<'a, T> {
         let widest = cells.iter().map(width).max().unwrap_or(0);
         for (line, cell) in self.lines.iter_mut().zip(&cells) {
             if !line.is_empty() {
-                line.push_str(GAP);
+                line.push_str(COLUMN_GAP);
             }
             match title {
-                "STATE" if self.style.colour => line.push_str(&painted(cell)),
+                "STATE" if self.style.color => line.push_str(&colorize_state(cell)),
                 _ => line.push_str(cell),
             }
             line.push_str(&" ".repeat(widest - width(cell)));
@@ -114,7 +114,7 @@ pub(crate) fn optional(value: Option<impl Display>) -> String {
 }
 
 /// Wraps a state name in its ANSI color code.
-fn painted(state: &str) -> String {
+fn colorize_state(state: &str) -> String {
     let code = match state {
         "ready" | "alive" | "enabled" => 32,
         "failing" | "conflict" | "down" | "suspect" | "orphaned" => 31,
@@ -159,7 +159,7 @@ mod tests {
     const STYLE: Style = Style {
         wide: false,
         headers: false,
-        colour: false,
+        color: false,
     };
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
                 .long("TEXT", 4, |_| "abcdef")
                 .to_string()
         };
-        let (headers, wide, colour) = (true, true, true);
+        let (headers, wide, color) = (true, true, true);
         assert_eq!(
             table(Style { headers, ..STYLE }),
             "NAME  STATE  TEXT\na     ready  abc…\nlong  -      abc…"
@@ -181,7 +181,7 @@ mod tests {
             table(Style { wide, ..STYLE }),
             "a     1  ready  abcdef\nlong  2  -      abcdef"
         );
-        assert!(table(Style { colour, ..STYLE }).contains("\u{1b}[32mready\u{1b}[0m"));
+        assert!(table(Style { color, ..STYLE }).contains("\u{1b}[32mready\u{1b}[0m"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use maelstrom::model::units::parse_duration;
 
 use crate::exit::Failure;
 
-const FORMS: &str = "use a duration such as 10m, a local time such as 14:05, \"yesterday 14:05\" or \
+const FORMAT_HINT: &str = "use a duration such as 10m, a local time such as 14:05, \"yesterday 14:05\" or \
                      \"2026-01-31 14:05\", or 2026-01-31T14:05:00Z";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl FromStr for TimeSpec {
             .or_else(|| day("yesterday").map(Self::Yesterday))
             .or_else(|| day("today").map(Self::Today))
             .or_else(|| time(text).filter(|_| text.contains(':')).map(Self::Today))
-            .ok_or(FORMS)
+            .ok_or(FORMAT_HINT)
     }
 }
 

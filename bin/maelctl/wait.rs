@@ -21,22 +21,22 @@ impl WaitOptions {
         self,
         problem: &str,
         hint: &str,
-        mut ask: impl AsyncFnMut() -> Result<Option<T>, Failure>,
+        mut poll: impl AsyncFnMut() -> Result<Option<T>, Failure>,
     ) -> Result<T, Failure> {
-        let asking = async {
+        let polling = async {
             loop {
-                if let Some(answer) = ask().await? {
-                    return Ok(answer);
+                if let Some(value) = poll().await? {
+                    return Ok(value);
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let late = || {
+        let timed_out = || {
             let text = maelstrom::model::units::format_duration(self.timeout);
             Failure::new(Exit::Timeout, format!("timed out after {text}: {problem}")).hint(hint)
         };
-        tokio::time::timeout(self.timeout, asking)
+        tokio::time::timeout(self.timeout, polling)
             .await
-            .unwrap_or_else(|_| Err(late()))
+            .unwrap_or_else(|_| Err(timed_out()))
     }
 }

@@ -20,8 +20,8 @@ use crate::cli::Demo;
 
 /// Idle timeouts after which the sample component is frozen and then stopped. Both are short, so
 /// that users can observe them.
-const FREEZE: &str = "10s";
-const STOP: &str = "60s";
+const IDLE_FREEZE_AFTER: &str = "10s";
+const IDLE_STOP_AFTER: &str = "60s";
 
 /// Cron schedule of the demo, infrequent enough that the sample component stops between runs.
 const SCHEDULE: &str = "@every 2m";
@@ -54,7 +54,7 @@ struct Node {
     child: Child,
     /// Poll intervals remaining until the exited node is restarted. `None` while the node is
     /// running.
-    away: Option<u128>,
+    restart_in: Option<u128>,
 }
 
 impl Node {
@@ -133,19 +133,19 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
             api,
             dir,
             child,
-            away: None,
+            restart_in: None,
         });
     }
     for node in nodes.iter_mut() {
         ready(node).await?;
     }
-    let program = std::env::current_exe().context("cannot find this program's own path")?;
-    set_up(nodes, &program).await?;
-    tour(nodes, &program);
+    let binary = std::env::current_exe().context("cannot find this program's own path")?;
+    set_up(nodes, &binary).await?;
+    tour(nodes, &binary);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for node in nodes.iter_mut() {
-            match node.away {
+            match node.restart_in {
                 None => {
                     if let Some(status) = node.child.try_wait()? {
                         println!(
@@ -153,16 +153,17 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
                             node.name,
                             RESTART_DELAY.as_secs()
                         );
-                        node.away = Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
+                        node.restart_in =
+                            Some(RESTART_DELAY.as_millis() / POLL_INTERVAL.as_millis());
                     }
                 }
                 Some(0) => {
                     node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
-                    node.away = None;
+                    node.restart_in = None;
                     ready(node).await?;
                     println!("{} runs again: process {}", node.name, node.child.id());
                 }
-                Some(looks) => node.away = Some(looks - 1),
+                Some(polls) => node.restart_in = Some(polls - 1),
             }
         }
     }
@@ -175,8 +176,8 @@ fn start(
     api: SocketAddr,
     dir: &Path,
 ) -> anyhow::Result<Child> {
-    let program = std::env::current_exe().context("cannot find this program's own path")?;
-    let mut command = Command::new(program);
+    let binary = std::env::current_exe().context("cannot find this program's own path")?;
+    let mut command = Command::new(binary);
     for (key, _) in
         std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("MAEL_"))
     {
@@ -257,12 +258,11 @@ async fn stop(nodes: &mut [Node], flags: &Demo, dir: &Path) -> anyhow::Result<()
 
 /// Creates the sample component and its event sources through the first node's admin API, and waits
 /// for replication to the last node.
-async fn set_up(nodes: &[Node], program: &Path) -> anyhow::Result<()> {
+async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return Ok(());
     };
-    let component =
-        json!({"command": [program, "hello"], "idle": {"freeze": FREEZE, "stop": STOP}});
+    let component = json!({"command": [binary, "hello"], "idle": {"freeze": IDLE_FREEZE_AFTER, "stop": IDLE_STOP_AFTER}});
     let web = json!({"component": "hello", "http": {"host": "hello.localhost"}});
     let schedule = json!({"component": "hello", "cron": {"schedule": SCHEDULE, "path": "/tick"}});
     for (kind, name, document) in [
@@ -276,24 +276,24 @@ async fn set_up(nodes: &[Node], program: &Path) -> anyhow::Result<()> {
             .context("cannot create the sample component")?;
     }
     let client = last.client()?;
-    let seen = async {
+    let replicated = async {
         while client.source("hello").await.is_err() {
             tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
     };
-    tokio::time::timeout(START_TIMEOUT, seen)
+    tokio::time::timeout(START_TIMEOUT, replicated)
         .await
         .context("the nodes do not find each other")
 }
 
-fn tour(nodes: &[Node], program: &Path) {
+fn tour(nodes: &[Node], binary: &Path) {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return;
     };
-    let beside = program.with_file_name("maelctl");
+    let sibling = binary.with_file_name("maelctl");
     // `cargo run` builds only the binary it runs, so `maelctl` may be missing.
-    let maelctl = if beside.exists() {
-        beside.display().to_string()
+    let maelctl = if sibling.exists() {
+        sibling.display().to_string()
     } else {
         "cargo run -q --bin maelctl --".to_owned()
     };
@@ -328,7 +328,7 @@ The component hello exists, but does not run yet. This request starts it:
 
   curl http://hello.localhost:{port}/
 
-Look at it. Without requests, it freezes after {FREEZE} and stops after {STOP}:
+Look at it. Without requests, it freezes after {IDLE_FREEZE_AFTER} and stops after {IDLE_STOP_AFTER}:
 
   {ctl} ps
   {ctl} logs -f hello
@@ -355,14 +355,14 @@ There is no leader, and all nodes know all components. Use another node:
   {other} node ls
   curl http://hello.localhost:{other_port}/
 
-Kill it, see how the others react, and see it start again {away} s later with all its data:
+Kill it, see how the others react, and see it start again {restart_in} s later with all its data:
 
   kill -9 {pid}
   {ctl} node ls",
             other = at(last),
             other_port = last.http.port(),
             pid = last.child.id(),
-            away = RESTART_DELAY.as_secs(),
+            restart_in = RESTART_DELAY.as_secs(),
         );
     }
     println!("\nCtrl-C ends the demo and deletes its files.");

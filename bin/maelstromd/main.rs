@@ -29,7 +29,7 @@ use cli::{Cli, Command};
 const EXIT_CLONED_DATA_DIR: u8 = 78;
 
 /// Environment variable through which a shell requests completions.
-const COMPLETE: &str = "MAELSTROMD_COMPLETE";
+const COMPLETE_ENV_VAR: &str = "MAELSTROMD_COMPLETE";
 
 fn main() -> ExitCode {
     let is_exec =
@@ -39,10 +39,10 @@ fn main() -> ExitCode {
         return supervisor::run(std::env::args_os().skip(1));
     }
     clap_complete::CompleteEnv::with_factory(Cli::command)
-        .var(COMPLETE)
+        .var(COMPLETE_ENV_VAR)
         .completer("maelstromd")
         .complete();
-    if let Some(dir) = std::env::var_os(man::VARIABLE) {
+    if let Some(dir) = std::env::var_os(man::OUTPUT_DIR_ENV) {
         let written = man::generate(Cli::command(), dir.as_ref());
         written.unwrap_or_else(|error| clap::Error::from(error).exit());
         return ExitCode::SUCCESS;
@@ -84,11 +84,11 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {}", format_error_chain(&error));
-            let is_copy = matches!(
+            let is_clone = matches!(
                 error.downcast_ref(),
                 Some(ServeError::Daemon(DaemonError::ClonedDataDir { .. }))
             );
-            if is_copy {
+            if is_clone {
                 EXIT_CLONED_DATA_DIR.into()
             } else {
                 ExitCode::FAILURE
@@ -123,14 +123,14 @@ fn guard(flags: cli::WatchdogArgs) -> anyhow::Result<ExitCode> {
         cluster,
         instance,
     } = flags;
-    let post = daemon::fencing::WatchdogConfig {
+    let config = daemon::fencing::WatchdogConfig {
         data_dir,
         runtime,
         docker_host,
         node,
         cluster,
     };
-    daemon::fencing::run_watchdog(&post, &instance, std::io::stdin())?;
+    daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -12,7 +12,9 @@ use maelstrom::base::hash::Hash64;
 use maelstrom::base::id::{NodeId, SourceName};
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Mono;
-use maelstrom::placement::assignments::{Assignments, HANDOVER, LISTEN, Output, PartitionClaim};
+use maelstrom::placement::assignments::{
+    Assignments, HANDOVER_TIMEOUT, OBSERVATION_PERIOD, Output, PartitionClaim,
+};
 use maelstrom::placement::{Engine, Node, NodeLiveness, NodeMode};
 
 /// Maximum failure detection delay. The p99 for an unresponsive host among 50 nodes is 1.8 s.
@@ -60,10 +62,10 @@ pub struct HandoverStats {
 }
 
 #[derive(Debug)]
-struct Machine {
+struct SimNode {
     assignments: Assignments,
     /// The node's side of the network partition.
-    part: u64,
+    side: u64,
     mode: NodeMode,
     stopping: bool,
     /// Partitions whose worker is stopping, and when it will have stopped.
@@ -71,10 +73,10 @@ struct Machine {
     held: BTreeSet<(SourceName, u32)>,
     claims: BTreeMap<SourceName, PartitionClaim>,
     /// This node's view of peer liveness.
-    beliefs: BTreeMap<u64, LivenessView>,
+    peer_views: BTreeMap<u64, LivenessView>,
     /// Node list last passed to the state machine.
-    sees: Vec<(u64, NodeLiveness, NodeMode)>,
-    is_told: bool,
+    membership_view: Vec<(u64, NodeLiveness, NodeMode)>,
+    is_leave_announced: bool,
     is_ready: bool,
 }
 
@@ -89,10 +91,10 @@ struct LivenessView {
 pub struct Simulation {
     rng: Rng,
     now: Duration,
-    up: BTreeMap<u64, Machine>,
+    up: BTreeMap<u64, SimNode>,
     /// Restart time of each node that is down.
-    away: BTreeMap<u64, Duration>,
-    parts_until: Option<Duration>,
+    down_until: BTreeMap<u64, Duration>,
+    partitioned_until: Option<Duration>,
     drained_until: BTreeMap<u64, Duration>,
     /// Claims in transit: arrival time, sender, receiver, source and claim.
     in_transit: Vec<(Duration, u64, u64, SourceName, Option<PartitionClaim>)>,
@@ -110,7 +112,7 @@ pub struct Simulation {
     /// election.
     grace_until: Duration,
     trace: Hash64,
-    seen: HandoverStats,
+    stats: HandoverStats,
 }
 
 fn node(id: u64, presence: NodeLiveness, mode: NodeMode) -> Node {
@@ -135,12 +137,12 @@ impl Simulation {
             .collect();
         let drawn = Duration::from_millis([0, 50, 3_000, 40_000][rng.below(4) as usize]);
         let slowest = slowest.unwrap_or(drawn);
-        let mut world = Self {
+        let mut sim = Self {
             rng,
             now: Duration::ZERO,
             up: BTreeMap::new(),
-            away: BTreeMap::new(),
-            parts_until: None,
+            down_until: BTreeMap::new(),
+            partitioned_until: None,
             drained_until: BTreeMap::new(),
             in_transit: Vec::new(),
             received_claims: BTreeMap::new(),
@@ -152,11 +154,11 @@ impl Simulation {
             empty_since: BTreeMap::new(),
             grace_until: Duration::ZERO,
             trace: Hash64::default(),
-            seen: HandoverStats::default(),
+            stats: HandoverStats::default(),
         };
-        let count = 2 + world.rng.below(6);
-        (0..count).for_each(|id| world.start(id));
-        world
+        let count = 2 + sim.rng.below(6);
+        (0..count).for_each(|id| sim.start(id));
+        sim
     }
 
     /// Runs two minutes of random `faults`, then a fault-free phase that must converge. Source
@@ -170,26 +172,30 @@ impl Simulation {
         every: Duration,
         slowest: Option<Duration>,
     ) -> Result<(u64, HandoverStats), String> {
-        let mut world = Self::new(seed, slowest);
-        let calm_before = LISTEN + HANDOVER_BOUND;
-        let (mut next, end) = (calm_before + every, Duration::from_secs(120));
-        while world.now < end {
-            if world.now >= next && !faults.is_empty() {
-                let fault = faults[world.rng.below(faults.len() as u64) as usize];
-                world.inject_fault(fault);
-                next = world.now + world.between(every / 2, every * 3 / 2);
+        let mut sim = Self::new(seed, slowest);
+        let warm_up = OBSERVATION_PERIOD + HANDOVER_BOUND;
+        let (mut next, end) = (warm_up + every, Duration::from_secs(120));
+        while sim.now < end {
+            if sim.now >= next && !faults.is_empty() {
+                let fault = faults[sim.rng.below(faults.len() as u64) as usize];
+                sim.inject_fault(fault);
+                next = sim.now + sim.between(every / 2, every * 3 / 2);
             }
-            world.step()?;
+            sim.step()?;
         }
-        world.heal();
+        sim.heal();
         // Allow for two handovers: a leaving node may finish its work, return and be re-elected,
         // and the interim owner must then finish too.
-        let rest = world.now + HANDOVER * 2 + Duration::from_secs(10) + LISTEN + HANDOVER_BOUND * 4;
-        while world.now < rest {
-            world.step()?;
+        let rest = sim.now
+            + HANDOVER_TIMEOUT * 2
+            + Duration::from_secs(10)
+            + OBSERVATION_PERIOD
+            + HANDOVER_BOUND * 4;
+        while sim.now < rest {
+            sim.step()?;
         }
-        world.check_converged()?;
-        Ok((world.trace.finish(), world.seen))
+        sim.check_converged()?;
+        Ok((sim.trace.finish(), sim.stats))
     }
 
     fn between(&mut self, low: Duration, high: Duration) -> Duration {
@@ -206,22 +212,22 @@ impl Simulation {
     fn start(&mut self, id: u64) {
         let mut assignments = Assignments::new(NodeId(id), self.mono());
         assignments.handle_sources(&self.sources);
-        let machine = Machine {
+        let machine = SimNode {
             assignments,
-            part: 0,
+            side: 0,
             mode: NodeMode::Active,
             stopping: false,
             finishing: BTreeMap::new(),
             held: BTreeSet::new(),
             claims: BTreeMap::new(),
-            beliefs: BTreeMap::new(),
-            sees: Vec::new(),
-            is_told: false,
+            peer_views: BTreeMap::new(),
+            membership_view: Vec::new(),
+            is_leave_announced: false,
             is_ready: false,
         };
         // Peers detect the restart and drop the claims of the node's previous process.
         for (other, known) in &mut self.up {
-            known.beliefs.remove(&id);
+            known.peer_views.remove(&id);
             self.received_claims
                 .entry(*other)
                 .or_default()
@@ -233,7 +239,7 @@ impl Simulation {
         self.up.insert(id, machine);
         self.received_claims.insert(id, BTreeMap::new());
         // Partitions may be unowned while eligible nodes are in their startup listen period.
-        self.extend_grace(LISTEN);
+        self.extend_grace(OBSERVATION_PERIOD);
     }
 
     /// Allows unowned partitions for another `time`.
@@ -246,7 +252,7 @@ impl Simulation {
         self.received_claims.remove(&id);
         self.in_transit
             .retain(|(_, by, to, ..)| *by != id && *to != id);
-        self.away.insert(id, self.now + back);
+        self.down_until.insert(id, self.now + back);
     }
 
     fn inject_fault(&mut self, fault: Fault) {
@@ -263,12 +269,12 @@ impl Simulation {
             {
                 self.up.get_mut(&one).expect("a node").stopping = true;
             }
-            Fault::Partition if ids.len() > 1 && self.parts_until.is_none() => {
+            Fault::Partition if ids.len() > 1 && self.partitioned_until.is_none() => {
                 let parts: Vec<u64> = ids.iter().map(|_| self.rng.below(2)).collect();
-                for (id, part) in ids.iter().zip(parts) {
-                    self.up.get_mut(id).expect("a node").part = part;
+                for (id, side) in ids.iter().zip(parts) {
+                    self.up.get_mut(id).expect("a node").side = side;
                 }
-                self.parts_until = Some(
+                self.partitioned_until = Some(
                     self.now + self.between(Duration::from_millis(200), Duration::from_secs(15)),
                 );
             }
@@ -278,32 +284,32 @@ impl Simulation {
                     self.now + self.between(Duration::from_secs(1), Duration::from_secs(15));
                 self.drained_until.insert(one, until);
             }
-            Fault::Join if ids.len() + self.away.len() < 9 => {
+            Fault::Join if ids.len() + self.down_until.len() < 9 => {
                 // A joining node always gets a fresh id.
                 let id = 100 + self.rng.next_u64() / 2;
                 self.start(id);
             }
             Fault::Crash | Fault::Leave | Fault::Partition | Fault::Drain | Fault::Join => return,
         }
-        *self.seen.faults.entry(fault).or_default() += 1;
+        *self.stats.faults.entry(fault).or_default() += 1;
         // Restart the allowed ownership gap at each fault, because the next elected owner may also
         // be down without having been detected yet.
         self.extend_grace(Duration::ZERO);
     }
 
     fn heal(&mut self) {
-        self.parts_until = Some(self.now);
+        self.partitioned_until = Some(self.now);
         self.drained_until
             .values_mut()
             .for_each(|until| *until = Duration::ZERO);
-        self.away
+        self.down_until
             .values_mut()
             .for_each(|back| *back = Duration::ZERO);
     }
 
     fn reach(&self, a: u64, b: u64) -> bool {
         match (self.up.get(&a), self.up.get(&b)) {
-            (Some(a), Some(b)) => a.part == b.part,
+            (Some(a), Some(b)) => a.side == b.side,
             _ => false,
         }
     }
@@ -311,17 +317,17 @@ impl Simulation {
     fn step(&mut self) -> Result<(), String> {
         self.now += STEP;
         let now = self.now;
-        if self.parts_until.is_some_and(|until| until <= now) {
-            self.parts_until = None;
-            self.up.values_mut().for_each(|machine| machine.part = 0);
+        if self.partitioned_until.is_some_and(|until| until <= now) {
+            self.partitioned_until = None;
+            self.up.values_mut().for_each(|machine| machine.side = 0);
         }
-        let over: Vec<u64> = self
+        let expired: Vec<u64> = self
             .drained_until
             .iter()
             .filter(|(_, until)| **until <= now)
             .map(|(id, _)| *id)
             .collect();
-        for id in over {
+        for id in expired {
             self.drained_until.remove(&id);
             self.up
                 .get_mut(&id)
@@ -329,13 +335,13 @@ impl Simulation {
                 .for_each(|machine| machine.mode = NodeMode::Active);
         }
         let back: Vec<u64> = self
-            .away
+            .down_until
             .iter()
             .filter(|(_, back)| **back <= now)
             .map(|(id, _)| *id)
             .collect();
         for id in back {
-            self.away.remove(&id);
+            self.down_until.remove(&id);
             self.start(id);
         }
         self.deliver_claims();
@@ -354,10 +360,10 @@ impl Simulation {
         }
         // Status deltas are acknowledged and delivered in order. An undeliverable delta is held
         // until the two nodes reconnect, and blocks later deltas on the same link.
-        let mut waits = BTreeSet::new();
+        let mut blocked_links = BTreeSet::new();
         for (at, by, to, source, claim) in std::mem::take(&mut self.in_transit) {
-            if at > now || waits.contains(&(by, to)) || !self.reach(by, to) {
-                waits.insert((by, to));
+            if at > now || blocked_links.contains(&(by, to)) || !self.reach(by, to) {
+                blocked_links.insert((by, to));
                 self.in_transit.push((at, by, to, source, claim));
                 continue;
             }
@@ -390,38 +396,38 @@ impl Simulation {
 
     /// Runs one tick of a node.
     fn step_node(&mut self, id: u64) {
-        let mut greeted = Vec::new();
+        let mut reconnected = Vec::new();
         for other in self.stale_views(id) {
-            let truth = self.reach(id, other);
-            let belief = self.up[&id]
-                .beliefs
+            let is_reachable = self.reach(id, other);
+            let view = self.up[&id]
+                .peer_views
                 .get(&other)
                 .copied()
                 .unwrap_or(LivenessView {
                     alive: false,
                     converges_at: None,
                 });
-            let converges_at = match (belief.alive == truth, belief.converges_at) {
+            let converges_at = match (view.alive == is_reachable, view.converges_at) {
                 (true, _) => None,
                 (false, Some(converges_at)) => Some(converges_at),
-                (false, None) if truth => {
+                (false, None) if is_reachable => {
                     Some(self.now + self.between(Duration::from_millis(1), PROPAGATION_DELAY))
                 }
                 (false, None) => {
                     Some(self.now + self.between(Duration::from_millis(100), DETECTION_DELAY))
                 }
             };
-            let mut belief = LivenessView {
+            let mut view = LivenessView {
                 converges_at,
-                ..belief
+                ..view
             };
             if converges_at.is_some_and(|converges_at| converges_at <= self.now) {
-                belief = LivenessView {
-                    alive: truth,
+                view = LivenessView {
+                    alive: is_reachable,
                     converges_at: None,
                 };
-                if truth {
-                    greeted.push(other);
+                if is_reachable {
+                    reconnected.push(other);
                 } else {
                     self.in_transit
                         .retain(|(_, by, to, ..)| (*by, *to) != (other, id));
@@ -436,12 +442,12 @@ impl Simulation {
             self.up
                 .get_mut(&id)
                 .expect("a node")
-                .beliefs
-                .insert(other, belief);
+                .peer_views
+                .insert(other, view);
         }
         // A node that was declared down exchanges all claims with each peer that becomes reachable
         // again.
-        for other in greeted {
+        for other in reconnected {
             for (by, to) in [(id, other), (other, id)] {
                 for source in self.sources.clone() {
                     let claim = self.up[&by].claims.get(&source).cloned();
@@ -449,8 +455,11 @@ impl Simulation {
                 }
             }
         }
-        let is_news = !self.sees(id).eq(self.up[&id].sees.iter().copied());
-        let sees: Option<Vec<_>> = is_news.then(|| self.sees(id).collect());
+        let has_changed = !self
+            .membership_view(id)
+            .eq(self.up[&id].membership_view.iter().copied());
+        let membership_view: Option<Vec<_>> =
+            has_changed.then(|| self.membership_view(id).collect());
         let (mono, now) = (self.mono(), self.now);
         let received_claims = self
             .has_new_claims
@@ -467,13 +476,14 @@ impl Simulation {
             machine.finishing.remove(&(source.clone(), partition));
             machine.assignments.stopped(&source, partition, mono);
         }
-        if let Some(sees) = sees {
+        if let Some(membership_view) = membership_view {
             machine.assignments.handle_nodes(
-                sees.iter()
+                membership_view
+                    .iter()
                     .map(|(id, is, mode)| (NodeId(*id), node(*id, *is, *mode)))
                     .collect(),
             );
-            machine.sees = sees;
+            machine.membership_view = membership_view;
         }
         if let Some(received_claims) = received_claims {
             machine.assignments.handle_claims(&received_claims);
@@ -489,12 +499,12 @@ impl Simulation {
             self.apply_output(id, output);
         }
         let machine = &self.up[&id];
-        if machine.stopping && machine.is_told && machine.assignments.is_idle() {
+        if machine.stopping && machine.is_leave_announced && machine.assignments.is_idle() {
             let back = self.between(Duration::from_millis(100), Duration::from_secs(10));
             self.left.insert(id);
             self.die(id, back);
         } else if machine.stopping {
-            self.up.get_mut(&id).expect("a node").is_told = true;
+            self.up.get_mut(&id).expect("a node").is_leave_announced = true;
         }
     }
 
@@ -502,28 +512,28 @@ impl Simulation {
     /// and the result is almost always empty.
     fn stale_views(&self, id: u64) -> Vec<u64> {
         let me = &self.up[&id];
-        let is_right = |other: u64, belief: &LivenessView| {
-            belief.converges_at.is_none() && belief.alive == self.reach(id, other)
+        let is_right = |other: u64, view: &LivenessView| {
+            view.converges_at.is_none() && view.alive == self.reach(id, other)
         };
         let known = me
-            .beliefs
+            .peer_views
             .iter()
-            .filter(|(other, belief)| !is_right(**other, belief))
+            .filter(|(other, view)| !is_right(**other, view))
             .map(|(other, _)| *other);
         let new = self
             .up
             .keys()
             .copied()
-            .filter(|other| *other != id && !me.beliefs.contains_key(other));
-        let mut wrong_beliefs: Vec<u64> = known.chain(new).collect();
-        wrong_beliefs.sort_unstable();
-        wrong_beliefs
+            .filter(|other| *other != id && !me.peer_views.contains_key(other));
+        let mut stale_peers: Vec<u64> = known.chain(new).collect();
+        stale_peers.sort_unstable();
+        stale_peers
     }
 
     /// Liveness and mode of all nodes in the view of node `id`. In production, modes propagate with
     /// node status. Here the mode of a live peer is visible immediately, which is the worst case
     /// for the claim protocol.
-    fn sees(&self, id: u64) -> impl Iterator<Item = (u64, NodeLiveness, NodeMode)> {
+    fn membership_view(&self, id: u64) -> impl Iterator<Item = (u64, NodeLiveness, NodeMode)> {
         let mode = move |id: u64| match self.up.get(&id) {
             Some(machine) if machine.stopping => NodeMode::Draining,
             Some(machine) if !machine.is_ready => NodeMode::Cordoned,
@@ -531,11 +541,11 @@ impl Simulation {
             None if self.left.contains(&id) => NodeMode::Draining,
             None => NodeMode::Active,
         };
-        let beliefs = self.up[&id].beliefs.iter();
-        let others = beliefs.map(move |(other, belief)| {
+        let peer_views = self.up[&id].peer_views.iter();
+        let others = peer_views.map(move |(other, view)| {
             (
                 *other,
-                if belief.alive {
+                if view.alive {
                     NodeLiveness::Alive
                 } else {
                     NodeLiveness::Down
@@ -554,7 +564,7 @@ impl Simulation {
             Output::Ready => self.up.get_mut(&id).expect("a node").is_ready = true,
             Output::Start(source, partition) => {
                 self.trace.word(1 + u64::from(partition));
-                self.seen.handed_over += 1;
+                self.stats.handed_over += 1;
                 self.up
                     .get_mut(&id)
                     .expect("a node")
@@ -571,15 +581,15 @@ impl Simulation {
             }
             Output::Stop(source, partition) => {
                 self.trace.word(1_000 + u64::from(partition));
-                let takes = self
+                let stop_time = self
                     .between(Duration::ZERO, self.slowest + STEP)
-                    .min(HANDOVER);
-                self.extend_grace(takes);
+                    .min(HANDOVER_TIMEOUT);
+                self.extend_grace(stop_time);
                 let machine = self.up.get_mut(&id).expect("a node");
                 machine.held.remove(&(source.clone(), partition));
                 machine
                     .finishing
-                    .insert((source, partition), self.now + takes);
+                    .insert((source, partition), self.now + stop_time);
             }
             Output::Announce(source, claim) => {
                 let machine = self.up.get_mut(&id).expect("a node");
@@ -593,9 +603,9 @@ impl Simulation {
                     .copied()
                     .filter(|other| {
                         self.up[&id]
-                            .beliefs
+                            .peer_views
                             .get(other)
-                            .is_some_and(|belief| belief.alive)
+                            .is_some_and(|view| view.alive)
                     })
                     .collect();
                 for other in others {
@@ -607,7 +617,7 @@ impl Simulation {
     }
 
     /// Whether a node is eligible to own a partition.
-    fn can_work(machine: &Machine) -> bool {
+    fn can_work(machine: &SimNode) -> bool {
         machine.mode == NodeMode::Active && !machine.stopping && machine.is_ready
     }
 
@@ -617,28 +627,28 @@ impl Simulation {
             .iter()
             .filter(|(_, machine)| !machine.held.is_empty())
             .collect();
-        let mut twice = BTreeSet::new();
+        let mut overlapping = BTreeSet::new();
         for (index, (a, one)) in holders.iter().enumerate() {
             for (b, other) in holders[index + 1..]
                 .iter()
-                .filter(|(_, other)| other.part == one.part)
+                .filter(|(_, other)| other.side == one.side)
             {
                 let both = one.held.intersection(&other.held);
-                twice
+                overlapping
                     .extend(both.map(|(source, partition)| (**a, **b, source.clone(), *partition)));
             }
         }
-        let over: Vec<_> = self
+        let expired: Vec<_> = self
             .overlap_since
             .keys()
-            .filter(|key| !twice.contains(*key))
+            .filter(|key| !overlapping.contains(*key))
             .cloned()
             .collect();
-        for key in over {
+        for key in expired {
             let since = self.overlap_since.remove(&key).expect("just listed");
-            self.seen.overlaps.push(millis(self.now - since));
+            self.stats.overlaps.push(millis(self.now - since));
         }
-        for key in twice {
+        for key in overlapping {
             let since = *self.overlap_since.entry(key.clone()).or_insert(self.now);
             if self.now - since > HANDOVER_BOUND {
                 return Err(format!(
@@ -649,12 +659,12 @@ impl Simulation {
             }
         }
         // Check partition 0 of each source cluster-wide, provided an eligible node exists.
-        let can = self.up.values().any(Self::can_work);
-        if !can {
+        let has_eligible_node = self.up.values().any(Self::can_work);
+        if !has_eligible_node {
             self.extend_grace(HANDOVER_BOUND);
         }
         for source in &self.sources {
-            let holds = |machine: &Machine| {
+            let holds = |machine: &SimNode| {
                 machine
                     .held
                     .iter()
@@ -670,9 +680,9 @@ impl Simulation {
                 if let Some(since) = self
                     .empty_since
                     .remove(&key)
-                    .filter(|since| *since > LISTEN)
+                    .filter(|since| *since > OBSERVATION_PERIOD)
                 {
-                    self.seen.gaps.push(millis(self.now - since));
+                    self.stats.gaps.push(millis(self.now - since));
                 }
                 continue;
             }

@@ -32,17 +32,17 @@ pub fn run(hosts: usize) {
         " ---: |".repeat(9)
     );
     for (loss, has_stalls) in [(0, false), (100, false), (200, false), (100, true)] {
-        let weather = LinkConditions {
+        let conditions = LinkConditions {
             loss,
             ..LinkConditions::CALM
         };
-        let count = steady_state(hosts, weather, has_stalls).count;
+        let count = steady_state(hosts, conditions, has_stalls).count;
         let mut false_downs = count.false_downs;
         let [silent, crash] = [Simulation::lose_host, Simulation::kill_watched].map(|fail| {
             if has_stalls {
                 return String::new();
             }
-            let times = detection_times(hosts, weather, fail, &mut false_downs);
+            let times = detection_times(hosts, conditions, fail, &mut false_downs);
             let percentile = |p: usize| times[(times.len() * p).div_ceil(100) - 1].as_millis();
             format!("{} / {}", percentile(50), percentile(99))
         });
@@ -60,42 +60,42 @@ pub fn run(hosts: usize) {
 
 /// Simulates a cluster without node failures. With `has_stalls`, about one node in fifty is paused
 /// at any time, for 0.2 to 3 s.
-fn steady_state(hosts: usize, weather: LinkConditions, has_stalls: bool) -> Simulation {
-    let mut rng = Rng::from_seed(weather.loss);
-    let mut world = Simulation::preloaded(rng.next_u64(), hosts, weather);
+fn steady_state(hosts: usize, conditions: LinkConditions, has_stalls: bool) -> Simulation {
+    let mut rng = Rng::from_seed(conditions.loss);
+    let mut sim = Simulation::preloaded(rng.next_u64(), hosts, conditions);
     for _ in 0..NODE_HOURS as usize * 3600 / hosts {
         for host in 0..hosts {
             if has_stalls && rng.below(80) == 0 {
-                world.stall(host, Duration::from_millis(200 + rng.below(2800)));
+                sim.stall(host, Duration::from_millis(200 + rng.below(2800)));
             }
         }
-        world.run(SECOND);
+        sim.run(SECOND);
     }
-    world
+    sim
 }
 
 /// Returns the sorted durations from a host's failure until all other members have declared it
 /// down.
 fn detection_times(
     hosts: usize,
-    weather: LinkConditions,
+    conditions: LinkConditions,
     fail: fn(&mut Simulation, Host),
     false_downs: &mut u64,
 ) -> Vec<Duration> {
-    let mut rng = Rng::from_seed(weather.loss);
+    let mut rng = Rng::from_seed(conditions.loss);
     let mut times = Vec::new();
     while times.len() < SAMPLES {
-        let mut world = Simulation::preloaded(rng.next_u64(), hosts, weather);
+        let mut sim = Simulation::preloaded(rng.next_u64(), hosts, conditions);
         // Fail only a tenth of the hosts, so that the cluster keeps roughly its size.
         for host in 0..hosts.div_ceil(10) {
-            world.run(Duration::from_millis(2000 + rng.below(1000)));
-            let failed = world.now();
-            fail(&mut world, host);
-            let is_known = world.wait(SECOND * 30, |world| world.all_see(host, State::Down));
-            assert!(is_known, "a failure was not detected");
-            times.push(world.now().since(failed));
+            sim.run(Duration::from_millis(2000 + rng.below(1000)));
+            let failed = sim.now();
+            fail(&mut sim, host);
+            let is_detected = sim.wait(SECOND * 30, |sim| sim.all_see(host, State::Down));
+            assert!(is_detected, "a failure was not detected");
+            times.push(sim.now().since(failed));
         }
-        *false_downs += world.count.false_downs;
+        *false_downs += sim.count.false_downs;
     }
     times.sort();
     times

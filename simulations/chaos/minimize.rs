@@ -16,8 +16,8 @@ pub fn run(script: &Script, out: &Path) -> std::io::Result<u8> {
         println!("nothing fails in this world");
         return Ok(0);
     };
-    let is_same = |(other, said): (&str, String)| {
-        other == property && failure_signature(&said) == failure_signature(&text)
+    let is_same = |(other, message): (&str, String)| {
+        other == property && failure_signature(&message) == failure_signature(&text)
     };
     let small = minimize(script.clone(), &|script| {
         simulate(script, false).failure.is_some_and(is_same)
@@ -57,10 +57,12 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
     loop {
         let (mut at, mut is_smaller) = (0, false);
         while at < script.steps.len() {
-            let mut less = script.clone();
-            less.steps.drain(at..(at + size).min(less.steps.len()));
-            if fails(&less) {
-                (script, is_smaller) = (less, true);
+            let mut candidate = script.clone();
+            candidate
+                .steps
+                .drain(at..(at + size).min(candidate.steps.len()));
+            if fails(&candidate) {
+                (script, is_smaller) = (candidate, true);
             } else {
                 at += size;
             }
@@ -71,25 +73,25 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
             _ => size = size.div_ceil(2),
         }
     }
-    for less in simpler(&script) {
-        if fails(&less) {
-            script = less;
+    for candidate in simpler(&script) {
+        if fails(&candidate) {
+            script = candidate;
         }
     }
     while script.hosts > 2 {
-        let less = Script {
+        let candidate = Script {
             hosts: script.hosts - 1,
             ..script.clone()
         };
-        if less
+        if candidate
             .steps
             .iter()
-            .any(|step| references_host(&step.act, less.hosts))
-            || !fails(&less)
+            .any(|step| references_host(&step.act, candidate.hosts))
+            || !fails(&candidate)
         {
             break;
         }
-        script = less;
+        script = candidate;
     }
     script
 }
@@ -97,22 +99,22 @@ pub fn minimize(mut script: Script, fails: &dyn Fn(&Script) -> bool) -> Script {
 /// Returns variants of a scenario, each with one background condition removed.
 fn simpler(script: &Script) -> Vec<Script> {
     let with = |change: &dyn Fn(&mut Script)| {
-        let mut less = script.clone();
-        change(&mut less);
-        less
+        let mut candidate = script.clone();
+        change(&mut candidate);
+        candidate
     };
     vec![
-        with(&|less| less.mix.weather = NetworkProfile::CALM),
-        with(&|less| less.mix.zones_ms = 0),
-        with(&|less| less.mix.behind_routers.clear()),
-        with(&|less| (less.mix.skew_ms, less.mix.drift_us) = (0, 0)),
-        with(&|less| less.mix.schedules.clear()),
+        with(&|candidate| candidate.mix.weather = NetworkProfile::CALM),
+        with(&|candidate| candidate.mix.zones_ms = 0),
+        with(&|candidate| candidate.mix.behind_routers.clear()),
+        with(&|candidate| (candidate.mix.skew_ms, candidate.mix.drift_us) = (0, 0)),
+        with(&|candidate| candidate.mix.schedules.clear()),
     ]
 }
 
 /// Whether an action references a host index of `first` or above.
-fn references_host(act: &ScriptAction, first: usize) -> bool {
-    let doc = serde_json::to_value(act).unwrap_or_default();
+fn references_host(action: &ScriptAction, first: usize) -> bool {
+    let doc = serde_json::to_value(action).unwrap_or_default();
     let is_there =
         |value: &serde_json::Value| value.as_u64().is_some_and(|host| host >= first as u64);
     ["host", "other", "of", "from", "to"]

@@ -8,18 +8,18 @@ use maelstrom::base::mutants::{self, Mutant};
 use serde::Deserialize;
 
 use crate::code;
-use crate::seed_search::{PANICS, run_once};
+use crate::seed_search::{NO_PANIC_PROPERTY, run_once};
 use crate::sim::script::Script;
 
 #[derive(Deserialize)]
-struct Scenario {
+struct MutantScenario {
     /// The property that the mutant must violate, as the oracle names it.
     violates: String,
     #[serde(flatten)]
     script: Script,
 }
 
-impl Scenario {
+impl MutantScenario {
     fn load(path: &Path) -> anyhow::Result<Self> {
         let scenario: Self = serde_json::from_str(&std::fs::read_to_string(path)?)?;
         scenario.script.check().map_err(anyhow::Error::msg)?;
@@ -33,7 +33,7 @@ impl Scenario {
         mutants::activate(None);
         match result {
             Ok(outcome) => outcome.failure,
-            Err(panic) => Some((PANICS, panic)),
+            Err(panic) => Some((NO_PANIC_PROPERTY, panic)),
         }
     }
 }
@@ -64,7 +64,7 @@ pub fn run(only: &[Mutant]) -> u8 {
 fn check(mutant: Mutant) -> anyhow::Result<&'static str> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(format!("simulations/chaos/mutants/{mutant}.json"));
-    let scenario = Scenario::load(&path)
+    let scenario = MutantScenario::load(&path)
         .with_context(|| format!("cannot load the scenario {}", path.display()))?;
     if let Some((property, evidence)) = scenario.run(None) {
         bail!("the scenario fails unmutated: {property}: {evidence}");

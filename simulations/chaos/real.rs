@@ -58,10 +58,10 @@ const WARM_UP: Duration = Duration::from_secs(8);
 
 /// Recovery period after the last fault, still under load. Exceeds every recovery bound in
 /// `check.rs`.
-const QUIET: Duration = Duration::from_secs(35);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(35);
 
 /// Maximum violations printed; see the report for the rest.
-const SHOWN: usize = 20;
+const PRINTED_VIOLATIONS_MAX: usize = 20;
 
 /// Number of concurrent registry writers.
 const WRITERS: usize = 2;
@@ -105,18 +105,18 @@ impl Options {
             previous,
             ..
         } = self;
-        let mut again = format!("--seed {seed} --nodes {nodes} --minutes {minutes} --rate {rate}");
+        let mut flags = format!("--seed {seed} --nodes {nodes} --minutes {minutes} --rate {rate}");
         let only: Vec<_> = only
             .iter()
             .filter_map(|kind| Some(kind.to_possible_value()?.get_name().to_owned()))
             .collect();
         if !only.is_empty() {
-            again.push_str(&format!(" --only {}", only.join(",")));
+            flags.push_str(&format!(" --only {}", only.join(",")));
         }
         if let Some(previous) = previous {
-            again.push_str(&format!(" --previous {}", previous.display()));
+            flags.push_str(&format!(" --previous {}", previous.display()));
         }
-        again
+        flags
     }
 }
 
@@ -148,121 +148,123 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         "seed {seed}, {} nodes, {} minutes",
         options.nodes, options.minutes
     ));
-    let stage = Testbed::build(options, clock, seed)?;
+    let testbed = Testbed::build(options, clock, seed)?;
     clock.print_status("the cluster stands");
     ensure!(
-        !supported_faults(&stage, &options.only).is_empty(),
+        !supported_faults(&testbed, &options.only).is_empty(),
         "none of the faults of --only can be made on this machine"
     );
     // Stop flags for the registry writers, the queue message sender and the cluster watcher, in
     // shutdown order.
-    let (is_calm, is_over, is_seen) = (
+    let (stop_writers, should_stop, stop_watcher) = (
         AtomicBool::new(false),
         AtomicBool::new(false),
         AtomicBool::new(false),
     );
     let waiting = AtomicU32::new(0);
-    let over = |flag: &AtomicBool| flag.load(Ordering::Relaxed) || clock::is_interrupted();
+    let is_stopped = |flag: &AtomicBool| flag.load(Ordering::Relaxed) || clock::is_interrupted();
     let mut paused = 0;
     std::thread::scope(|scope| -> anyhow::Result<()> {
         // Stops the threads on every exit path.
-        let _end = ShutdownGuard([&is_calm, &is_over, &is_seen]);
-        let load = requests::Load::start(&stage, options.rate);
-        let sender = match &stage.queues {
+        let _end = ShutdownGuard([&stop_writers, &should_stop, &stop_watcher]);
+        let load = requests::LoadGenerator::start(&testbed, options.rate);
+        let sender = match &testbed.queues {
             Some(server) => {
                 let queues = queues::create(server.address)?;
                 for (name, component) in queues::QUEUES {
                     let source = name.trim_end_matches(".fifo");
-                    stage.put(
+                    testbed.put(
                         &format!("sources/{source}"),
                         &workload::queue(name, component, server.address),
                     )?;
                 }
-                let (stage, waiting, is_over, address) =
-                    (&stage, &waiting, &is_over, server.address);
+                let (testbed, waiting, should_stop, address) =
+                    (&testbed, &waiting, &should_stop, server.address);
                 Some(scope.spawn(move || {
-                    queues::send(stage, address, &queues, seed, waiting, || over(is_over))
+                    queues::send(testbed, address, &queues, seed, waiting, || {
+                        is_stopped(should_stop)
+                    })
                 }))
             }
             None => None,
         };
         for writer in 0..WRITERS {
-            let (stage, is_calm) = (&stage, &is_calm);
-            scope.spawn(move || writers::write(stage, writer, seed, || over(is_calm)));
+            let (testbed, stop_writers) = (&testbed, &stop_writers);
+            scope.spawn(move || writers::write(testbed, writer, seed, || is_stopped(stop_writers)));
         }
-        scope.spawn(|| volume::move_repeatedly(&stage, || over(&is_calm)));
+        scope.spawn(|| volume::move_repeatedly(&testbed, || is_stopped(&stop_writers)));
         let entrances = load.entrances();
         let watcher = {
-            let (stage, waiting, is_seen) = (&stage, &waiting, &is_seen);
-            let is_over = move || {
+            let (testbed, waiting, stop_watcher) = (&testbed, &waiting, &stop_watcher);
+            let should_stop = move || {
                 entrances.iter().for_each(|entrances| entrances.restore());
-                over(is_seen)
+                is_stopped(stop_watcher)
             };
-            scope.spawn(move || watch::watch(stage, waiting, is_over))
+            scope.spawn(move || watch::watch(testbed, waiting, should_stop))
         };
         clock::wait(WARM_UP);
-        inject_faults(options, &stage, seed);
-        stage.ground.heal();
-        stage.history().calm_from_ms = clock.ms();
-        is_calm.store(true, Ordering::Relaxed);
+        inject_faults(options, &testbed, seed);
+        testbed.network.heal();
+        testbed.history().calm_from_ms = clock.ms();
+        stop_writers.store(true, Ordering::Relaxed);
         clock.print_status("all is healed: the cluster is left alone");
-        clock::wait(QUIET);
+        clock::wait(RECOVERY_PERIOD);
         let requests = load.end(&clock);
         paused = clock.began + clock.ms();
-        inspect::pause_schedules(&stage);
-        is_over.store(true, Ordering::Relaxed);
+        inspect::pause_schedules(&testbed);
+        should_stop.store(true, Ordering::Relaxed);
         if let Some(sender) = sender {
             sender
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
-        is_seen.store(true, Ordering::Relaxed);
+        stop_watcher.store(true, Ordering::Relaxed);
         let _ = watcher.join();
-        stage.history().requests = requests;
+        testbed.history().requests = requests;
         Ok(())
     })?;
     clock.print_status("looking at what is left");
-    let sample = watch::take_sample(&stage, &waiting);
+    let sample = watch::take_sample(&testbed, &waiting);
     {
-        let mut history = stage.history();
+        let mut history = testbed.history();
         history.samples.push(sample);
-        history.ends = stage
+        history.ends = testbed
             .nodes
             .iter()
             .filter_map(|node| Some((node.index, inspect::registry_snapshot(node)?)))
             .collect();
-        history.wanted = Some(inspect::wanted(&stage));
+        history.wanted = Some(inspect::wanted(&testbed));
     }
-    inspect::orphans(&stage);
-    stage.history().length_ms = clock.ms();
-    inspect::end(&stage);
-    keep_logs(&stage, &options.out);
-    let mut history = std::mem::take(&mut *stage.history());
-    let notes = std::fs::read_to_string(stage.ledger.notes()).unwrap_or_default();
-    event_records::enter(&mut history, &notes, &clock, paused);
+    inspect::orphans(&testbed);
+    testbed.history().length_ms = clock.ms();
+    inspect::end(&testbed);
+    keep_logs(&testbed, &options.out);
+    let mut history = std::mem::take(&mut *testbed.history());
+    let records = std::fs::read_to_string(testbed.record_dir.notes()).unwrap_or_default();
+    event_records::enter(&mut history, &records, &clock, paused);
     Ok(history)
 }
 
-fn inject_faults(options: &Options, stage: &Testbed, seed: u64) {
-    let end = stage.clock.ms() + (options.minutes * 60_000.0) as u64;
+fn inject_faults(options: &Options, testbed: &Testbed, seed: u64) {
+    let end = testbed.clock.ms() + (options.minutes * 60_000.0) as u64;
     let is_old = || {
-        stage
+        testbed
             .nodes
             .iter()
-            .any(|node| node.state().binary != stage.binary)
+            .any(|node| node.state().binary != testbed.binary)
     };
     for episode in FaultPlan::new(
         seed,
-        stage.nodes.len(),
-        supported_faults(stage, &options.only),
+        testbed.nodes.len(),
+        supported_faults(testbed, &options.only),
     ) {
-        if clock::is_interrupted() || stage.clock.ms() >= end {
+        if clock::is_interrupted() || testbed.clock.ms() >= end {
             break;
         }
-        if is_old() && stage.clock.ms() >= end / 2 {
-            nemesis::run_episode(stage, &plan::upgrade(stage.nodes.len()));
+        if is_old() && testbed.clock.ms() >= end / 2 {
+            nemesis::run_episode(testbed, &plan::upgrade(testbed.nodes.len()));
         }
-        nemesis::run_episode(stage, &episode);
+        nemesis::run_episode(testbed, &episode);
         clock::wait(episode.rest);
     }
 }
@@ -278,11 +280,11 @@ impl Drop for ShutdownGuard<'_> {
     }
 }
 
-fn keep_logs(stage: &Testbed, out: &Path) {
-    for node in &stage.nodes {
+fn keep_logs(testbed: &Testbed, out: &Path) {
+    for node in &testbed.nodes {
         let _ = std::fs::copy(&node.log, out.join(format!("{}.log", node.name)));
     }
-    let _ = std::fs::copy(stage.ledger.notes(), out.join("notes.tsv"));
+    let _ = std::fs::copy(testbed.record_dir.notes(), out.join("notes.tsv"));
 }
 
 /// Re-evaluates a recorded run with the current checks. Returns true if no property was violated.
@@ -330,10 +332,13 @@ fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
     );
     violations
         .iter()
-        .take(SHOWN)
+        .take(PRINTED_VIOLATIONS_MAX)
         .for_each(|violation| println!("  {violation}"));
-    if violations.len() > SHOWN {
-        println!("  and {} more: see the report", violations.len() - SHOWN);
+    if violations.len() > PRINTED_VIOLATIONS_MAX {
+        println!(
+            "  and {} more: see the report",
+            violations.len() - PRINTED_VIOLATIONS_MAX
+        );
     }
     parts
         .iter()

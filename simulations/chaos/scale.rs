@@ -50,17 +50,17 @@ pub struct Report {
 /// Measures a cluster for `seconds` while idle, then for `seconds` under `rate` requests per second
 /// per node.
 pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violation> {
-    let mut world = boot(nodes);
-    converge(&mut world)?;
-    let idle = run(&mut world, 0, seconds)?;
-    run(&mut world, rate, WARM_UP_SECONDS)?;
-    let loaded = run(&mut world, rate, seconds)?;
-    let deadline = world.net.now().after(CLIENT_TIMEOUT);
-    while !world.book.open.is_empty() && world.net.now() < deadline {
-        advance(&mut world, SERVICE_TIME)?;
+    let mut sim = boot(nodes);
+    converge(&mut sim)?;
+    let idle = run(&mut sim, 0, seconds)?;
+    run(&mut sim, rate, WARM_UP_SECONDS)?;
+    let loaded = run(&mut sim, rate, seconds)?;
+    let deadline = sim.net.now().after(CLIENT_TIMEOUT);
+    while !sim.oracle.open.is_empty() && sim.net.now() < deadline {
+        advance(&mut sim, SERVICE_TIME)?;
     }
     let requests = nodes as u64 * rate * (WARM_UP_SECONDS + seconds);
-    let answered = world.book.seen.0.get("answered").copied().unwrap_or(0);
+    let succeeded = sim.oracle.coverage.0.get("answered").copied().unwrap_or(0);
     Ok(Report {
         nodes,
         rate,
@@ -68,8 +68,8 @@ pub fn measure(nodes: usize, rate: u64, seconds: u64) -> Result<Report, Violatio
         idle,
         loaded,
         requests,
-        failed: requests - answered,
-        heap_per_node: heap(world) / nodes as u64,
+        failed: requests - succeeded,
+        heap_per_node: heap(sim) / nodes as u64,
     })
 }
 
@@ -106,30 +106,30 @@ fn script(nodes: usize) -> Script {
 /// Boots nodes that already have the registry, the member list and a full mesh of connections,
 /// because simulating every join takes cubic time.
 fn boot(nodes: usize) -> Simulation {
-    let mut world = Simulation::new(&script(nodes), false);
-    world.is_calm = true;
-    world.deferred_turns = Some(BTreeSet::new());
-    let ids: BTreeSet<_> = world.at.keys().copied().collect();
-    for machine in &mut world.machines {
+    let mut sim = Simulation::new(&script(nodes), false);
+    sim.is_fault_free = true;
+    sim.deferred_ticks = Some(BTreeSet::new());
+    let ids: BTreeSet<_> = sim.at.keys().copied().collect();
+    for machine in &mut sim.machines {
         machine.disk.known.voters.clone_from(&ids);
-        machine.heard = (0..nodes).map(|host| (host, 0)).collect();
+        machine.learned_addresses = (0..nodes).map(|host| (host, 0)).collect();
     }
-    world.boot(0);
-    for index in 0..world.script.mix.components.len() {
-        world.put(0, index, None);
+    sim.boot(0);
+    for index in 0..sim.script.mix.components.len() {
+        sim.put(0, index, None);
     }
     for host in 1..nodes {
-        world.machines[host].disk.rows = world.machines[0].disk.rows.clone();
-        world.boot(host);
+        sim.machines[host].disk.rows = sim.machines[0].disk.rows.clone();
+        sim.boot(host);
     }
-    let processes = world.machines.iter().flat_map(|machine| &machine.process);
+    let processes = sim.machines.iter().flat_map(|machine| &machine.process);
     let mut peers: Vec<Peer> = processes
         .map(|process| *process.node.membership().me())
         .collect();
     peers.sort_by_key(|peer| peer.node);
     for host in 0..nodes {
-        let now = world.now(host);
-        let process = world.process(host).expect("a booted node");
+        let now = sim.now(host);
+        let process = sim.process(host).expect("a booted node");
         let member = |&peer| Member {
             peer,
             state: State::Alive,
@@ -139,27 +139,27 @@ fn boot(nodes: usize) -> Simulation {
             .node
             .preload(&Vec::from_iter(peers.iter().map(member)), now);
         for peer in peers.iter().filter(|peer| peer.node != process.id) {
-            process.met.insert(peer.node, peer.start);
+            process.connected_peers.insert(peer.node, peer.start);
             process.node.set_rtt(peer.node, Duration::from_micros(500));
         }
     }
-    world
+    sim
 }
 
 /// Runs until every node serves, all replicas run, and no status has changed for a second.
-fn converge(world: &mut Simulation) -> Result<(), Violation> {
+fn converge(sim: &mut Simulation) -> Result<(), Violation> {
     for _ in 0..STARTUP_SECONDS_MAX {
-        world.traffic = Some(Traffic::default());
-        let end = world.net.now().after(SECOND);
-        while world.net.now() < end {
-            world.deferred_turns.get_or_insert_default();
-            advance(world, STARTUP_BATCH)?;
-            for host in world.deferred_turns.take().unwrap_or_default() {
-                world.tick(host);
+        sim.traffic = Some(Traffic::default());
+        let end = sim.net.now().after(SECOND);
+        while sim.net.now() < end {
+            sim.deferred_ticks.get_or_insert_default();
+            advance(sim, STARTUP_BATCH)?;
+            for host in sim.deferred_ticks.take().unwrap_or_default() {
+                sim.tick(host);
             }
         }
-        let is_quiet = world.traffic.take().unwrap_or_default().status.messages == 0;
-        let machines = &world.machines;
+        let is_quiet = sim.traffic.take().unwrap_or_default().status.messages == 0;
+        let machines = &sim.machines;
         let instances: usize = machines.iter().map(|machine| machine.instances.len()).sum();
         let mut processes = machines.iter().flat_map(|machine| &machine.process);
         let is_ready = processes.all(|process| {
@@ -167,7 +167,7 @@ fn converge(world: &mut Simulation) -> Result<(), Violation> {
             let serving = status.nodes.values().filter(|info| info.serves_sources);
             serving.count() == machines.len()
         });
-        if is_quiet && is_ready && instances == world.script.mix.components.len() * REPLICAS {
+        if is_quiet && is_ready && instances == sim.script.mix.components.len() * REPLICAS {
             return Ok(());
         }
     }
@@ -178,49 +178,46 @@ fn converge(world: &mut Simulation) -> Result<(), Violation> {
 }
 
 /// Applies open-loop load and returns the traffic during that time.
-fn run(world: &mut Simulation, rate: u64, seconds: u64) -> Result<Traffic, Violation> {
-    world.traffic = Some(Traffic::default());
-    let components = world.script.mix.components.len() as u64;
+fn run(sim: &mut Simulation, rate: u64, seconds: u64) -> Result<Traffic, Violation> {
+    sim.traffic = Some(Traffic::default());
+    let components = sim.script.mix.components.len() as u64;
     for _ in 0..seconds {
-        for host in 0..world.machines.len() {
+        for host in 0..sim.machines.len() {
             for _ in 0..rate {
-                let name = component(world.chance.below(components) as usize);
+                let name = component(sim.rng.below(components) as usize);
                 let get = RequestKind::Client { once: false };
-                let request = world.new_request(host, name, SERVICE_TIME, get);
-                world.book.record_request(&request);
-                let delay = Duration::from_micros(world.chance.below(1_000_000));
-                world.later(
+                let request = sim.new_request(host, name, SERVICE_TIME, get);
+                sim.oracle.record_request(&request);
+                let delay = Duration::from_micros(sim.rng.below(1_000_000));
+                sim.later(
                     host,
-                    world.net.now().after(delay),
+                    sim.net.now().after(delay),
                     SimTask::RequestArrival(request),
                 );
             }
         }
-        advance(world, SECOND)?;
+        advance(sim, SECOND)?;
     }
-    Ok(world
-        .traffic
-        .replace(Traffic::default())
-        .unwrap_or_default())
+    Ok(sim.traffic.replace(Traffic::default()).unwrap_or_default())
 }
 
-fn advance(world: &mut Simulation, by: Duration) -> Result<(), Violation> {
-    world.run_until(world.net.now().after(by));
-    let violation = world.failure.take().or_else(|| world.book.fault.take());
+fn advance(sim: &mut Simulation, by: Duration) -> Result<(), Violation> {
+    sim.run_until(sim.net.now().after(by));
+    let violation = sim.failure.take().or_else(|| sim.oracle.fault.take());
     violation.map_or(Ok(()), Err)
 }
 
 /// Measures the nodes' heap usage as the number of bytes freed by dropping them. Unlike RSS, this
 /// excludes the simulator's own state.
-fn heap(mut world: Simulation) -> u64 {
-    let processes = world
+fn heap(mut sim: Simulation) -> u64 {
+    let processes = sim
         .machines
         .iter_mut()
         .filter_map(|machine| machine.process.take());
     let nodes: Vec<_> = processes
         .map(|process| (process.node, process.writer))
         .collect();
-    drop(world);
+    drop(sim);
     allocation_counter::measure(|| drop(nodes))
         .bytes_current
         .unsigned_abs()

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use crate::code;
-use crate::sim::checks::{Outcome, simulate};
+use crate::sim::checks::{SimulationResult, simulate};
 use crate::sim::coverage::{COVERAGE_POINTS, Coverage};
 use crate::sim::script::Script;
 
@@ -53,17 +53,17 @@ impl FromStr for NodeRange {
             text.parse::<usize>()
                 .map_err(|_| format!("{text:?} is no number of nodes"))
         };
-        let (least, most) = match text.split_once("..") {
+        let (min, max) = match text.split_once("..") {
             None => (number(text)?, number(text)?),
-            Some((least, most)) => match most.strip_prefix('=') {
-                Some(most) => (number(least)?, number(most)?),
-                None => (number(least)?, number(most)?.saturating_sub(1)),
+            Some((min, max)) => match max.strip_prefix('=') {
+                Some(max) => (number(min)?, number(max)?),
+                None => (number(min)?, number(max)?.saturating_sub(1)),
             },
         };
-        if least < 2 || most < least {
+        if min < 2 || max < min {
             return Err("allowed are ranges of at least 2 nodes, such as 5..9 or 5..=9".to_owned());
         }
-        Ok(Self(least, most))
+        Ok(Self(min, max))
     }
 }
 
@@ -112,15 +112,15 @@ pub struct SeedSearch {
 }
 
 /// The property violated by a panic.
-pub const PANICS: &str = "nothing panics";
+pub const NO_PANIC_PROPERTY: &str = "nothing panics";
 
 /// Runs a scenario twice. Returns the panic message on panic.
-pub fn run_twice(script: &Script) -> Result<(Outcome, Outcome), String> {
+pub fn run_twice(script: &Script) -> Result<(SimulationResult, SimulationResult), String> {
     Ok((run_once(script)?, run_once(script)?))
 }
 
 /// Runs a scenario. Returns the panic message on panic.
-pub fn run_once(script: &Script) -> Result<Outcome, String> {
+pub fn run_once(script: &Script) -> Result<SimulationResult, String> {
     catch_unwind(AssertUnwindSafe(|| simulate(script, false))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))
@@ -131,10 +131,10 @@ pub fn run_once(script: &Script) -> Result<Outcome, String> {
 #[derive(Default)]
 struct SearchResults {
     failed: Vec<(u64, &'static str, String)>,
-    unequal: Vec<u64>,
-    seen: Coverage,
-    lived: Duration,
-    worlds: u64,
+    nondeterministic: Vec<u64>,
+    coverage: Coverage,
+    virtual_time: Duration,
+    runs: u64,
     trace: u64,
 }
 
@@ -145,11 +145,11 @@ impl SeedSearch {
             clippy::disallowed_methods,
             reason = "how fast worlds are played is a matter of the real clock"
         )]
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let until = self
             .seconds
-            .map(|seconds| begun + Duration::from_secs(seconds));
-        let (next, over, found) = (
+            .map(|seconds| started_at + Duration::from_secs(seconds));
+        let (next, over, results) = (
             AtomicU64::new(0),
             AtomicBool::new(false),
             Mutex::new(SearchResults::default()),
@@ -165,14 +165,14 @@ impl SeedSearch {
                         }
                         let seed = self.from + nth;
                         let script = Script::draw(seed, self.nodes.bounds());
-                        let played = match seed % DETERMINISM_CHECK_EVERY {
-                            0 => run_twice(&script).map(|(first, again)| (first, Some(again))),
+                        let result = match seed % DETERMINISM_CHECK_EVERY {
+                            0 => run_twice(&script).map(|(first, rerun)| (first, Some(rerun))),
                             _ => run_once(&script).map(|first| (first, None)),
                         };
-                        found
+                        results
                             .lock()
                             .expect("no world panics with it")
-                            .add(seed, played)
+                            .add(seed, result)
                             .print_progress();
                         #[expect(clippy::disallowed_methods, reason = "as above")]
                         let is_late = until.is_some_and(|until| Instant::now() >= until);
@@ -182,14 +182,14 @@ impl SeedSearch {
             }
         });
         self.report(
-            found.into_inner().expect("no world panics with it"),
-            begun.elapsed(),
+            results.into_inner().expect("no world panics with it"),
+            started_at.elapsed(),
         )
     }
 
-    fn report(&self, mut found: SearchResults, took: Duration) -> u8 {
-        found.failed.sort_unstable();
-        for (seed, property, text) in found.failed.iter().take(FAILURES_SHOWN) {
+    fn report(&self, mut results: SearchResults, elapsed: Duration) -> u8 {
+        results.failed.sort_unstable();
+        for (seed, property, text) in results.failed.iter().take(FAILURES_SHOWN) {
             println!(
                 "FAIL seed={seed} nodes={} commit={}: {property}",
                 self.nodes,
@@ -198,36 +198,42 @@ impl SeedSearch {
             println!("  {text}");
             println!("  replay: cargo chaos replay {seed} --nodes {}", self.nodes);
         }
-        for seed in &found.unequal {
+        for seed in &results.nondeterministic {
             println!("FAIL seed={seed}: two runs differ");
         }
-        println!("\nwhat happened, in {} worlds:", found.worlds);
-        for what in COVERAGE_POINTS {
+        println!("\nwhat happened, in {} worlds:", results.runs);
+        for point in COVERAGE_POINTS {
             println!(
-                "{:>12}  {what}",
-                found.seen.0.get(what).copied().unwrap_or(0)
+                "{:>12}  {point}",
+                results.coverage.0.get(point).copied().unwrap_or(0)
             );
         }
-        let (seconds, blind) = (took.as_secs_f64(), found.seen.uncovered());
-        let lived = found.lived.as_secs_f64();
-        println!("\nsim.worlds={}", found.worlds);
-        println!("sim.failed={}", found.failed.len());
-        println!("sim.not_equal={}", found.unequal.len());
-        println!("sim.blind={}", blind.len());
-        println!("sim.trace={:016x}", found.trace);
-        println!("sim.simulated_hours={:.1}", lived / 3600.0);
-        println!("sim.simulated_seconds_per_second={:.0}", lived / seconds);
+        let (seconds, uncovered) = (elapsed.as_secs_f64(), results.coverage.uncovered());
+        let virtual_time = results.virtual_time.as_secs_f64();
+        println!("\nsim.worlds={}", results.runs);
+        println!("sim.failed={}", results.failed.len());
+        println!("sim.not_equal={}", results.nondeterministic.len());
+        println!("sim.blind={}", uncovered.len());
+        println!("sim.trace={:016x}", results.trace);
+        println!("sim.simulated_hours={:.1}", virtual_time / 3600.0);
+        println!(
+            "sim.simulated_seconds_per_second={:.0}",
+            virtual_time / seconds
+        );
         println!(
             "sim.seeds_per_minute={:.0}",
-            found.worlds as f64 * 60.0 / seconds
+            results.runs as f64 * 60.0 / seconds
         );
-        if !blind.is_empty() {
-            println!("never came: {}", blind.join(", "));
+        if !uncovered.is_empty() {
+            println!("never came: {}", uncovered.join(", "));
         }
-        match found {
+        match results {
             SearchResults { ref failed, .. } if !failed.is_empty() => code::VIOLATION,
-            SearchResults { ref unequal, .. } if !unequal.is_empty() => code::NONDETERMINISTIC,
-            SearchResults { worlds, .. } if worlds >= COVERAGE_MIN_RUNS && !blind.is_empty() => {
+            SearchResults {
+                ref nondeterministic,
+                ..
+            } if !nondeterministic.is_empty() => code::NONDETERMINISTIC,
+            SearchResults { runs, .. } if runs >= COVERAGE_MIN_RUNS && !uncovered.is_empty() => {
                 code::COVERAGE_GAP
             }
             _ => 0,
@@ -238,32 +244,36 @@ impl SeedSearch {
 impl SearchResults {
     /// Prints progress periodically; ten thousand runs take 15 minutes.
     fn print_progress(&self) {
-        if self.worlds.is_multiple_of(PROGRESS_EVERY) {
+        if self.runs.is_multiple_of(PROGRESS_EVERY) {
             let failed: Vec<u64> = self.failed.iter().map(|(seed, ..)| *seed).collect();
-            eprintln!("{} worlds so far, failed: {failed:?}", self.worlds);
+            eprintln!("{} worlds so far, failed: {failed:?}", self.runs);
         }
     }
 
-    fn add(&mut self, seed: u64, played: Result<(Outcome, Option<Outcome>), String>) -> &Self {
-        self.worlds += 1;
-        let (first, again) = match played {
-            Ok(played) => played,
+    fn add(
+        &mut self,
+        seed: u64,
+        result: Result<(SimulationResult, Option<SimulationResult>), String>,
+    ) -> &Self {
+        self.runs += 1;
+        let (first, rerun) = match result {
+            Ok(result) => result,
             Err(text) => {
-                self.failed.push((seed, PANICS, text));
+                self.failed.push((seed, NO_PANIC_PROPERTY, text));
                 return self;
             }
         };
         // Combine trace hashes commutatively, so that the result is independent of completion
         // order.
         self.trace = self.trace.wrapping_add(first.trace.wrapping_mul(seed | 1));
-        if let Some(again) = again {
-            self.lived += again.lived;
-            if first.trace != again.trace {
-                self.unequal.push(seed);
+        if let Some(rerun) = rerun {
+            self.virtual_time += rerun.virtual_time;
+            if first.trace != rerun.trace {
+                self.nondeterministic.push(seed);
             }
         }
-        self.seen.add(&first.seen);
-        self.lived += first.lived;
+        self.coverage.add(&first.coverage);
+        self.virtual_time += first.virtual_time;
         if let Some((property, text)) = first.failure {
             self.failed.push((seed, property, text));
         }

@@ -41,15 +41,15 @@ fn scenarios_pass_and_are_deterministic() {
         let (first, again) = (simulate(&script, false), simulate(&script, true));
         assert_eq!(first.failure, None, "seed {seed}");
         assert_eq!(
-            (first.trace, first.seen),
-            (again.trace, again.seen),
+            (first.trace, first.coverage),
+            (again.trace, again.coverage),
             "seed {seed}: two runs differ"
         );
     }
 }
 
 #[test]
-fn a_cluster_under_load_answers_every_request_and_is_quiet_when_idle() {
+fn a_cluster_under_load_serves_every_request_and_is_quiet_when_idle() {
     let report = scale::measure(10, 10, 5).expect("no violation");
     assert_eq!((report.requests, report.failed), (700, 0), "{report}");
     let (idle, loaded) = (&report.idle, &report.loaded);

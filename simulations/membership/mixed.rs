@@ -13,7 +13,7 @@ use crate::net::{Host, LinkConditions};
 pub struct FaultCounts(pub [u64; 8]);
 
 /// A lossy network with duplication and jitter.
-pub const ROUGH: LinkConditions = LinkConditions {
+pub const UNRELIABLE_NETWORK: LinkConditions = LinkConditions {
     loss: 100,
     twice: 50,
     fastest: Duration::from_micros(100),
@@ -21,59 +21,59 @@ pub const ROUGH: LinkConditions = LinkConditions {
 };
 
 /// Runs one scenario. The error lists the members that do not see each other.
-pub fn run(seed: u64, seen: &mut FaultCounts) -> Result<u64, String> {
-    let mut chance = Rng::from_seed(seed ^ 0x006d_6978_6564);
-    let hosts = 3 + chance.below(10) as usize;
-    let weather = if chance.below(2) == 0 {
+pub fn run(seed: u64, counts: &mut FaultCounts) -> Result<u64, String> {
+    let mut rng = Rng::from_seed(seed ^ 0x006d_6978_6564);
+    let hosts = 3 + rng.below(10) as usize;
+    let conditions = if rng.below(2) == 0 {
         LinkConditions::CALM
     } else {
-        ROUGH
+        UNRELIABLE_NETWORK
     };
-    let mut world = Simulation::joined(seed, hosts, weather);
-    for _ in 0..4 + chance.below(5) {
-        inject_fault(&mut world, &mut chance, seen);
-        world.run(Duration::from_millis(200 + chance.below(4000)));
+    let mut sim = Simulation::joined(seed, hosts, conditions);
+    for _ in 0..4 + rng.below(5) {
+        inject_fault(&mut sim, &mut rng, counts);
+        sim.run(Duration::from_millis(200 + rng.below(4000)));
     }
-    world.heal();
-    world.set_link_conditions(LinkConditions::CALM);
+    sim.heal();
+    sim.set_link_conditions(LinkConditions::CALM);
     // Restart stopped hosts as a service manager would. Each joins through a running host, because
     // a real node retries its seeds indefinitely.
     for host in 0..hosts {
-        if !world.is_running(host) {
-            world.start(host, other(&world, host, &mut chance));
+        if !sim.is_running(host) {
+            sim.start(host, other(&sim, host, &mut rng));
         }
     }
-    if world.wait(Duration::from_secs(60), Simulation::is_converged) {
-        Ok(world.trace_hash())
+    if sim.wait(Duration::from_secs(60), Simulation::is_converged) {
+        Ok(sim.trace_hash())
     } else {
-        Err(format!("{hosts} hosts: {:?}", world.unconverged_pairs()))
+        Err(format!("{hosts} hosts: {:?}", sim.unconverged_pairs()))
     }
 }
 
-/// A running host other than `than`, if there is one.
-fn other(world: &Simulation, than: Host, chance: &mut Rng) -> Option<Host> {
-    let running: Vec<Host> = world.running().filter(|host| *host != than).collect();
-    (!running.is_empty()).then(|| running[chance.below(running.len() as u64) as usize])
+/// A running host other than `excluded`, if there is one.
+fn other(sim: &Simulation, excluded: Host, rng: &mut Rng) -> Option<Host> {
+    let running: Vec<Host> = sim.running().filter(|host| *host != excluded).collect();
+    (!running.is_empty()).then(|| running[rng.below(running.len() as u64) as usize])
 }
 
-fn inject_fault(world: &mut Simulation, chance: &mut Rng, seen: &mut FaultCounts) {
-    let hosts = world.hosts();
-    let host = chance.below(hosts as u64) as usize;
-    let kind = chance.below(8) as usize;
+fn inject_fault(sim: &mut Simulation, rng: &mut Rng, counts: &mut FaultCounts) {
+    let hosts = sim.hosts();
+    let host = rng.below(hosts as u64) as usize;
+    let kind = rng.below(8) as usize;
     // Keep some members running, because a cluster without members cannot be joined.
-    let few = world.running().count() <= 2;
+    let few = sim.running().count() <= 2;
     match kind {
-        0 if world.is_running(host) && !few => world.lose_host(host),
-        1 if world.is_running(host) && !few => world.kill(host),
-        2 if world.is_running(host) && !few => world.leave(host),
-        3 if !world.is_running(host) => world.start(host, other(world, host, chance)),
-        4 => world.stall(host, Duration::from_millis(chance.below(12_000))),
+        0 if sim.is_running(host) && !few => sim.lose_host(host),
+        1 if sim.is_running(host) && !few => sim.kill(host),
+        2 if sim.is_running(host) && !few => sim.leave(host),
+        3 if !sim.is_running(host) => sim.start(host, other(sim, host, rng)),
+        4 => sim.stall(host, Duration::from_millis(rng.below(12_000))),
         5 | 6 => {
-            let side: BTreeSet<Host> = (0..hosts).filter(|_| chance.below(2) == 0).collect();
-            world.partition(&side, kind == 6);
+            let side: BTreeSet<Host> = (0..hosts).filter(|_| rng.below(2) == 0).collect();
+            sim.partition(&side, kind == 6);
         }
-        7 => world.heal(),
+        7 => sim.heal(),
         _ => return,
     }
-    seen.0[kind] += 1;
+    counts.0[kind] += 1;
 }

@@ -24,7 +24,7 @@ pub enum Message {
 }
 
 /// Socket buffer capacity of a paused process, in messages: 200 kB of small packets.
-const INBOX: usize = 1500;
+const SOCKET_BUFFER_CAPACITY: usize = 1500;
 
 /// Acknowledgment timeout before the transport probes for a closed port.
 const PORT_CHECK: Duration = Duration::from_millis(51);
@@ -39,11 +39,11 @@ const EPOCH: u64 = 1_800_000_000_000;
 
 /// Time after a pause, partition or start before a member counts as healthy, to allow for
 /// rejoining.
-const SETTLED: Duration = Duration::from_secs(6);
+const REJOIN_GRACE: Duration = Duration::from_secs(6);
 
 #[derive(Debug)]
 struct HostState {
-    core: Option<Membership>,
+    membership: Option<Membership>,
     start: u64,
     /// Whether the host is powered off, so that not even the kernel responds.
     is_powered_off: bool,
@@ -80,17 +80,17 @@ pub struct Simulation {
 
 /// Odd multiplier that maps host indexes to pseudo-random node IDs. Real IDs are random and
 /// determine which members monitor each other.
-const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+const ID_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The multiplicative inverse of [`SCATTER`] modulo 2^64, which maps node IDs back to host indexes.
-const GATHER: u64 = 0xf1de_83e1_9937_733d;
+/// The multiplicative inverse of [`ID_MULTIPLIER`] modulo 2^64, which maps node IDs back to host indexes.
+const ID_MULTIPLIER_INVERSE: u64 = 0xf1de_83e1_9937_733d;
 
 pub fn node(host: Host) -> NodeId {
-    NodeId((host as u64 + 1).wrapping_mul(SCATTER))
+    NodeId((host as u64 + 1).wrapping_mul(ID_MULTIPLIER))
 }
 
 fn host(node: NodeId) -> Host {
-    node.0.wrapping_mul(GATHER) as Host - 1
+    node.0.wrapping_mul(ID_MULTIPLIER_INVERSE) as Host - 1
 }
 
 fn address(host: Host) -> SocketAddr {
@@ -102,11 +102,11 @@ fn address(host: Host) -> SocketAddr {
 
 impl Simulation {
     /// Creates a simulation whose hosts run no processes yet.
-    pub fn empty(seed: u64, hosts: usize, weather: LinkConditions) -> Self {
+    pub fn empty(seed: u64, hosts: usize, conditions: LinkConditions) -> Self {
         let mut rng = Rng::from_seed(seed);
-        let net = Net::new(rng.child("net"), weather);
+        let net = Net::new(rng.child("net"), conditions);
         let host_state = |_| HostState {
-            core: None,
+            membership: None,
             start: 0,
             is_powered_off: false,
             stalled: None,
@@ -127,20 +127,20 @@ impl Simulation {
     }
 
     /// Creates a cluster whose members have all joined through the first host.
-    pub fn joined(seed: u64, hosts: usize, weather: LinkConditions) -> Self {
-        let mut world = Self::empty(seed, hosts, weather);
+    pub fn joined(seed: u64, hosts: usize, conditions: LinkConditions) -> Self {
+        let mut sim = Self::empty(seed, hosts, conditions);
         for host in 0..hosts {
-            world.start(host, Some(0));
+            sim.start(host, Some(0));
         }
-        world.run(SETTLED);
-        world
+        sim.run(REJOIN_GRACE);
+        sim
     }
 
     /// Creates a cluster with preloaded, converged membership.
-    pub fn preloaded(seed: u64, hosts: usize, weather: LinkConditions) -> Self {
-        let mut world = Self::empty(seed, hosts, weather);
-        world.keeps_events = false;
-        let now = world.now();
+    pub fn preloaded(seed: u64, hosts: usize, conditions: LinkConditions) -> Self {
+        let mut sim = Self::empty(seed, hosts, conditions);
+        sim.keeps_events = false;
+        let now = sim.now();
         let peers: Vec<Peer> = (0..hosts)
             .map(|host| Peer {
                 node: node(host),
@@ -159,17 +159,20 @@ impl Simulation {
             .collect();
         members.sort_by_key(|member| member.peer.node);
         for (host, me) in peers.iter().enumerate() {
-            let rng = world.rng.child("member");
+            let rng = sim.rng.child("member");
             // Stagger the members' starts, or their probe rounds would stay in lockstep forever.
-            let begun = now.after(Duration::from_micros(world.rng.below(1_000_000)));
-            let mut core = Membership::new(*me, rng, begun);
-            core.preload(&members, begun);
-            let host_state = &mut world.host_states[host];
-            (host_state.start, host_state.core, host_state.healthy_since) =
-                (EPOCH, Some(core), Some(now));
-            world.drain_outputs(host);
+            let started_at = now.after(Duration::from_micros(sim.rng.below(1_000_000)));
+            let mut membership = Membership::new(*me, rng, started_at);
+            membership.preload(&members, started_at);
+            let host_state = &mut sim.host_states[host];
+            (
+                host_state.start,
+                host_state.membership,
+                host_state.healthy_since,
+            ) = (EPOCH, Some(membership), Some(now));
+            sim.drain_outputs(host);
         }
-        world
+        sim
     }
 
     pub fn now(&self) -> Mono {
@@ -184,16 +187,16 @@ impl Simulation {
         self.net.trace_hash()
     }
 
-    pub fn set_link_conditions(&mut self, weather: LinkConditions) {
-        self.net.set_link_conditions(weather);
+    pub fn set_link_conditions(&mut self, conditions: LinkConditions) {
+        self.net.set_link_conditions(conditions);
     }
 
     pub fn member(&self, host: Host) -> Option<&Membership> {
-        self.host_states[host].core.as_ref()
+        self.host_states[host].membership.as_ref()
     }
 
     pub fn is_running(&self, host: Host) -> bool {
-        self.host_states[host].core.is_some()
+        self.host_states[host].membership.is_some()
     }
 
     // ---- faults ----
@@ -216,15 +219,15 @@ impl Simulation {
         };
         let rng = self.rng.child("member");
         let now = self.net.now();
-        let mut core = Membership::new(me, rng, now);
+        let mut membership = Membership::new(me, rng, now);
         if let Some(seed) = seed.filter(|seed| *seed != host) {
             // The transport knows the seed's identity from the handshake.
             let (start, incarnation) = (self.host_states[seed].start.max(1), 0);
             let incarnation = self.host_states[seed]
-                .core
+                .membership
                 .as_ref()
-                .map_or(incarnation, |core| core.me().incarnation);
-            core.join(
+                .map_or(incarnation, |membership| membership.me().incarnation);
+            membership.join(
                 Peer {
                     node: node(seed),
                     address: address(seed),
@@ -234,7 +237,7 @@ impl Simulation {
                 now,
             );
         }
-        self.host_states[host].core = Some(core);
+        self.host_states[host].membership = Some(membership);
         self.drain_outputs(host);
     }
 
@@ -248,8 +251,8 @@ impl Simulation {
             incarnation: 0,
         };
         let now = self.net.now();
-        let mut core = Membership::new(me, self.rng.child("copy"), now);
-        core.join(
+        let mut membership = Membership::new(me, self.rng.child("copy"), now);
+        membership.join(
             Peer {
                 node: node(seed),
                 address: address(seed),
@@ -258,7 +261,7 @@ impl Simulation {
             },
             now,
         );
-        (self.host_states[at].core, self.host_states[at].start) = (Some(core), start);
+        (self.host_states[at].membership, self.host_states[at].start) = (Some(membership), start);
         self.drain_outputs(at);
     }
 
@@ -298,7 +301,7 @@ impl Simulation {
     fn end(&mut self, host: Host) {
         let host_state = &mut self.host_states[host];
         (
-            host_state.core,
+            host_state.membership,
             host_state.stalled,
             host_state.healthy_since,
             host_state.wake,
@@ -309,8 +312,8 @@ impl Simulation {
     /// Makes the member leave gracefully and exit.
     pub fn leave(&mut self, host: Host) {
         let now = self.now();
-        if let Some(core) = &mut self.host_states[host].core {
-            core.leave(now);
+        if let Some(membership) = &mut self.host_states[host].membership {
+            membership.leave(now);
         }
         self.drain_outputs(host);
         self.kill(host);
@@ -365,7 +368,7 @@ impl Simulation {
         for host_state in self
             .host_states
             .iter_mut()
-            .filter(|host_state| host_state.core.is_some() && host_state.stalled.is_none())
+            .filter(|host_state| host_state.membership.is_some() && host_state.stalled.is_none())
         {
             host_state.healthy_since = Some(now);
         }
@@ -380,25 +383,25 @@ impl Simulation {
 
     /// Runs the simulation until the condition holds or the timeout elapses. Returns whether the
     /// condition holds.
-    pub fn wait(&mut self, most: Duration, is_so: impl Fn(&Self) -> bool) -> bool {
-        let end = self.now().after(most);
+    pub fn wait(&mut self, timeout: Duration, condition: impl Fn(&Self) -> bool) -> bool {
+        let end = self.now().after(timeout);
         while self.now() < end {
-            if is_so(self) {
+            if condition(self) {
                 return true;
             }
             let step = self.now().after(Duration::from_millis(10)).min(end);
             self.run_until(step, |_| false);
         }
-        is_so(self)
+        condition(self)
     }
 
-    fn run_until(&mut self, end: Mono, is_enough: impl Fn(&Self) -> bool) {
+    fn run_until(&mut self, end: Mono, should_stop: impl Fn(&Self) -> bool) {
         while let Some(event) = self.net.next(end) {
             match event {
                 NetEvent::Deliver { from, to, message } => self.deliver(from, to, message),
                 NetEvent::Wake(host) => self.wake(host),
             }
-            if is_enough(self) {
+            if should_stop(self) {
                 return;
             }
         }
@@ -406,7 +409,7 @@ impl Simulation {
 
     fn deliver(&mut self, from: Host, to: Host, message: Message) {
         let host_state = &mut self.host_states[to];
-        if host_state.core.is_none() {
+        if host_state.membership.is_none() {
             if !host_state.is_powered_off
                 && matches!(message, Message::Datagram(_))
                 && host_state.start > 0
@@ -416,7 +419,7 @@ impl Simulation {
             return;
         }
         if host_state.stalled.is_some() {
-            if host_state.inbox.len() < INBOX {
+            if host_state.inbox.len() < SOCKET_BUFFER_CAPACITY {
                 host_state.inbox.push((from, message));
             }
             return;
@@ -425,7 +428,7 @@ impl Simulation {
             (&mut host_state.service, &message)
         {
             let now = self.net.now();
-            if idle_at.since(now) < *cost * INBOX as u32 {
+            if idle_at.since(now) < *cost * SOCKET_BUFFER_CAPACITY as u32 {
                 *idle_at = now.max(*idle_at).after(*cost);
                 self.net
                     .later(to, *idle_at, Message::Dequeued(from, bytes.clone()));
@@ -438,24 +441,24 @@ impl Simulation {
 
     fn handle_message(&mut self, from: Host, to: Host, message: Message) {
         let now = self.net.now();
-        let proven = self.host_states[from]
-            .core
+        let sender_id = self.host_states[from]
+            .membership
             .as_ref()
-            .map_or_else(|| node(from), |core| core.me().node);
-        let Some(core) = &mut self.host_states[to].core else {
+            .map_or_else(|| node(from), |membership| membership.me().node);
+        let Some(membership) = &mut self.host_states[to].membership else {
             return;
         };
         match message {
             Message::Datagram(bytes) => {
                 // Rejected packets are normal, for example from an earlier incarnation or a banned
                 // node.
-                let _ = core.handle_datagram(proven, &bytes, now);
+                let _ = membership.handle_datagram(sender_id, &bytes, now);
             }
             Message::Dequeued(from, bytes) => {
                 self.handle_message(from, to, Message::Datagram(bytes))
             }
             Message::Refused(host) => {
-                core.handle_evidence(node(host), DisconnectReason::Refused, now)
+                membership.handle_evidence(node(host), DisconnectReason::Refused, now)
             }
         }
     }
@@ -487,10 +490,10 @@ impl Simulation {
     }
 
     fn timeout(&mut self, host: Host, now: Mono) {
-        if let Some(core) = &mut self.host_states[host].core
-            && core.poll_timeout().is_some_and(|due| due <= now)
+        if let Some(membership) = &mut self.host_states[host].membership
+            && membership.poll_timeout().is_some_and(|due| due <= now)
         {
-            core.handle_timeout(now);
+            membership.handle_timeout(now);
         }
     }
 
@@ -498,7 +501,7 @@ impl Simulation {
     fn drain_outputs(&mut self, from: Host) {
         let now = self.net.now();
         while let Some(output) = self.host_states[from]
-            .core
+            .membership
             .as_mut()
             .and_then(Membership::poll_output)
         {
@@ -520,7 +523,7 @@ impl Simulation {
             }
         }
         let due = self.host_states[from]
-            .core
+            .membership
             .as_ref()
             .and_then(Membership::poll_timeout);
         let host_state = &mut self.host_states[from];
@@ -537,11 +540,14 @@ impl Simulation {
             Event::Suspect(_) => self.count.suspicions += 1,
             Event::Renewed(_) => self.count.renewals += 1,
             Event::Down(peer) => {
-                let about = &self.host_states[host(peer.node)];
-                let is_healthy = about
+                let subject = &self.host_states[host(peer.node)];
+                let is_healthy = subject
                     .healthy_since
-                    .is_some_and(|since| now.since(since) > SETTLED);
-                let is_this = about.core.as_ref().is_some_and(|core| *core.me() == peer);
+                    .is_some_and(|since| now.since(since) > REJOIN_GRACE);
+                let is_this = subject
+                    .membership
+                    .as_ref()
+                    .is_some_and(|membership| *membership.me() == peer);
                 self.count.false_downs += u64::from(is_healthy && is_this && !self.is_partitioned);
                 self.net.trace((by as u64) << 32 | peer.node.0);
             }
@@ -581,15 +587,15 @@ impl Simulation {
 
     /// The pairs of running members where the first does not see the second alive.
     pub fn unconverged_pairs(&self) -> Vec<(Host, Host, Option<State>)> {
-        let mut blind = Vec::new();
+        let mut pairs = Vec::new();
         for by in self.running() {
             for of in self.running().filter(|of| *of != by) {
                 if self.seen(by, of) != Some(State::Alive) {
-                    blind.push((by, of, self.seen(by, of)));
+                    pairs.push((by, of, self.seen(by, of)));
                 }
             }
         }
-        blind
+        pairs
     }
 
     pub fn any_event(&self, is: impl Fn(Host, &Event) -> bool) -> bool {

@@ -10,10 +10,10 @@ use maelstrom::crdt::{Change, Dot, Hlc, Key, Register, SyncState};
 pub struct Disk {
     pub rows: BTreeMap<Key, Register>,
     pub hlc: Hlc,
-    pub note: Vec<u8>,
-    pub refuses: bool,
+    pub sync_state: Vec<u8>,
+    pub fails_writes: bool,
     /// Values that were removed from this disk.
-    buried: BTreeSet<(Key, Dot)>,
+    removed: BTreeSet<(Key, Dot)>,
 }
 
 impl Disk {
@@ -21,7 +21,7 @@ impl Disk {
     /// resurrected value or other violation.
     pub fn commit<R>(&mut self, commit: &Commit<R>) -> Result<bool, String> {
         let (changes, forgotten, hlc) = (&commit.changes, &commit.forgotten, commit.hlc);
-        if self.refuses {
+        if self.fails_writes {
             return Ok(false);
         }
         if hlc < self.hlc {
@@ -29,7 +29,7 @@ impl Disk {
         }
         self.hlc = hlc;
         if let Some(saved) = &commit.saved {
-            self.note = saved.encode();
+            self.sync_state = saved.encode();
         }
         for key in forgotten {
             if let Some(old) = self.rows.remove(key) {
@@ -40,7 +40,7 @@ impl Disk {
             let register = Register::decode(encoded)
                 .map_err(|error| format!("{key} was committed as {error}"))?;
             let back = register.siblings().iter().find(|value| {
-                value.row.is_some() && self.buried.contains(&(key.clone(), value.dot))
+                value.row.is_some() && self.removed.contains(&(key.clone(), value.dot))
             });
             if let Some(back) = back {
                 return Err(format!("{key} {:?} came back on a disk", back.dot));
@@ -55,16 +55,16 @@ impl Disk {
     fn bury(&mut self, key: &Key, old: &Register, new: Option<&Register>) {
         for value in old.siblings() {
             if !new.is_some_and(|new| new.has(value.dot)) {
-                self.buried.insert((key.clone(), value.dot));
+                self.removed.insert((key.clone(), value.dot));
             }
         }
     }
 
     pub fn saved(&self) -> SyncState {
-        if self.note.is_empty() {
+        if self.sync_state.is_empty() {
             SyncState::default()
         } else {
-            SyncState::decode(&self.note).expect("our own note")
+            SyncState::decode(&self.sync_state).expect("our own note")
         }
     }
 

@@ -47,7 +47,7 @@ pub fn edit(
         // Exclude cron run history rows: they change too often for the reference model and are
         // checked separately.
         let keys = written.changed.iter().map(|change| &change.key);
-        let made = keys.filter(|key| key.kind() != Kind::RUNS).map(|key| {
+        let pending = keys.filter(|key| key.kind() != Kind::RUNS).map(|key| {
             let value = &replica
                 .registry()
                 .register(key)
@@ -60,7 +60,7 @@ pub fn edit(
                 is_put: value.row.is_some(),
             }
         });
-        made.collect()
+        pending.collect()
     };
     writer.write(writes.collect(), now, receipt).map(drop)
 }
@@ -87,12 +87,12 @@ impl Model {
         commit
             .edits()
             .flatten()
-            .try_for_each(|made| self.write(made))
+            .try_for_each(|pending| self.write(pending))
     }
 
-    fn write(&mut self, made: &PendingWrite) -> Result<(), String> {
-        let (key, dot, is_put) = (&made.key, made.dot, made.is_put);
-        let seen = self.seen(key, made.before.as_ref());
+    fn write(&mut self, pending: &PendingWrite) -> Result<(), String> {
+        let (key, dot, is_put) = (&pending.key, pending.dot, pending.is_put);
+        let seen = self.seen(key, pending.before.as_ref());
         // A node restored from an old disk copy has lost its own later writes. A new write may
         // supersede them or become their sibling, depending on their causal history, so they become
         // indeterminate.

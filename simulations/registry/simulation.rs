@@ -17,10 +17,10 @@ use super::model::{self, Model, Writer};
 use crate::net::{Host, LinkConditions, Net, NetEvent};
 
 /// The initial wall time in milliseconds. It is far from 0, so that clocks can go back.
-const START: u64 = 1_700_000_000_000;
+const START_WALL_MS: u64 = 1_700_000_000_000;
 
 /// The average time between two steps of the script.
-const STEP: Duration = Duration::from_millis(150);
+const MEAN_STEP_INTERVAL: Duration = Duration::from_millis(150);
 
 #[derive(Debug, Clone)]
 struct Message {
@@ -81,31 +81,31 @@ pub struct Simulation {
     is_lossy: bool,
     /// Whether the recovery phase has begun, in which no faults or edits occur.
     is_quiet: bool,
-    seen: Coverage,
+    coverage: Coverage,
 }
 
 impl Simulation {
     /// Runs one seed. Returns the trace hash or failure, and the coverage.
     pub fn run(seed: u64, collect: TombstoneGc) -> (Result<u64, String>, Coverage) {
-        let mut world = Self::new(seed, collect);
-        let end = world
+        let mut sim = Self::new(seed, collect);
+        let end = sim
             .run_fault_phase()
-            .and_then(|()| world.run_recovery_phase());
-        world.tally();
-        (end.map(|()| world.net.trace_hash()), world.seen)
+            .and_then(|()| sim.run_recovery_phase());
+        sim.tally();
+        (end.map(|()| sim.net.trace_hash()), sim.coverage)
     }
 
     fn new(seed: u64, collect: TombstoneGc) -> Self {
         let mut root = Rng::from_seed(seed);
-        let weather = Self::weather(&mut root.child("weather"));
-        let net = Net::new(root.child("net"), weather);
+        let conditions = Self::weather(&mut root.child("weather"));
+        let net = Net::new(root.child("net"), conditions);
         let mut rng = root.child("script");
         let count = 3 + rng.below(3) * rng.below(3);
         let keys = (0..2 + rng.below(4))
             .map(|n| Key::new(Kind(1 + n as u16 % 3), &n.to_string()).expect("a key"));
         let options = Options {
-            compare_min: Duration::from_millis(300),
-            compare_max: Duration::from_millis(1500),
+            anti_entropy_min_interval: Duration::from_millis(300),
+            anti_entropy_max_interval: Duration::from_millis(1500),
             retry_max: Duration::from_secs(2),
             stall: Duration::from_millis(500),
             // Use a chunk size small enough to split responses.
@@ -114,13 +114,13 @@ impl Simulation {
             push_frame: 100,
             flat: 2 + rng.below(6) as usize,
             fan_out: 2,
-            vouch_after: Duration::from_millis(rng.below(3) * 700),
+            own_writes_cover_delay: Duration::from_millis(rng.below(3) * 700),
             tombstone_age: Duration::from_millis(rng.below(3) * 700),
             collect_every: Duration::from_millis(500),
             collect,
             ..Options::default()
         };
-        let mut world = Self {
+        let mut sim = Self {
             net,
             machines: Vec::new(),
             keys: keys.collect(),
@@ -130,12 +130,12 @@ impl Simulation {
             may_wipe: true,
             is_quiet: false,
             is_lossy: rng.below(3) > 0,
-            seen: Coverage::default(),
+            coverage: Coverage::default(),
             rng,
         };
         for _ in 0..count.min(7) {
-            let id = world.new_id();
-            let skew = world.rng.below(400) as i64;
+            let id = sim.new_id();
+            let skew = sim.rng.below(400) as i64;
             let machine = Machine {
                 id,
                 disk: Disk::default(),
@@ -143,9 +143,9 @@ impl Simulation {
                 skew,
                 wakes_at: None,
             };
-            world.machines.push(machine);
+            sim.machines.push(machine);
         }
-        world
+        sim
     }
 
     fn weather(rng: &mut Rng) -> LinkConditions {
@@ -164,7 +164,8 @@ impl Simulation {
 
     fn now(&self, host: Host) -> Now {
         let mono = self.net.now();
-        let wall = (START + mono.0 / 1_000_000).saturating_add_signed(self.machines[host].skew);
+        let wall =
+            (START_WALL_MS + mono.0 / 1_000_000).saturating_add_signed(self.machines[host].skew);
         Now {
             mono,
             wall: Wall(wall),
@@ -202,18 +203,18 @@ impl Simulation {
 
     fn note(&mut self, replica: &Replica) {
         let stats = replica.stats();
-        self.seen.count("fetches finished", stats.repairs);
-        self.seen.count("fetches given up", stats.stalled);
-        self.seen.count("deletes forgotten", stats.collected);
-        self.seen.count("rows taken", stats.rows_taken);
-        let now = START + self.net.now().0 / 1_000_000;
+        self.coverage.count("fetches finished", stats.repairs);
+        self.coverage.count("fetches given up", stats.stalled);
+        self.coverage.count("deletes forgotten", stats.collected);
+        self.coverage.count("rows taken", stats.rows_taken);
+        let now = START_WALL_MS + self.net.now().0 / 1_000_000;
         let ahead = replica
             .registry()
             .registers()
             .filter(|(_, register)| register.latest().wall().0 > now + 500);
-        self.seen
+        self.coverage
             .count("rows from the future", ahead.count() as u64);
-        self.seen
+        self.coverage
             .count("conflicts", replica.registry().conflicts().count() as u64);
     }
 
@@ -263,22 +264,26 @@ impl Simulation {
             match output {
                 Output::Commit(commit) => {
                     let edits = commit.edits().len() as u64;
-                    let fate = (edits > 0).then(|| self.rng.below(40));
-                    let is_durable = fate != Some(0) && machine.disk.commit(&commit)?;
+                    let crash_point = (edits > 0).then(|| self.rng.below(40));
+                    let is_durable = crash_point != Some(0) && machine.disk.commit(&commit)?;
                     if is_durable {
                         self.model.commit(&commit)?;
                     }
-                    self.seen.count("commits refused", (!is_durable).into());
-                    self.seen.count("shared commits", (edits > 1).into());
-                    match fate {
+                    self.coverage.count("commits refused", (!is_durable).into());
+                    self.coverage.count("shared commits", (edits > 1).into());
+                    match crash_point {
                         Some(0 | 1) => self.stop(host),
                         _ => writer.handle_commit(commit, is_durable, now),
                     }
                 }
-                Output::TestDisk => writer.handle_test(!machine.disk.refuses, now.mono),
+                Output::TestDisk => writer.handle_test(!machine.disk.fails_writes, now.mono),
                 Output::Send { to, frame } => self.send(host, to, frame),
-                Output::Acknowledge { edits, .. } => self.seen.count("edits", edits.len() as u64),
-                Output::Undone { edits, .. } => self.seen.count("edits undone", edits.len() as u64),
+                Output::Acknowledge { edits, .. } => {
+                    self.coverage.count("edits", edits.len() as u64)
+                }
+                Output::Undone { edits, .. } => {
+                    self.coverage.count("edits undone", edits.len() as u64)
+                }
                 Output::Merged(_) => {}
             }
         }
@@ -361,8 +366,9 @@ impl Simulation {
         }
         self.update_members(true);
         for _ in 0..40 + self.rng.below(60) {
-            let pause = Duration::from_micros(self.rng.below(2 * STEP.as_micros() as u64));
-            self.run_for(pause)?;
+            let delay =
+                Duration::from_micros(self.rng.below(2 * MEAN_STEP_INTERVAL.as_micros() as u64));
+            self.run_for(delay)?;
             match self.rng.below(100) {
                 0..60 => self.write()?,
                 60..66 => self.partition(),
@@ -378,7 +384,7 @@ impl Simulation {
             }
             for host in 0..self.machines.len() {
                 let heals = self.rng.below(4) == 0;
-                self.machines[host].disk.refuses &= !heals;
+                self.machines[host].disk.fails_writes &= !heals;
                 self.drain(host)?;
             }
         }
@@ -422,7 +428,7 @@ impl Simulation {
                 self.net.cut(a, b);
             }
         }
-        self.seen.count("partitions", 1);
+        self.coverage.count("partitions", 1);
         // In half of the cases, membership detects the partition immediately.
         if self.rng.below(2) == 0 {
             self.update_members(false);
@@ -432,7 +438,7 @@ impl Simulation {
     fn cut_one_way(&mut self) {
         let (from, to) = (self.any_host(), self.any_host());
         self.net.cut(from, to);
-        self.seen.count("one-way cuts", 1);
+        self.coverage.count("one-way cuts", 1);
     }
 
     fn heal(&mut self) {
@@ -446,7 +452,7 @@ impl Simulation {
     fn crash(&mut self) {
         let host = self.any_host();
         self.stop(host);
-        self.seen.count("crashes", 1);
+        self.coverage.count("crashes", 1);
         if self.rng.below(2) == 0 {
             self.update_members(false);
         }
@@ -462,7 +468,7 @@ impl Simulation {
         self.stop(host);
         self.start(host);
         self.update_members(false);
-        self.seen.count("restarts", 1);
+        self.coverage.count("restarts", 1);
     }
 
     fn step_clock(&mut self) {
@@ -474,12 +480,12 @@ impl Simulation {
             _ => 0,
         };
         self.machines[host].skew = skew;
-        self.seen.count("clock steps", 1);
+        self.coverage.count("clock steps", 1);
     }
 
     fn fail_disk_writes(&mut self) {
         let host = self.any_host();
-        self.machines[host].disk.refuses = true;
+        self.machines[host].disk.fails_writes = true;
     }
 
     /// Replaces a disk, making the machine a new node. At most once per run, so that a key cannot
@@ -497,7 +503,7 @@ impl Simulation {
             .lost_disk(|key, dot| machines.iter().any(|machine| machine.disk.knows(key, dot)));
         self.start(host);
         self.update_members(false);
-        self.seen.count("wiped disks", 1);
+        self.coverage.count("wiped disks", 1);
     }
 
     // ---- the quiet phase ----
@@ -532,7 +538,7 @@ impl Simulation {
         self.net.heal();
         for host in 0..self.machines.len() {
             self.machines[host].skew = host as i64;
-            self.machines[host].disk.refuses = false;
+            self.machines[host].disk.fails_writes = false;
             if self.machines[host].writer.is_none() {
                 self.start(host);
             }
@@ -565,7 +571,7 @@ impl Simulation {
             let registry = replica.registry();
             self.model
                 .check(registry)
-                .map_err(|why| format!("host {host}: {why}"))?;
+                .map_err(|reason| format!("host {host}: {reason}"))?;
             let first = first.get_or_insert(registry);
             if !registry.registers().eq(first.registers()) {
                 return Err("equal roots, other rows".to_owned());

@@ -24,9 +24,9 @@ use crate::model::volume_move::VolumeAccess;
 use crate::observe::metrics::Meter;
 
 /// Warm-up period from a revision's first response until its bake enters [`BakeStage::Counting`].
-/// After `LONG`, the bake enters [`BakeStage::Long`].
+/// After `LONG_BAKE_THRESHOLD`, the bake enters [`BakeStage::Long`].
 const WARM_UP: Duration = Duration::from_secs(20);
-const LONG: Duration = Duration::from_secs(300);
+const LONG_BAKE_THRESHOLD: Duration = Duration::from_secs(300);
 
 /// Successful responses required to pass the bake when the error rate is normal.
 const MIN_SUCCESSES: u64 = 5;
@@ -41,12 +41,12 @@ pub(super) struct BakeState {
     meter: Arc<Meter>,
     /// Fingerprint and error rate of the baseline revision.
     before: (String, ErrorBaseline),
-    first_answer: Option<Mono>,
+    first_response_at: Option<Mono>,
     stage: BakeStage,
     /// The standby instance and the time it was chosen.
     standby: Option<(InstanceId, Mono)>,
     /// Whether a standby may still be chosen. Each bake has at most one.
-    may_keep: bool,
+    may_keep_standby: bool,
 }
 
 impl BakeState {
@@ -55,10 +55,10 @@ impl BakeState {
         Self {
             meter,
             before: Default::default(),
-            first_answer: None,
+            first_response_at: None,
             stage: BakeStage::WarmUp,
             standby: None,
-            may_keep: true,
+            may_keep_standby: true,
         }
     }
 
@@ -79,8 +79,8 @@ impl Activation {
     pub fn bake_report(&self) -> Option<BakeReport> {
         let BakeState { meter, stage, .. } = &self.trial;
         let tally = meter.tally();
-        let is_on = !self.component.rollout.trial.is_zero() && !self.removed;
-        (is_on && tally.responses() > 0).then(|| BakeReport {
+        let is_enabled = !self.component.rollout.trial.is_zero() && !self.removed;
+        (is_enabled && tally.responses() > 0).then(|| BakeReport {
             version: self.fingerprint.clone(),
             stage: *stage,
             tally,
@@ -95,7 +95,7 @@ impl Activation {
     pub fn bake_age(&self, now: Mono) -> Option<Duration> {
         let first = self
             .trial
-            .first_answer
+            .first_response_at
             .filter(|_| self.trial.stage != BakeStage::Over)?;
         (self.count(|one| one.state == State::Ready) > 0).then(|| now.since(first))
     }
@@ -105,13 +105,13 @@ impl Activation {
     pub(super) fn begin_bake(&mut self, fingerprint: &str, out: &mut Vec<Effect>) {
         let next = BakeState::new(self.endpoints.meter(fingerprint));
         let last = std::mem::replace(&mut self.trial, next);
-        let (tally, (before, usual)) = (last.meter.tally(), last.before);
-        let is_in_doubt = last.stage != BakeStage::Over
-            && is_error_rate_elevated(tally.failed, tally.responses(), usual.share());
-        if is_in_doubt && !before.is_empty() {
+        let (tally, (before, baseline)) = (last.meter.tally(), last.before);
+        let is_suspect = last.stage != BakeStage::Over
+            && is_error_rate_elevated(tally.failed, tally.responses(), baseline.share());
+        if is_suspect && !before.is_empty() {
             // The outgoing revision is failing, so it cannot serve as the error baseline or the
             // standby. Carry over the baseline and standby that it was compared against.
-            (self.trial.before, self.trial.may_keep) = ((before, usual), false);
+            (self.trial.before, self.trial.may_keep_standby) = ((before, baseline), false);
             self.trial.standby.clone_from(&last.standby);
         } else {
             self.trial.before = (last.meter.fingerprint.clone(), last.meter.baseline());
@@ -134,42 +134,44 @@ impl Activation {
 
     /// Advances the bake stage and keeps or releases the standby.
     pub(super) fn advance_bake(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        let (length, usual) = (self.component.rollout.trial, self.trial.before.1);
+        let (bake_time, baseline) = (self.component.rollout.trial, self.trial.before.1);
         let BakeState {
             meter,
             stage,
-            first_answer,
+            first_response_at,
             standby,
             ..
         } = &mut self.trial;
         let tally = meter.tally();
         if *stage != BakeStage::Over && tally.responses() > 0 {
-            let age = now.since(*first_answer.get_or_insert(now));
-            let (failed, all, share) = (tally.failed, tally.responses(), usual.share());
+            let age = now.since(*first_response_at.get_or_insert(now));
+            let (failed, all, baseline_rate) = (tally.failed, tally.responses(), baseline.share());
             // Pass as early as the evidence allows: a longer bake is more likely to mistake an
             // unrelated outage for a bad release.
             let has_passed = (tally.good >= MIN_SUCCESSES
-                && !is_error_rate_elevated(failed, all, share))
-                || (all >= BAKE_RESPONSES && !is_error_rate_significant(failed, all, share));
-            if *stage == BakeStage::WarmUp && age >= WARM_UP.min(length / 2) {
+                && !is_error_rate_elevated(failed, all, baseline_rate))
+                || (all >= BAKE_RESPONSES
+                    && !is_error_rate_significant(failed, all, baseline_rate));
+            if *stage == BakeStage::WarmUp && age >= WARM_UP.min(bake_time / 2) {
                 *stage = BakeStage::Counting;
                 if tally.good > 0 {
                     meter.forget_failures();
                 }
-            } else if age >= BAKE_TIME_MAX || (age >= length && standby.is_none() && has_passed) {
+            } else if age >= BAKE_TIME_MAX || (age >= bake_time && standby.is_none() && has_passed)
+            {
                 *stage = BakeStage::Over;
-            } else if age >= LONG {
+            } else if age >= LONG_BAKE_THRESHOLD {
                 *stage = BakeStage::Long;
             }
         }
-        let is_of_use = tally.asked > tally.failed_too;
-        let stays = length.saturating_mul(if is_of_use { STANDBY_FACTOR } else { 1 });
-        let may_keep = self.may_have_standby();
+        let is_useful = tally.asked > tally.failed_too;
+        let standby_lifetime = bake_time.saturating_mul(if is_useful { STANDBY_FACTOR } else { 1 });
+        let may_keep_standby = self.may_have_standby();
         self.trial.standby.take_if(|(id, since)| {
-            let is_over = now.since(*since) >= stays;
-            !may_keep || is_over || !self.instances.get(id).is_some_and(is_replaced)
+            let is_over = now.since(*since) >= standby_lifetime;
+            !may_keep_standby || is_over || !self.instances.get(id).is_some_and(is_replaced)
         });
-        if may_keep && self.trial.may_keep {
+        if may_keep_standby && self.trial.may_keep_standby {
             self.choose_standby(now, out);
         }
         let standby = self
@@ -185,7 +187,7 @@ impl Activation {
     /// revision, and the new revision could fail a request.
     fn may_have_standby(&self) -> bool {
         let component = &self.component;
-        let is_alone = component.max_instances.min(component.max_per_node).get() == 1
+        let is_single_instance = component.max_instances.min(component.max_per_node).get() == 1
             || component.is_global
             || component.singleton != Singleton::No;
         let is_ending = self.removed || self.draining || self.target.draining;
@@ -194,7 +196,7 @@ impl Activation {
         component.kind == Kind::Service
             && !component.rollout.trial.is_zero()
             && is_open
-            && !(is_alone || is_ending || self.is_exclusive() || self.memory.is_short())
+            && !(is_single_instance || is_ending || self.is_exclusive() || self.memory.is_short())
             && self.instances.values().any(|one| one.state == State::Ready)
     }
 
@@ -204,22 +206,22 @@ impl Activation {
             let tally = endpoint.meter.tally();
             endpoint.meter.has_client_traffic() && tally.good >= tally.failed
         };
-        let is_fit = |one: &&Instance| {
+        let is_eligible = |one: &&Instance| {
             matches!(one.state, State::Draining { since, may_be_frozen: false, .. } if since == now)
                 && is_replaced(one)
                 && !(self.is_current(one) || one.is_unhealthy() || one.connections() > 0)
                 && one.endpoint.as_ref().is_some_and(is_good)
         };
-        if let Some(standby) = self.instances.values().find(is_fit) {
-            let (id, length) = (
+        if let Some(standby) = self.instances.values().find(is_eligible) {
+            let (id, bake_time) = (
                 standby.id.clone(),
                 format_duration(self.component.rollout.trial),
             );
             let text = format!(
-                "stays for {length} as a standby, for GET requests that the new revision fails"
+                "stays for {bake_time} as a standby, for GET requests that the new revision fails"
             );
             out.push(Effect::Log(Some(id.clone()), Some(EventKind::Kept), text));
-            (self.trial.standby, self.trial.may_keep) = (Some((id, now)), false);
+            (self.trial.standby, self.trial.may_keep_standby) = (Some((id, now)), false);
         }
     }
 }

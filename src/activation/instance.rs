@@ -44,7 +44,7 @@ pub(super) enum State {
 
 /// Number of memory samples retained. One is taken per health check, so they cover about 30
 /// seconds.
-const MEMORY_CHECKS: usize = 3;
+const MEMORY_SAMPLE_WINDOW: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Instance {
@@ -136,7 +136,7 @@ impl Instance {
     /// Records a memory usage sample.
     pub(super) fn add_memory(&mut self, bytes: u64) {
         self.memory.push_back(bytes);
-        if self.memory.len() > MEMORY_CHECKS {
+        if self.memory.len() > MEMORY_SAMPLE_WINDOW {
             self.memory.pop_front();
         }
     }

@@ -185,7 +185,7 @@ impl Activation {
     pub(super) fn exited(
         &mut self,
         id: InstanceId,
-        how: String,
+        exit_status: String,
         is_success: bool,
         log: Vec<String>,
         now: Now,
@@ -198,19 +198,19 @@ impl Activation {
         if let Some(endpoint) = &instance.endpoint {
             endpoint.close();
         }
-        out.push(Effect::Log(Some(id.clone()), None, how.clone()));
+        out.push(Effect::Log(Some(id.clone()), None, exit_status.clone()));
         let is_ended_job = instance.component.kind == Kind::Job && instance.endpoint.is_some();
         self.reset_failures(&instance, now.mono);
         if is_ended_job && !instance.is_stopped_by_operator() {
-            self.job_ended(&instance, &how, is_success, &log, out);
+            self.job_ended(&instance, &exit_status, is_success, &log, out);
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
             return out.push(Effect::Forget(id));
         }
-        self.report_ended(&instance, &how, &log, out);
+        self.report_ended(&instance, &exit_status, &log, out);
         match instance.state {
             State::Starting(phase) => {
                 out.push(Effect::Abandon(id.clone()));
-                let mut reason = format!("the instance {how} before it was ready");
+                let mut reason = format!("the instance {exit_status} before it was ready");
                 // A worker may exit with code 0 when it has no work, so do not treat it as a
                 // one-shot command.
                 let is_success = is_success && instance.component.kind != Kind::Worker;
@@ -234,7 +234,7 @@ impl Activation {
                 // Clean up the exited instance's container or directory.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
-                    let reason = format!("the instance {how} soon after its start");
+                    let reason = format!("the instance {exit_status} soon after its start");
                     self.start_backoff(
                         StartFailureDetails::new(Phase::Handler, reason, log, now),
                         now,
@@ -264,8 +264,8 @@ impl Activation {
     fn reset_failures(&mut self, instance: &Instance, now: Mono) {
         // Exempt jobs from the minimum uptime, because they are expected to be short-lived.
         let is_job = instance.component.kind == Kind::Job;
-        let has_lasted = is_job || now.since(instance.timings.ready) >= MIN_UPTIME;
-        let worked = instance.endpoint.is_some() && has_lasted;
+        let reached_min_uptime = is_job || now.since(instance.timings.ready) >= MIN_UPTIME;
+        let worked = instance.endpoint.is_some() && reached_min_uptime;
         if worked && instance.fingerprint == self.fingerprint {
             self.starts.reset_failures();
         }
@@ -381,8 +381,8 @@ impl Activation {
         {
             return;
         }
-        let was_noted = instance.last_busy.since(instance.last_request()) >= idle_timeout;
-        if unused >= idle_timeout && !was_noted {
+        let was_logged = instance.last_busy.since(instance.last_request()) >= idle_timeout;
+        if unused >= idle_timeout && !was_logged {
             let text = "no request for a while, but it uses the processor: it stops when that ends, \
                         or after a day";
             let kept = Some(EventKind::Kept);

@@ -15,7 +15,7 @@ pub(super) struct MemoryAccounting {
     /// Expected memory usage of the next instance in bytes, if it exceeds the node's unused memory.
     missing_size: Option<u64>,
     /// Error for events that time out while waiting for memory.
-    no_room: Option<Failure>,
+    memory_failure: Option<Failure>,
 }
 
 impl MemoryAccounting {
@@ -29,9 +29,9 @@ impl MemoryAccounting {
 
     /// Whether an instance with reservation `reserve` and expected usage `size` fits. Records any
     /// unmet requirement.
-    pub(super) fn fits(&mut self, reserve: u64, size: u64, room: Headroom) -> bool {
-        self.missing_reserve = (reserve > room.memory).then_some(reserve);
-        self.missing_size = (size > room.unused).then_some(size);
+    pub(super) fn fits(&mut self, reserve: u64, size: u64, headroom: Headroom) -> bool {
+        self.missing_reserve = (reserve > headroom.memory).then_some(reserve);
+        self.missing_size = (size > headroom.unused).then_some(size);
         !self.is_short()
     }
 
@@ -61,11 +61,11 @@ impl MemoryAccounting {
     }
 
     pub(super) fn insufficient_memory(&self) -> Option<&Failure> {
-        self.no_room.as_ref()
+        self.memory_failure.as_ref()
     }
 
     /// Sets the insufficient-memory error, or clears it once an instance has started.
     pub(super) fn set_memory_failure(&mut self, failure: Option<Failure>) {
-        self.no_room = failure;
+        self.memory_failure = failure;
     }
 }

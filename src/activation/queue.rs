@@ -59,7 +59,7 @@ struct QueuePosition {
 }
 
 /// The queue of one component. Invariants: `order`, `arrivals` and `deadlines` hold the same events. Each event is
-/// either in `bound` or in `unbound`, and `movable` is a subset of `unbound`.
+/// either in `bound` or in `unbound`, and `forwardable` is a subset of `unbound`.
 #[derive(Debug, Default)]
 pub struct Queue {
     /// Queued events by arrival sequence number.
@@ -68,7 +68,7 @@ pub struct Queue {
     arrivals: BTreeMap<WaiterId, u64>,
     deadlines: BTreeSet<(Mono, u64)>,
     /// The arrival numbers of the events that may be forwarded.
-    movable: BTreeSet<u64>,
+    forwardable: BTreeSet<u64>,
     /// The target instance of each event with session affinity, by arrival sequence number.
     bound: BTreeMap<u64, InstanceId>,
     /// Events that any instance may serve.
@@ -97,12 +97,12 @@ impl Queue {
     /// # Errors
     /// Fails if the count or byte limit is reached.
     pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), QueueFullError> {
-        let alike = if waiter.is_internal {
+        let same_class_count = if waiter.is_internal {
             self.internal
         } else {
             self.order.len() - self.internal
         };
-        if alike >= limit as usize {
+        if same_class_count >= limit as usize {
             return Err(QueueFullError(format!("{limit} requests are waiting")));
         }
         if self.bytes.saturating_add(waiter.bytes) > MAX_BYTES {
@@ -123,7 +123,7 @@ impl Queue {
             self.unbound
                 .insert(QueuePosition::new(waiter.is_internal, false, arrival));
             if !waiter.must_not_forward {
-                self.movable.insert(arrival);
+                self.forwardable.insert(arrival);
             }
         }
         self.order.insert(arrival, waiter);
@@ -132,7 +132,7 @@ impl Queue {
 
     /// Whether any queued event must not be forwarded.
     pub fn has_unforwardable(&self) -> bool {
-        self.movable.len() + self.bound.len() < self.order.len()
+        self.forwardable.len() + self.bound.len() < self.order.len()
     }
 
     /// Whether any queued event has no instance affinity.
@@ -171,7 +171,7 @@ impl Queue {
                 .is_some_and(|waiter| waiter.is_internal);
             self.unbound
                 .insert(QueuePosition::new(is_internal, false, arrival));
-            self.movable.insert(arrival);
+            self.forwardable.insert(arrival);
         }
     }
 
@@ -184,9 +184,9 @@ impl Queue {
         loop {
             // Alternate between internal and client events, falling back to the same class if the
             // other has none queued.
-            let in_turn = QueuePosition::new(!self.was_internal, false, 0);
-            let in_turn = self.unbound.range(in_turn..).next();
-            let mut first = *in_turn.or_else(|| self.unbound.first())?;
+            let preferred = QueuePosition::new(!self.was_internal, false, 0);
+            let preferred = self.unbound.range(preferred..).next();
+            let mut first = *preferred.or_else(|| self.unbound.first())?;
             let waiter = self.order.get(&first.arrival)?;
             if first.is_late || now.since(waiter.since) <= waiter.deadline.since(now) {
                 self.was_internal = first.is_internal;
@@ -206,7 +206,7 @@ impl Queue {
 
     /// Dequeues the oldest forwardable event.
     pub fn pop_forwardable(&mut self) -> Option<Waiter> {
-        self.take(*self.movable.first()?)
+        self.take(*self.forwardable.first()?)
     }
 
     /// Dequeues the oldest event that is not waiting for memory.
@@ -254,7 +254,7 @@ impl Queue {
         let waiter = self.order.remove(&arrival)?;
         self.arrivals.remove(&waiter.ticket);
         self.deadlines.remove(&(waiter.deadline, arrival));
-        self.movable.remove(&arrival);
+        self.forwardable.remove(&arrival);
         self.bound.remove(&arrival);
         for is_late in [false, true] {
             self.unbound

@@ -20,7 +20,7 @@ impl Activation {
     pub(super) fn reconcile(
         &mut self,
         now: Now,
-        room: Headroom,
+        headroom: Headroom,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
@@ -40,7 +40,7 @@ impl Activation {
         } else if self.component.overrides.access != VolumeAccess::Open {
             self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
         } else if !self.draining {
-            self.scale_up(now, room, rng, out);
+            self.scale_up(now, headroom, rng, out);
             self.replace(now.mono, out);
             let in_use = self.scale_down(now.mono, out);
             self.retire(in_use);
@@ -59,24 +59,24 @@ impl Activation {
         let component = &self.component;
         let mut next = self.queue.next_deadline();
         let mut at =
-            |moment: Mono| next = Some(next.map_or(moment, |earliest| earliest.min(moment)));
+            |deadline: Mono| next = Some(next.map_or(deadline, |earliest| earliest.min(deadline)));
         self.queue.next_unbound().into_iter().for_each(&mut at);
         // Skip deadlines that were due at the last tick but not actionable (instance in use or part
         // of the minimum, or maximum reached), or the caller would busy-loop. They are retried at
         // the next load check or input.
-        let settled = self.settled;
+        let last_reconciled = self.last_reconciled;
         self.lease_ends()
-            .filter(|due| *due > settled)
+            .filter(|due| *due > last_reconciled)
             .into_iter()
             .for_each(&mut at);
         if self.memory.is_short() {
-            at(settled.after(MEMORY_WAIT));
+            at(last_reconciled.after(MEMORY_WAIT));
         }
         self.next_start.into_iter().for_each(&mut at);
-        if self.start_cooldown_until > settled && self.is_below_target() {
+        if self.start_cooldown_until > last_reconciled && self.is_below_target() {
             at(self.start_cooldown_until);
         }
-        if self.starts.next_try() > settled
+        if self.starts.next_try() > last_reconciled
             && (!self.queue.is_empty()
                 || self.is_below_target()
                 || self.instances.values().any(|i| self.needs_replacement(i)))
@@ -98,12 +98,12 @@ impl Activation {
                         frozen_at
                             .into_iter()
                             .chain([stopped_at])
-                            .filter(|&due| due > settled)
+                            .filter(|&due| due > last_reconciled)
                             .for_each(&mut at);
                     }
                 }
-                State::Frozen if stopped_at > settled => at(stopped_at),
-                State::Draining { until, .. } if instance.drain_end(until) > settled => {
+                State::Frozen if stopped_at > last_reconciled => at(stopped_at),
+                State::Draining { until, .. } if instance.drain_end(until) > last_reconciled => {
                     at(instance.drain_end(until))
                 }
                 State::Starting(_)
@@ -125,11 +125,11 @@ impl Activation {
                 phase,
                 limit: waiter.deadline.since(waiter.since),
             };
-            let no_room = self
+            let memory_failure = self
                 .memory
                 .insufficient_memory()
                 .filter(|_| waiter.waits_for_memory);
-            let failure = no_room.cloned().unwrap_or_else(late);
+            let failure = memory_failure.cloned().unwrap_or_else(late);
             out.push(Effect::Reject(waiter.ticket, failure));
         }
     }
@@ -192,18 +192,22 @@ impl Activation {
         }
         let max = self.component.max_instances.get();
         let ready = self.count(|instance| instance.state == State::Ready);
-        let is_most = ready > 0 && ready + self.target.serving_elsewhere >= max;
-        let usual = self.component.concurrency.get();
-        if !is_most || !self.component.may_exceed_concurrency() {
+        let is_at_max = ready > 0 && ready + self.target.serving_elsewhere >= max;
+        let default_limit = self.component.concurrency.get();
+        if !is_at_max || !self.component.may_exceed_concurrency() {
             self.extra_requests = 0;
         } else if now >= self.next_load_check {
             if self.queue.has_unbound() {
-                self.extra_requests = self.extra_requests.saturating_add(usual);
-            } else if self.instances.values().all(|one| one.in_flight() <= usual) {
+                self.extra_requests = self.extra_requests.saturating_add(default_limit);
+            } else if self
+                .instances
+                .values()
+                .all(|one| one.in_flight() <= default_limit)
+            {
                 self.extra_requests = 0;
             }
         }
-        let limit = usual.saturating_add(self.extra_requests);
+        let limit = default_limit.saturating_add(self.extra_requests);
         let current = self.instances.values().filter(|one| self.is_current(one));
         for endpoint in current.filter_map(|one| one.endpoint.as_ref()) {
             endpoint.set_limit(limit);
@@ -230,14 +234,14 @@ impl Activation {
     fn publish(&mut self) {
         // Keep publishing a running job's endpoint until the job exits, so that its result can be
         // queried.
-        let is_shown = |one: &&Instance| {
+        let is_published = |one: &&Instance| {
             one.state == State::Ready
                 || one.is_terminating() && (one.accepts_sticky_sessions() || one.is_running_job())
         };
         let live: Vec<_> = self
             .instances
             .values()
-            .filter(is_shown)
+            .filter(is_published)
             .filter_map(|instance| instance.endpoint.clone())
             .collect();
         let shown = self.endpoints.live();
@@ -260,7 +264,7 @@ impl Activation {
 
     /// Schedules the next load check: sooner while there is traffic.
     fn schedule_load_check(&mut self, now: Mono) {
-        self.settled = now;
+        self.last_reconciled = now;
         if now < self.next_load_check {
             return;
         }

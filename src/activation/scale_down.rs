@@ -114,18 +114,18 @@ impl Activation {
         if spare == 0 || (!self.queue.is_empty() && !leave) {
             return 0;
         }
-        let why = match (leave, count) {
+        let reason = match (leave, count) {
             (true, _) => StopReason::NodeDrained,
             (false, 0) => StopReason::Rescheduled,
             (false, _) => StopReason::LowDemand,
         };
-        self.drain_some(spare, now, &why, out, |this, instance| {
+        self.drain_some(spare, now, &reason, out, |this, instance| {
             let stays = instance.is_last_resort
                 && now.since(instance.timings.ready) < LAST_RESORT_RETENTION;
             // Do not stop instances with open connections unless the node is draining, because
             // their clients would lose session state.
-            let is_free = instance.connections() == 0 || why == StopReason::NodeDrained;
-            this.is_current(instance) && is_free && (!stays || why != StopReason::Rescheduled)
+            let is_free = instance.connections() == 0 || reason == StopReason::NodeDrained;
+            this.is_current(instance) && is_free && (!stays || reason != StopReason::Rescheduled)
         });
         let stopped = ready - self.count(|instance| instance.state == State::Ready);
         spare - stopped
@@ -137,7 +137,7 @@ impl Activation {
         &mut self,
         limit: u32,
         now: Mono,
-        why: &StopReason,
+        reason: &StopReason,
         out: &mut Vec<Effect>,
         is_match: impl Fn(&Self, &Instance) -> bool,
     ) {
@@ -160,7 +160,7 @@ impl Activation {
             .collect();
         order.sort();
         order.truncate(limit as usize);
-        self.drain_where(now, why, out, |candidate| {
+        self.drain_where(now, reason, out, |candidate| {
             order.iter().any(|(.., id)| id == candidate.id)
         });
     }
@@ -193,13 +193,13 @@ impl Activation {
                 ready -= u32::from(is_ready) * serves;
                 present -= counts;
                 instance.state = State::Stopping;
-                let why = StopReason::Unused(unused);
+                let reason = StopReason::Unused(unused);
                 out.push(Effect::Log(
                     Some(instance.id.clone()),
                     None,
-                    format!("stopping: {why}"),
+                    format!("stopping: {reason}"),
                 ));
-                instance.stop_reason = Some(why);
+                instance.stop_reason = Some(reason);
                 out.push(Effect::Stop(
                     instance.id.clone(),
                     Arc::clone(&instance.component),
@@ -255,12 +255,12 @@ impl Activation {
     pub(super) fn drain_where(
         &mut self,
         now: Mono,
-        why: &StopReason,
+        reason: &StopReason,
         out: &mut Vec<Effect>,
         chosen: impl Fn(&DrainCandidate<'_>) -> bool,
     ) {
         let request_timeout = self.component.request_timeout;
-        let until = match (why.is_operator_initiated(), self.component.kind) {
+        let until = match (reason.is_operator_initiated(), self.component.kind) {
             // Stop immediately: a job may never finish, and a worker has no events to drain.
             (true, Kind::Job | Kind::Worker) => now,
             (true, Kind::Service | Kind::Function) => {
@@ -268,17 +268,17 @@ impl Activation {
             }
             (false, _) => now.after(request_timeout.max(MIN_DRAIN_TIMEOUT)),
         };
-        if why.is_operator_initiated() {
+        if reason.is_operator_initiated() {
             self.start_cooldown_until = now.after(OPERATOR_STOP_COOLDOWN);
         }
         // A single-instance service usually shares state between its clients, so migrate them all
         // together.
-        let is_only = self.component.max_instances.get() == 1 && why.is_graceful();
-        let disconnects_now = is_only
-            || matches!(why, StopReason::Unneeded(_))
-            || why.is_operator_initiated()
+        let is_single_instance = self.component.max_instances.get() == 1 && reason.is_graceful();
+        let disconnects_now = is_single_instance
+            || matches!(reason, StopReason::Unneeded(_))
+            || reason.is_operator_initiated()
             || matches!(
-                why,
+                reason,
                 StopReason::Replaced | StopReason::NoMemoryForReplacement
             ) && self.is_exclusive();
         let is_exclusive = self.is_exclusive();
@@ -296,35 +296,35 @@ impl Activation {
                 None
             };
             // An operator stop also shortens a drain that is already in progress.
-            let is_overruled = why.is_operator_initiated()
+            let is_overruled = reason.is_operator_initiated()
                 && !instance.is_stopped_by_operator()
                 && drains_until.is_some();
             if (instance.is_terminating() && !is_overruled) || !chosen(&candidate) {
                 continue;
             }
             if let Some(endpoint) = &instance.endpoint
-                && why.is_operator_initiated()
+                && reason.is_operator_initiated()
             {
                 endpoint.end();
             }
             match &instance.endpoint {
                 Some(endpoint) if candidate.unhealthy => endpoint.give_up(),
                 Some(endpoint) if disconnects_now => endpoint.close_and_disconnect(),
-                Some(endpoint) if why.is_graceful() && endpoint.connections() > 0 => {
+                Some(endpoint) if reason.is_graceful() && endpoint.connections() > 0 => {
                     endpoint.drain();
                 }
                 Some(endpoint) => endpoint.close(),
                 None => {}
             }
             let is_unhealthy =
-                *why == StopReason::Replaced && candidate.unhealthy && !candidate.old;
-            let why = if is_unhealthy {
+                *reason == StopReason::Replaced && candidate.unhealthy && !candidate.old;
+            let reason = if is_unhealthy {
                 StopReason::Unhealthy
             } else {
-                why.clone()
+                reason.clone()
             };
             let what = match () {
-                () if why.is_move() => Some(EventKind::Moved),
+                () if reason.is_move() => Some(EventKind::Moved),
                 // Emit no draining event for an idle instance: it stops immediately, and the stop
                 // is logged.
                 () if !instance.is_in_use() => None,
@@ -333,9 +333,9 @@ impl Activation {
             out.push(Effect::Log(
                 Some(instance.id.clone()),
                 what,
-                format!("draining: {why}"),
+                format!("draining: {reason}"),
             ));
-            instance.stop_reason = Some(why);
+            instance.stop_reason = Some(reason);
             if let State::Starting(_) = instance.state {
                 out.push(Effect::Abandon(instance.id.clone()));
             }

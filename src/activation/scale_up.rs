@@ -38,7 +38,7 @@ impl Activation {
     pub(super) fn scale_up(
         &mut self,
         now: Now,
-        room: Headroom,
+        headroom: Headroom,
         rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
@@ -62,7 +62,7 @@ impl Activation {
             }
         }
         self.thaw(out);
-        self.start(now, room, rng, out);
+        self.start(now, headroom, rng, out);
     }
 
     /// Thaws enough instances for the current load and the warm minimum.
@@ -98,31 +98,31 @@ impl Activation {
     /// Starts instances up to this node's target. If an event is queued and there is no instance,
     /// starts one without waiting for the placement plan, since the event was routed to the node
     /// that the plan would choose.
-    fn start(&mut self, now: Now, mut room: Headroom, rng: &mut Rng, out: &mut Vec<Effect>) {
+    fn start(&mut self, now: Now, mut headroom: Headroom, rng: &mut Rng, out: &mut Vec<Effect>) {
         let want = self.target_count();
         let mut present = self.present();
         let reserve = self.component.memory_reserve;
-        let is_asked = !self.queue.is_empty() || self.target.is_awaited;
-        let is_unasked = now.mono < self.start_cooldown_until && !is_asked;
+        let has_demand = !self.queue.is_empty() || self.target.is_awaited;
+        let is_cooling_down = now.mono < self.start_cooldown_until && !has_demand;
         while present < want && now.mono >= self.starts.next_try() {
-            if is_unasked && present >= self.min_awake() {
+            if is_cooling_down && present >= self.min_awake() {
                 return;
             }
             let size = reserve.max(self.memory.used()).max(self.target.used_memory);
             // The first instance in the cluster only needs its reservation to fit.
             let is_first = present + self.target.serving_elsewhere == 0;
             let needed = if is_first { 0 } else { size };
-            if !self.memory.fits(reserve, needed, room) {
+            if !self.memory.fits(reserve, needed, headroom) {
                 return;
             }
             let is_for_demand = self.component.kind != Kind::Job && present >= self.min_awake();
             let (kept, until) = self.head_start();
             let has_head_start = now.mono < until;
-            if is_for_demand && has_head_start && room.starts <= kept {
+            if is_for_demand && has_head_start && headroom.starts <= kept {
                 self.next_start = Some(until);
                 return;
             }
-            if room.starts == 0 {
+            if headroom.starts == 0 {
                 self.next_start = Some(now.mono.after(START_SLOT_DURATION));
                 return;
             }
@@ -134,7 +134,7 @@ impl Activation {
                 .instances
                 .values()
                 .any(|instance| self.needs_replacement(instance));
-            let mut why = match self.queue.len() {
+            let mut reason = match self.queue.len() {
                 0 if replaces => "starting: replaces an older instance".to_owned(),
                 0 => format!("starting: {want} needed on this node"),
                 1 => "starting: 1 request waits".to_owned(),
@@ -143,12 +143,12 @@ impl Activation {
             let is_second = !replaces && present + self.target.serving_elsewhere == 1;
             let is_service = self.component.kind == Kind::Service;
             if is_second && is_service && self.component.affinity == Affinity::Auto {
-                why.push_str(AFFINITY_HINT);
+                reason.push_str(AFFINITY_HINT);
             }
             out.push(Effect::Log(
                 Some(id.clone()),
                 Some(EventKind::Starting),
-                why,
+                reason,
             ));
             let (component, fingerprint) = (self.component_to_start(), self.fingerprint.clone());
             let started = Arc::clone(&component);
@@ -159,9 +159,9 @@ impl Activation {
             instance.is_last_resort = is_served_elsewhere && self.queue.has_unforwardable();
             self.instances.insert(id, instance);
             self.memory.set_memory_failure(None);
-            room.memory -= reserve;
-            room.unused = room.unused.saturating_sub(size);
-            room.starts -= 1;
+            headroom.memory -= reserve;
+            headroom.unused = headroom.unused.saturating_sub(size);
+            headroom.starts -= 1;
             present += 1;
         }
     }
@@ -192,9 +192,9 @@ impl Activation {
     /// The definition for the next instance. A stop-first replacement causes downtime, so the
     /// default start timeout is shortened to twice the previous start's duration.
     fn component_to_start(&self) -> Arc<Component> {
-        let is_usual = self.component.start_timeout == START_TIMEOUT;
+        let is_default = self.component.start_timeout == START_TIMEOUT;
         match self.starts.previous_start_duration(&self.fingerprint) {
-            Some(took) if is_usual && self.is_exclusive() => {
+            Some(took) if is_default && self.is_exclusive() => {
                 let mut component = Component::clone(&self.component);
                 component.start_timeout = (took * 2).clamp(MIN_START_TIMEOUT, START_TIMEOUT);
                 Arc::new(component)

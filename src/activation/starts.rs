@@ -34,18 +34,18 @@ pub(super) struct StartBackoff {
 
 impl StartBackoff {
     /// Records a successful start.
-    pub(super) fn succeeded(&mut self, fingerprint: String, took: Duration) {
-        self.last = Some((fingerprint, took));
+    pub(super) fn succeeded(&mut self, fingerprint: String, duration: Duration) {
+        self.last = Some((fingerprint, duration));
         self.problem = None;
     }
 
     /// Records a failed start or early exit, and backs off.
     pub(super) fn failed(&mut self, problem: StartFailureDetails, now: Mono, rng: &mut Rng) {
-        let pause = BACKOFF_MAX.min(BACKOFF_FIRST * 2_u32.saturating_pow(self.failures.min(16)));
+        let backoff = BACKOFF_MAX.min(BACKOFF_FIRST * 2_u32.saturating_pow(self.failures.min(16)));
         // ±25% jitter, so components that failed for a common cause do not retry in lockstep.
-        let jitter = pause / 4 * u32::try_from(rng.below(201)).unwrap_or(100) / 100;
+        let jitter = backoff / 4 * u32::try_from(rng.below(201)).unwrap_or(100) / 100;
         self.failures = self.failures.saturating_add(1);
-        self.next_try = now.after(pause - pause / 4 + jitter);
+        self.next_try = now.after(backoff - backoff / 4 + jitter);
         self.problem = Some(problem);
     }
 
@@ -89,8 +89,8 @@ impl StartBackoff {
 
     /// Duration of the last successful start, if its fingerprint differs from the given one.
     pub(super) fn previous_start_duration(&self, fingerprint: &str) -> Option<Duration> {
-        let (last, took) = self.last.as_ref()?;
-        (last != fingerprint).then_some(*took)
+        let (last, duration) = self.last.as_ref()?;
+        (last != fingerprint).then_some(*duration)
     }
 
     /// Converts the last start problem into an error for a rejected event.

@@ -97,15 +97,15 @@ impl fmt::Display for StopReason {
 impl Activation {
     /// Logs a stopped instance. Skips failed starts, which are already logged.
     pub(super) fn report_stopped(&self, instance: &Instance, out: &mut Vec<Effect>) {
-        let why = match &instance.stop_reason {
-            Some(why) => why.to_string(),
+        let reason = match &instance.stop_reason {
+            Some(reason) => reason.to_string(),
             None if self.draining => "its node is stopping".to_owned(),
             None => return,
         };
         out.push(Effect::Log(
             Some(instance.id.clone()),
             Some(EventKind::Stopped),
-            format!("stopped: {why}"),
+            format!("stopped: {reason}"),
         ));
     }
 
@@ -113,7 +113,7 @@ impl Activation {
     pub(super) fn report_ended(
         &self,
         instance: &Instance,
-        how: &str,
+        exit_status: &str,
         log: &[String],
         out: &mut Vec<Effect>,
     ) {
@@ -131,7 +131,7 @@ impl Activation {
         out.push(Effect::Log(
             Some(instance.id.clone()),
             Some(what),
-            format!("{how}{when}{last}"),
+            format!("{exit_status}{when}{last}"),
         ));
     }
 
@@ -140,7 +140,7 @@ impl Activation {
     pub(super) fn job_ended(
         &self,
         instance: &Instance,
-        how: &str,
+        exit_status: &str,
         is_success: bool,
         log: &[String],
         out: &mut Vec<Effect>,
@@ -149,7 +149,7 @@ impl Activation {
             out.push(Effect::Log(
                 Some(instance.id.clone()),
                 Some(EventKind::Failed),
-                format!("the job {how}{}", last_output(log)),
+                format!("the job {exit_status}{}", last_output(log)),
             ));
         }
     }

@@ -15,8 +15,8 @@ use crate::model::component::Singleton;
 use crate::model::failure::Failure;
 
 /// Graceful shutdown period after the lease expires. The instance is then killed, within the one
-/// second that remains of `placement::lease::TERM`.
-const GRACE: Duration = Duration::from_secs(3);
+/// second that remains of `placement::lease::LEASE_DURATION`.
+const LEASE_EXPIRY_GRACE: Duration = Duration::from_secs(3);
 
 impl Activation {
     pub(super) fn is_strict(&self) -> bool {
@@ -72,7 +72,7 @@ impl Activation {
                 }
                 instance.state = State::Stopping;
                 let mut soon = Component::clone(&instance.component);
-                soon.stop.grace = Some(soon.stop_grace().min(GRACE));
+                soon.stop.grace = Some(soon.stop_grace().min(LEASE_EXPIRY_GRACE));
                 out.push(Effect::Stop(instance.id.clone(), Arc::new(soon)));
             }
         }

@@ -9,7 +9,7 @@ use crate::model::component::{Kind, RestartOrder, Workload};
 use crate::model::node_target::NodeTarget;
 
 /// Queueing delay after which a node starts job instances beyond its own target.
-const JOB_WAIT: Duration = Duration::from_secs(1);
+const JOB_QUEUE_DELAY_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl Activation {
     /// Target number of instances of the current definition on this node.
@@ -32,12 +32,12 @@ impl Activation {
                 .instances
                 .values()
                 .any(|instance| self.needs_replacement(instance));
-        let is_asked = !self.queue.is_empty()
+        let has_demand = !self.queue.is_empty()
             && !self
                 .instances
                 .values()
                 .any(|instance| instance.state == State::Ready);
-        let count = self.target.count.max(u32::from(replaces || is_asked));
+        let count = self.target.count.max(u32::from(replaces || has_demand));
         if self.ignored_port.is_some() {
             count.min(1)
         } else {
@@ -68,7 +68,8 @@ impl Activation {
         // After a long queueing delay, use the cluster-wide target, because all events may be
         // arriving at this node.
         let waits_since = self.queue.first_arrival();
-        let waits_long = waits_since.is_some_and(|since| self.settled.since(since) >= JOB_WAIT);
+        let waits_long = waits_since
+            .is_some_and(|since| self.last_reconciled.since(since) >= JOB_QUEUE_DELAY_THRESHOLD);
         let planned = if waits_long {
             self.target.placed_total
         } else {

@@ -45,7 +45,7 @@ fn component(change: impl FnOnce(&mut Component)) -> Arc<Component> {
 
 impl Harness {
     fn new(change: impl FnOnce(&mut Component)) -> Self {
-        let mut world = Self {
+        let mut harness = Self {
             activation: Activation::new(
                 component(change),
                 "v1".into(),
@@ -61,18 +61,18 @@ impl Harness {
             free: u64::MAX,
             free_starts: usize::MAX,
         };
-        world.handle_input(ActivationInput::Tick);
-        world
+        harness.handle_input(ActivationInput::Tick);
+        harness
     }
 
-    fn handle_input(&mut self, fact: ActivationInput) {
-        let room = Headroom {
+    fn handle_input(&mut self, input: ActivationInput) {
+        let headroom = Headroom {
             memory: self.free,
             unused: self.free,
             starts: self.free_starts,
         };
         self.activation
-            .handle(fact, self.now, room, &mut self.rng, &mut self.out);
+            .handle(input, self.now, headroom, &mut self.rng, &mut self.out);
         self.notes
             .extend(self.out.iter().filter_map(|effect| match effect {
                 Effect::Log(_, _, text) => Some(text.clone()),
@@ -178,15 +178,15 @@ impl Harness {
     }
 
     fn rejections(&mut self) -> Vec<(WaiterId, Failure)> {
-        let mut refusals = Vec::new();
+        let mut rejections = Vec::new();
         self.out.retain(|effect| match effect {
             Effect::Reject(ticket, failure) => {
-                refusals.push((*ticket, failure.clone()));
+                rejections.push((*ticket, failure.clone()));
                 false
             }
             _ => true,
         });
-        refusals
+        rejections
     }
 
     /// Takes the pending `Forward` effects.
@@ -214,15 +214,15 @@ impl Harness {
 
     /// Creates a harness whose component has one ready, idle instance.
     fn warm(change: impl FnOnce(&mut Component)) -> (Self, InstanceId) {
-        let mut world = Self::new(change);
-        world.wait(0);
-        let id = world.starts().pop().expect("a start");
-        world.up(&id);
-        world.give_back_all();
-        (world, id)
+        let mut harness = Self::new(change);
+        harness.wait(0);
+        let id = harness.starts().pop().expect("a start");
+        harness.up(&id);
+        harness.release_all_permits();
+        (harness, id)
     }
 
-    fn give_back_all(&mut self) {
+    fn release_all_permits(&mut self) {
         for (_, endpoint) in self.grants() {
             endpoint.release(self.now.mono);
         }
@@ -249,11 +249,14 @@ impl Harness {
     }
 }
 
-fn several(count: u32, change: impl FnOnce(&mut Component)) -> (Harness, Vec<InstanceId>) {
-    let mut world = Harness::new(change);
-    world.target(count, 0);
-    let ids = world.starts();
+fn harness_with_instances(
+    count: u32,
+    change: impl FnOnce(&mut Component),
+) -> (Harness, Vec<InstanceId>) {
+    let mut harness = Harness::new(change);
+    harness.target(count, 0);
+    let ids = harness.starts();
     assert_eq!(ids.len(), count as usize);
-    ids.iter().for_each(|id| world.up(id));
-    (world, ids)
+    ids.iter().for_each(|id| harness.up(id));
+    (harness, ids)
 }

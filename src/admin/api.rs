@@ -26,33 +26,38 @@ pub use alert::{AlertSpec, AlertTestResult, AlertView};
 pub use certificate::{CertificateSpec, CertificateState, CertificateView};
 pub use definition::{ComponentDefinition, SourceDefinition};
 pub use error::{ApiError, ErrorCode};
-pub(crate) use invoke::{ARGUMENTS, CALL, STATUS, TIMING, arguments, pack, unpack};
-pub use invoke::{CallView, InvokeRequest, MULTIPLEXED_STREAM, Timing};
+pub(crate) use invoke::{
+    ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, arguments, pack, unpack,
+};
+pub use invoke::{CallView, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
 pub use overview::{
-    ComponentSummary, EventSummary, HistoryPoint, HistoryQuery, InstanceSummary, MetricsHistory,
-    NodeSummary, Overview, ProblemView, QueueSummary, Rates, RecentRates, RunSummary,
-    ScheduleSummary, Usage,
+    ByteUsage, ComponentSummary, EventSummary, HistoryPoint, HistoryQuery, InstanceSummary,
+    MetricsHistory, NodeSummary, Overview, ProblemView, QueueSummary, RecentRates, RequestRates,
+    RunSummary, ScheduleSummary,
 };
 pub use project::{
-    Action, BlobList, ComponentSpec, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
+    BlobList, ComponentSpec, PlannedAction, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
     ReleaseQuery, ReleaseState, ReleaseView,
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
-    LogQuery, ModeQuery, NEXT_MAX, NextRunsQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery,
+    LogQuery, ModeQuery, NEXT_RUNS_MAX, NextRunsQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery,
     PutQuery, PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
 };
-pub use queue::{MessageView, PEEK_BODY, PeekResponse, PurgeResponse, QueueView, RedriveResponse};
+pub use queue::{
+    MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,
+};
 pub use rollout::{
-    BakeView, PlanNode, PlanView, RevisionOutcome, RevisionView, RolloutNode, RolloutView,
+    BakeView, NodePlacementView, PlacementPlanView, RevisionOutcome, RevisionView, RolloutNode,
+    RolloutView,
 };
 pub use schedule::{NextRunsView, RunView};
 pub use view::{
-    API_VERSION, CfgView, Change, ComponentView, ConflictView, ControllerErrorView, DeleteResponse,
-    EventView, InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView,
-    PutResponse, SourceView, StartFailureView, VersionView, VolumeView,
+    API_VERSION, ComponentView, ConflictView, ControllerErrorView, DeleteResponse, EventView,
+    InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView, PutOutcome,
+    PutResponse, SettingView, SourceView, StartFailureView, VersionView, VolumeView,
 };
-pub use volume_move::{MoveQuery, MoveState, MoveView};
+pub use volume_move::{MoveQuery, MoveState, VolumeMoveView};
 
 pub use crate::deploy::State as RolloutState;
 pub use crate::gossip::State as NodeState;
@@ -91,14 +96,14 @@ impl VersionPrecondition {
     pub fn check(&self, what: &str, current: Option<&str>) -> Result<(), ApiError> {
         match (self, current) {
             (Self::Any, _) | (Self::Absent, None) => Ok(()),
-            (Self::Version(wanted), Some(there)) if wanted == there => Ok(()),
-            (Self::Absent, Some(there)) => Err(ApiError::conflict(
-                format!("{what} exists already, with version {there}"),
-                Some(there),
+            (Self::Version(wanted), Some(actual)) if wanted == actual => Ok(()),
+            (Self::Absent, Some(actual)) => Err(ApiError::conflict(
+                format!("{what} exists already, with version {actual}"),
+                Some(actual),
             )),
-            (Self::Version(wanted), Some(there)) => Err(ApiError::conflict(
-                format!("{what} has version {there}, but the change is based on version {wanted}"),
-                Some(there),
+            (Self::Version(wanted), Some(actual)) => Err(ApiError::conflict(
+                format!("{what} has version {actual}, but the change is based on version {wanted}"),
+                Some(actual),
             )),
             (Self::Version(wanted), None) => Err(ApiError::conflict(
                 format!("{what} does not exist, but the change is based on version {wanted}"),

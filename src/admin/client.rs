@@ -9,12 +9,13 @@ use http::{Method, StatusCode};
 use serde_json::Value;
 
 use crate::admin::api::{
-    self, ApiError, CallView, CfgView, ComponentQuery, ComponentView, DeleteResponse,
-    DeleteSettingQuery, EventQuery, InstanceView, InvokeQuery, InvokeRequest, List, LogQuery,
-    ModeQuery, MoveQuery, MoveView, NextRunsQuery, NextRunsView, NodeView, PeekQuery, PeekResponse,
-    PlanView, PurgeQuery, PurgeResponse, PutQuery, PutResponse, PutSettingQuery, QueueView,
-    RedriveQuery, RedriveResponse, RevisionView, RolloutView, RunView, STATUS, SourceView, TIMING,
-    Timing, UndoQuery, VersionPrecondition, VersionView, VolumeQuery, VolumeView,
+    self, ApiError, CallView, ComponentQuery, ComponentView, DeleteResponse, DeleteSettingQuery,
+    EventQuery, InstanceView, InvokeQuery, InvokeRequest, InvokeTiming, List, LogQuery, ModeQuery,
+    MoveQuery, NextRunsQuery, NextRunsView, NodeView, PeekQuery, PeekResponse, PlacementPlanView,
+    PurgeQuery, PurgeResponse, PutQuery, PutResponse, PutSettingQuery, QueueView, RedriveQuery,
+    RedriveResponse, RevisionView, RolloutView, RunView, STATUS_HEADER, SettingView, SourceView,
+    TIMING_HEADER, UndoQuery, VersionPrecondition, VersionView, VolumeMoveView, VolumeQuery,
+    VolumeView,
 };
 use crate::base::id::{CallId, ComponentName};
 use crate::model::cfg::CfgKey;
@@ -87,7 +88,7 @@ pub struct InvokeResponse {
     pub status: StatusCode,
     pub headers: http::HeaderMap,
     /// Latency breakdown up to the response head.
-    pub timing: Timing,
+    pub timing: InvokeTiming,
     pub body: BodyStream,
 }
 
@@ -115,7 +116,7 @@ impl Client {
         kind: DefinitionKind,
         name: &str,
         doc: &Value,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
         dry_run: bool,
     ) -> Result<PutResponse, ClientError> {
         let query = PutQuery {
@@ -123,7 +124,7 @@ impl Client {
             ..PutQuery::default()
         };
         let path = [kind.path(), name];
-        self.edit(Method::PUT, &path, &query, doc.to_string(), expect)
+        self.edit(Method::PUT, &path, &query, doc.to_string(), precondition)
             .await
     }
 
@@ -132,12 +133,18 @@ impl Client {
         &self,
         name: &str,
         changes: &Value,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
         query: &PutQuery,
     ) -> Result<PutResponse, ClientError> {
         let path = ["components", name];
-        self.edit(Method::PATCH, &path, query, changes.to_string(), expect)
-            .await
+        self.edit(
+            Method::PATCH,
+            &path,
+            query,
+            changes.to_string(),
+            precondition,
+        )
+        .await
     }
 
     /// Stops or resumes a component.
@@ -165,9 +172,9 @@ impl Client {
         &self,
         kind: DefinitionKind,
         name: &str,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
     ) -> Result<DeleteResponse, ClientError> {
-        self.edit(Method::DELETE, &[kind.path(), name], &(), "", expect)
+        self.edit(Method::DELETE, &[kind.path(), name], &(), "", precondition)
             .await
     }
 
@@ -185,7 +192,7 @@ impl Client {
     }
 
     /// Explains a component's placement.
-    pub async fn explain(&self, name: &str) -> Result<PlanView, ClientError> {
+    pub async fn explain(&self, name: &str) -> Result<PlacementPlanView, ClientError> {
         self.get(&["components", name, "plan"], &()).await
     }
 
@@ -249,7 +256,7 @@ impl Client {
         key: &CfgKey,
         value: impl Into<Bytes>,
         secret: bool,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
         dry_run: bool,
     ) -> Result<PutResponse, ClientError> {
         let query = PutSettingQuery {
@@ -262,18 +269,18 @@ impl Client {
             &["cfg", key.name.as_str()],
             &query,
             value,
-            expect,
+            precondition,
         )
         .await
     }
 
-    pub async fn setting(&self, key: &CfgKey) -> Result<CfgView, ClientError> {
+    pub async fn setting(&self, key: &CfgKey) -> Result<SettingView, ClientError> {
         let component = key.component.clone();
         self.get(&["cfg", key.name.as_str()], &ComponentQuery { component })
             .await
     }
 
-    pub async fn settings(&self) -> Result<List<CfgView>, ClientError> {
+    pub async fn settings(&self) -> Result<List<SettingView>, ClientError> {
         self.get(&["cfg"], &()).await
     }
 
@@ -282,7 +289,7 @@ impl Client {
         &self,
         key: &CfgKey,
         force: bool,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
     ) -> Result<DeleteResponse, ClientError> {
         let component = key.component.clone();
         let query = DeleteSettingQuery { component, force };
@@ -291,7 +298,7 @@ impl Client {
             &["cfg", key.name.as_str()],
             &query,
             "",
-            expect,
+            precondition,
         )
         .await
     }
@@ -369,7 +376,7 @@ impl Client {
     }
 
     /// Starts an asynchronous move of a volume to a node.
-    pub async fn move_volume(&self, name: &str, node: &str) -> Result<MoveView, ClientError> {
+    pub async fn move_volume(&self, name: &str, node: &str) -> Result<VolumeMoveView, ClientError> {
         let (path, node) = (["volumes", name, "move"], node.to_owned());
         self.edit(
             Method::POST,
@@ -382,7 +389,7 @@ impl Client {
     }
 
     /// Fetches the status of a volume's most recent move.
-    pub async fn volume_move(&self, name: &str) -> Result<MoveView, ClientError> {
+    pub async fn volume_move(&self, name: &str) -> Result<VolumeMoveView, ClientError> {
         self.get(&["volumes", name, "move"], &()).await
     }
 
@@ -518,7 +525,7 @@ impl Client {
         api::pack(&event.headers, request.headers_mut());
         if let Some(arguments) = &event.arguments {
             let headers = request.headers_mut();
-            headers.insert(api::ARGUMENTS, api::arguments(arguments));
+            headers.insert(api::ARGUMENTS_HEADER, api::arguments(arguments));
         }
         let limit = event
             .timeout
@@ -530,8 +537,8 @@ impl Client {
                 .get(name)
                 .and_then(|value| value.to_str().ok())
         };
-        let status = header(STATUS).and_then(|status| status.parse().ok());
-        let timing = header(TIMING)
+        let status = header(STATUS_HEADER).and_then(|status| status.parse().ok());
+        let timing = header(TIMING_HEADER)
             .and_then(|timing| serde_json::from_str(timing).ok())
             .unwrap_or_default();
         let Some(status) = status else {

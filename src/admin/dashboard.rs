@@ -8,7 +8,7 @@ use axum::routing::get;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY};
 
 /// Content Security Policy: same-origin resources only, with Trusted Types to prevent DOM XSS.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -48,7 +48,7 @@ pub fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
         };
         let headers = [
             (CONTENT_TYPE, kind),
-            (CONTENT_SECURITY_POLICY, POLICY),
+            (CONTENT_SECURITY_POLICY, DASHBOARD_CSP),
             // Send no `Referer`, because the URL contains the secret key of `maelctl ui`.
             (REFERRER_POLICY, "no-referrer"),
         ];

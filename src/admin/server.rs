@@ -37,7 +37,7 @@ mod streaming;
 mod upgrade;
 
 pub use query::Query;
-pub use remote::{Origin, RemoteConnection};
+pub use remote::{ConnectionInfo, Origin};
 pub use request::{JsonBody, LimitedBody, Name};
 pub use response::{Json, etag};
 pub use streaming::StreamPermit;
@@ -119,7 +119,7 @@ pub fn serve(
         ..options.limits
     };
     let connections = Connections::new(limits, stop.clone());
-    let shared = Shared {
+    let shared = ServerContext {
         options,
         router: router.layer(Extension(StreamLimit::new(stop))),
         connections: Arc::clone(&connections),
@@ -130,7 +130,7 @@ pub fn serve(
 /// Serves one connection with [`Options::public`]. The connection closes when `connections` shuts
 /// down.
 pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Connections>) {
-    let shared = Shared {
+    let shared = ServerContext {
         options: Options::public("API", Duration::ZERO),
         router,
         connections,
@@ -138,7 +138,7 @@ pub async fn serve_public(stream: TcpStream, router: Router, connections: Arc<Co
     tcp_connection(Arc::new(shared), stream, Arc::default()).await;
 }
 
-async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
+async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<UnixListener>) {
     // Close each listener on shutdown, without waiting for its requests to drain.
     let tcp = async {
         if let Some(tcp) = tcp {
@@ -146,14 +146,14 @@ async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixLis
             let serve = |(stream, peer): (TcpStream, SocketAddr)| {
                 // Disable Nagle's algorithm: terminals send single keystrokes.
                 let _ = stream.set_nodelay(true);
-                let usage = Arc::<ConnectionActivity>::default();
+                let activity = Arc::<ConnectionActivity>::default();
                 // All local users share the loopback address, so treat it as a proxy address, whose
                 // active requests are never evicted.
                 let is_proxy = peer.ip().to_canonical().is_loopback();
-                let slot = slots.take(peer.ip().into(), is_proxy, &usage);
-                let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&usage));
+                let slot = slots.take(peer.ip().into(), is_proxy, &activity);
+                let served = tcp_connection(Arc::clone(&shared), stream, Arc::clone(&activity));
                 async move {
-                    usage.unless_closed(pin!(served)).await;
+                    activity.unless_closed(pin!(served)).await;
                     drop(slot);
                 }
             };
@@ -174,18 +174,22 @@ async fn run(shared: Arc<Shared>, tcp: Option<TcpListener>, unix: Option<UnixLis
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ServerContext {
     options: Options,
     router: Router,
     connections: Arc<Connections>,
 }
 
-async fn tcp_connection(shared: Arc<Shared>, stream: TcpStream, usage: Arc<ConnectionActivity>) {
+async fn tcp_connection(
+    shared: Arc<ServerContext>,
+    stream: TcpStream,
+    activity: Arc<ConnectionActivity>,
+) {
     let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr()) else {
         return;
     };
     let Some(tls) = shared.options.tls.clone() else {
-        return connection(shared, stream, Origin::Tcp { peer, local }, usage).await;
+        return connection(shared, stream, Origin::Tcp { peer, local }, activity).await;
     };
     let handshake = tokio::time::timeout(
         HEAD_TIMEOUT,
@@ -197,20 +201,20 @@ async fn tcp_connection(shared: Arc<Shared>, stream: TcpStream, usage: Arc<Conne
         .run_until_cancelled(handshake)
         .await
     {
-        connection(shared, stream, Origin::Tls(peer), usage).await;
+        connection(shared, stream, Origin::Tls(peer), activity).await;
     }
 }
 
 async fn connection<S>(
-    shared: Arc<Shared>,
+    shared: Arc<ServerContext>,
     stream: S,
     origin: Origin,
-    usage: Arc<ConnectionActivity>,
+    activity: Arc<ConnectionActivity>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let router = TowerToHyperService::new(shared.router.clone());
-    let remote = RemoteConnection {
+    let remote = ConnectionInfo {
         origin,
         end: CancellationToken::new(),
     };
@@ -218,10 +222,10 @@ async fn connection<S>(
     let is_public = shared.options.is_public || matches!(origin, Origin::Tls(_));
     let service = service_fn(|mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
-        let answer = handle_request(request, router.clone(), is_public);
-        let active = usage.begin();
+        let outcome = handle_request(request, router.clone(), is_public);
+        let active = activity.begin();
         async {
-            let mut response = answer.await;
+            let mut response = outcome.await;
             let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             if shared.connections.closing().is_cancelled() && !is_upgraded {
                 let headers = response.headers_mut();
@@ -267,7 +271,7 @@ async fn handle_request(
         origin_check::check(request.headers())
     };
     let mut response = match checked {
-        Err(refusal) => refusal.into_response(),
+        Err(rejection) => rejection.into_response(),
         Ok(()) => {
             let Ok(response) = router.call(request).await;
             response
@@ -287,14 +291,14 @@ fn wrong_method(method: &Method, path: &str, allowed: Option<&HeaderValue>) -> R
     let allowed = allowed.and_then(|allowed| allowed.to_str().ok());
     let allowed = allowed.unwrap_or_default().replace(',', ", ");
     let message = format!("{path} does not support {method}; use {allowed}");
-    let refusal = ApiError::new(ErrorCode::MethodNotAllowed, message);
-    ([(ALLOW, allowed)], refusal).into_response()
+    let rejection = ApiError::new(ErrorCode::MethodNotAllowed, message);
+    ([(ALLOW, allowed)], rejection).into_response()
 }
 
 /// Middleware that fails a request if no response head is produced within 30 s.
 pub async fn deadline(request: Request, next: Next) -> Result<Response, ApiError> {
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
-    answer.map_err(|_| {
+    let outcome = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+    outcome.map_err(|_| {
         let message = format!("the request was not answered within {REQUEST_TIMEOUT:?}");
         ApiError::new(ErrorCode::Timeout, message)
     })

@@ -45,17 +45,17 @@ impl Clock {
         }
     }
 
-    /// Waits until `moment`, or forever if it is `None`.
-    pub(crate) async fn sleep_until(self, moment: Option<Mono>) {
-        match moment {
-            Some(moment) => tokio::time::sleep_until(self.instant(moment)).await,
+    /// Waits until `deadline`, or forever if it is `None`.
+    pub(crate) async fn sleep_until(self, deadline: Option<Mono>) {
+        match deadline {
+            Some(deadline) => tokio::time::sleep_until(self.instant(deadline)).await,
             None => std::future::pending().await,
         }
     }
 
-    /// Converts `moment` to the time that tokio's timers use.
-    pub(crate) fn instant(&self, moment: Mono) -> tokio::time::Instant {
-        tokio::time::Instant::from_std(self.start + std::time::Duration::from_nanos(moment.0))
+    /// Converts `deadline` to the time that tokio's timers use.
+    pub(crate) fn instant(&self, deadline: Mono) -> tokio::time::Instant {
+        tokio::time::Instant::from_std(self.start + std::time::Duration::from_nanos(deadline.0))
     }
 }
 

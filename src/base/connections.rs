@@ -78,15 +78,15 @@ impl Connections {
         A: Future<Output = io::Result<S>>,
         F: Future<Output = ()> + Send + 'static,
     {
-        let room = Arc::new(Semaphore::new(self.limits.connections));
+        let semaphore = Arc::new(Semaphore::new(self.limits.connections));
         loop {
             // Acquiring a permit cannot fail, because the semaphore is never closed.
-            let accepted = async { (Arc::clone(&room).acquire_owned().await, next().await) };
+            let accepted = async { (Arc::clone(&semaphore).acquire_owned().await, next().await) };
             match self.stop.run_until_cancelled(accepted).await {
-                Some((place, Ok(stream))) => {
+                Some((permit, Ok(stream))) => {
                     let connection = serve(stream);
                     self.serve(async move {
-                        let _place = place;
+                        let _permit = permit;
                         connection.await;
                     });
                 }

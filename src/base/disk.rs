@@ -5,9 +5,9 @@ use tokio::sync::Semaphore;
 
 /// Maximum threads blocked on disk IO. Well below the blocking pool's 512, so DNS lookups still
 /// work while the disk hangs.
-const THREADS: usize = 128;
+const MAX_DISK_THREADS: usize = 128;
 
-static PERMITS: Semaphore = Semaphore::const_new(THREADS);
+static PERMITS: Semaphore = Semaphore::const_new(MAX_DISK_THREADS);
 
 /// Runs `work` on the blocking pool. Returns `None` if it panics. The wait queue is bounded by the
 /// callers, which submit one operation per instance or request.
@@ -16,9 +16,9 @@ static PERMITS: Semaphore = Semaphore::const_new(THREADS);
 pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let place = PERMITS.acquire().await.ok()?;
+    let permit = PERMITS.acquire().await.ok()?;
     let work = move || {
-        let _place = place;
+        let _permit = permit;
         work()
     };
     tokio::task::spawn_blocking(work).await.ok()

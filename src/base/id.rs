@@ -189,7 +189,7 @@ hex_id!(ClusterId);
 pub struct InstanceId(Arc<str>);
 
 /// The characters of an instance suffix: Crockford's base 32, which has no look-alikes.
-const SUFFIX: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
+const SUFFIX_ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 
 impl InstanceId {
     /// Builds the id of a new instance from 40 random bits (the rest of `random` is ignored).
@@ -199,7 +199,7 @@ impl InstanceId {
         text.push('-');
         for digit in 0..8 {
             let index = (random >> (digit * 5)) & 31;
-            text.push(char::from(SUFFIX[index as usize]));
+            text.push(char::from(SUFFIX_ALPHABET[index as usize]));
         }
         Self(text.into())
     }

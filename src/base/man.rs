@@ -9,7 +9,7 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
 /// If this environment variable names a directory, a binary writes its man pages there and exits.
-pub const VARIABLE: &str = "MAELSTROM_WRITE_MAN";
+pub const OUTPUT_DIR_ENV: &str = "MAELSTROM_WRITE_MAN";
 
 /// Writes a page for the command and for each visible subcommand.
 ///

@@ -10,7 +10,7 @@ use procfs_core::{ExplicitSystemInfo, FromBufReadSI as _};
 const LISTEN: &str = "0A";
 
 /// Placeholder system info for the TCP table parser, which reads only the byte order.
-const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
+const PARSER_SYSTEM_INFO: ExplicitSystemInfo = ExplicitSystemInfo {
     boot_time_secs: 0,
     ticks_per_second: 0,
     page_size: 0,
@@ -34,6 +34,6 @@ fn read(path: &str) -> io::Result<Vec<TcpNetEntry>> {
         .map_while(Result::ok);
     let wanted = |line: &String| matches!(line.split_whitespace().nth(3), Some("st" | LISTEN));
     let text = Vec::from_iter(lines.take_while(wanted)).join("\n");
-    let table = TcpNetEntries::from_buf_read(text.as_bytes(), &SYSTEM);
+    let table = TcpNetEntries::from_buf_read(text.as_bytes(), &PARSER_SYSTEM_INFO);
     Ok(table.map_err(io::Error::other)?.0)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ring::digest::{Context, SHA256};
 use tar::HeaderMode;
 
-use crate::model::blob::{CONTENT, Digest, VOLUMES};
+use crate::model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
 
 /// A byte range of a temporary file. The file is unlinked, so it is cleaned up however the process
 /// exits.
@@ -65,15 +65,19 @@ impl Blob {
     /// Archives a file or directory for a `files` mount. Reproducible: depends only on names,
     /// contents and executable bits. All entries are world-readable.
     pub(super) fn of_files(path: &Path) -> io::Result<Self> {
-        Self::archive(path, Path::new(CONTENT), HeaderMode::Deterministic)
+        Self::archive(path, Path::new(CONTENT_ENTRY), HeaderMode::Deterministic)
     }
 
     /// Archives a directory as a volume seed, preserving owners and timestamps.
     ///
     /// # Errors
     /// A file cannot be read; the error includes its path.
-    pub fn of_volume(name: &str, folder: &Path) -> io::Result<Self> {
-        Self::archive(folder, &Path::new(VOLUMES).join(name), HeaderMode::Complete)
+    pub fn of_volume(name: &str, directory: &Path) -> io::Result<Self> {
+        Self::archive(
+            directory,
+            &Path::new(VOLUMES).join(name),
+            HeaderMode::Complete,
+        )
     }
 
     fn archive(path: &Path, name: &Path, mode: HeaderMode) -> io::Result<Self> {

@@ -223,7 +223,7 @@ impl<'n> CallGraph<'_, 'n> {
             let text =
                 "is taken for a job that ends; if it runs on, add `x-maelstrom: {kind: worker}`";
             service
-                .notes
+                .diagnostics
                 .note(node, format!("service {} {text}", service.name));
             ServiceRole::Job
         } else if has_command && (shares_image || !is_awaited) {

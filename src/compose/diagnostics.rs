@@ -30,14 +30,14 @@ pub enum Severity {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Diagnostic {
     pub level: Severity,
-    place: Option<SourceLocation>,
+    location: Option<SourceLocation>,
     text: String,
 }
 
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.level)?;
-        if let Some(SourceLocation { file, line }) = &self.place {
+        if let Some(SourceLocation { file, line }) = &self.location {
             write!(f, "{file}:{line}: ")?;
         }
         f.write_str(&self.text)
@@ -55,25 +55,27 @@ impl Diagnostics {
     pub(super) fn add(
         &self,
         level: Severity,
-        place: Option<&SourceLocation>,
+        location: Option<&SourceLocation>,
         text: impl Into<String>,
     ) {
-        let (place, text) = (place.cloned(), text.into());
-        self.all
-            .borrow_mut()
-            .insert(Diagnostic { level, place, text });
+        let (location, text) = (location.cloned(), text.into());
+        self.all.borrow_mut().insert(Diagnostic {
+            level,
+            location,
+            text,
+        });
     }
 
     pub(super) fn error(&self, at: &Node, text: impl Into<String>) {
-        self.add(Severity::Error, Some(&at.place), text);
+        self.add(Severity::Error, Some(&at.location), text);
     }
 
     pub(super) fn warn(&self, at: &Node, text: impl Into<String>) {
-        self.add(Severity::Warning, Some(&at.place), text);
+        self.add(Severity::Warning, Some(&at.location), text);
     }
 
     pub(super) fn note(&self, at: &Node, text: impl Into<String>) {
-        self.add(Severity::Note, Some(&at.place), text);
+        self.add(Severity::Note, Some(&at.location), text);
     }
 
     /// Records an error without a location.

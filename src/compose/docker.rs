@@ -106,7 +106,7 @@ pub struct Docker {
 /// One image in the `manifest.json` of `docker save`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct SavedIndex {
+struct SavedManifestEntry {
     config: String,
     layers: Vec<String>,
 }
@@ -232,7 +232,7 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
             part.ok_or_else(|| io::Error::other(format!("`docker save` has left out {name:?}")))?;
         Blob::within(file, *offset, *size)
     };
-    let index = serde_json::from_slice::<Vec<SavedIndex>>(&index)?.pop();
+    let index = serde_json::from_slice::<Vec<SavedManifestEntry>>(&index)?.pop();
     let index = index.ok_or_else(|| io::Error::other("`docker save` has written no image"))?;
     let (config, mut blobs) = (
         blob(&index.config)?,

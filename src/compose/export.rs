@@ -7,7 +7,7 @@ use serde_json::{Map, Value as Json, json};
 use crate::admin::api::ProjectSpec;
 
 /// Definition fields and their equivalent compose keys.
-const KEYS: [(&str, &str); 11] = [
+const FIELD_TO_COMPOSE_KEY: [(&str, &str); 11] = [
     ("image", "image"),
     ("command", "command"),
     ("entrypoint", "entrypoint"),
@@ -30,7 +30,7 @@ pub fn export(name: &str, spec: &ProjectSpec) -> Json {
             Map::new(),
         );
         if own.contains_key("image") {
-            for (field, key) in KEYS {
+            for (field, key) in FIELD_TO_COMPOSE_KEY {
                 service.extend(own.remove(field).map(|value| (key.to_owned(), value)));
             }
         }

@@ -22,7 +22,7 @@ use KeySupport::{Harmless, Ignored, Supported, Unsupported};
 
 /// The keys of a service. `[]` stands for the items of a list, and `*` for any name.
 #[rustfmt::skip]
-pub(super) const SERVICE: &[(&str, KeySupport)] = &[
+pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("image", Supported("Maps to `image`. A local image is uploaded to the cluster if no registry has it")),
     ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
     ("pull_policy", Supported("Image tags are resolved on every `maelctl apply`, regardless of the pull policy")),
@@ -65,7 +65,7 @@ pub(super) const SERVICE: &[(&str, KeySupport)] = &[
 
 /// The top-level keys.
 #[rustfmt::skip]
-pub(super) const TOP: &[(&str, KeySupport)] = &[
+pub(super) const TOP_LEVEL_KEYS: &[(&str, KeySupport)] = &[
     ("name", Supported("Sets the project name")),
     ("services", Supported("Creates components named `PROJECT-service`")),
     ("volumes volumes.*.name volumes.*.external volumes.*.driver volumes.*.driver_opts", Supported("Creates volumes named `PROJECT_volume`")),
@@ -78,17 +78,17 @@ pub(super) const TOP: &[(&str, KeySupport)] = &[
 ];
 
 /// Keys whose value must be a scalar.
-const SINGLE: &str = "image user hostname working_dir restart container_name network_mode stop_signal \
+const SCALAR_KEYS: &str = "image user hostname working_dir restart container_name network_mode stop_signal \
                       stop_grace_period shm_size mem_limit mem_reservation cpus scale deploy.replicas deploy.mode \
                       pull_policy platform privileged read_only init";
 
 /// The keys that must be a map.
-const MAPS: &str =
+const MAP_KEYS: &str =
     "deploy healthcheck logging ulimits deploy.resources deploy.resources.limits services";
 
 /// Keys with enumerated values. A value may have a `:count` suffix.
 #[rustfmt::skip]
-const CHOICES: [(&str, &str); 4] = [
+const ENUM_KEYS: [(&str, &str); 4] = [
     ("restart", "no, false, always, on-failure, unless-stopped"),
     ("deploy.mode", "replicated, global, replicated-job, global-job"),
     ("deploy.restart_policy.condition", "none, on-failure, any, always, unless-stopped"),
@@ -97,7 +97,7 @@ const CHOICES: [(&str, &str); 4] = [
 
 /// Returns the key's allowed values if `value` is not among them.
 fn choices(path: &str, value: &Node) -> Option<&'static str> {
-    let (_, allowed) = CHOICES.iter().find(|(key, _)| *key == path)?;
+    let (_, allowed) = ENUM_KEYS.iter().find(|(key, _)| *key == path)?;
     let word = value
         .text()?
         .split(':')
@@ -116,7 +116,7 @@ pub(super) fn check(
     node: &Node,
     prefix: &str,
     builds: bool,
-    notes: &Diagnostics,
+    diagnostics: &Diagnostics,
 ) {
     let all = || {
         table
@@ -130,7 +130,7 @@ pub(super) fn check(
         .filter(|(name, _)| !name.starts_with("x-"))
     {
         let path = format!("{prefix}{name}");
-        let shown = path.replace("[]", "").replace(".*", "");
+        let display_name = path.replace("[]", "").replace(".*", "");
         match all().find(|(key, _)| *key == path).map(|(_, how)| how) {
             None => {
                 let siblings = all().filter_map(|(key, _)| key.strip_prefix(prefix));
@@ -138,31 +138,33 @@ pub(super) fn check(
                 let near = near
                     .map(|near| format!("; did you mean {near}?"))
                     .unwrap_or_default();
-                notes.error(
+                diagnostics.error(
                     value,
-                    format!("{shown} is not a key of a compose file{near}"),
+                    format!("{display_name} is not a key of a compose file{near}"),
                 );
             }
             Some(_) if matches!(value.value, Value::Null) => {}
             Some(Unsupported(_)) if prefix == "build." && !builds => {}
-            Some(Harmless) => notes.harmless(&shown),
-            Some(Ignored(why)) => notes.warn(value, format!("{shown} is ignored: {why}")),
-            Some(Unsupported(why)) => {
-                notes.error(value, format!("{shown} is not supported: {why}"))
+            Some(Harmless) => diagnostics.harmless(&display_name),
+            Some(Ignored(reason)) => {
+                diagnostics.warn(value, format!("{display_name} is ignored: {reason}"))
+            }
+            Some(Unsupported(reason)) => {
+                diagnostics.error(value, format!("{display_name} is not supported: {reason}"))
             }
             Some(Supported(_))
-                if SINGLE.split(' ').any(|key| key == path) && value.text().is_none() =>
+                if SCALAR_KEYS.split(' ').any(|key| key == path) && value.text().is_none() =>
             {
-                notes.error(value, format!("{shown} must be a single value"));
+                diagnostics.error(value, format!("{display_name} must be a single value"));
             }
-            Some(Supported(_)) if MAPS.split(' ').any(|key| key == path) && !value.is_map() => {
-                notes.error(value, format!("{shown} must be a map"));
+            Some(Supported(_)) if MAP_KEYS.split(' ').any(|key| key == path) && !value.is_map() => {
+                diagnostics.error(value, format!("{display_name} must be a map"));
             }
             Some(Supported(_)) if let Some(allowed) = choices(&path, value) => {
-                notes.error(value, format!("{shown} must be one of {allowed}"));
+                diagnostics.error(value, format!("{display_name} must be one of {allowed}"));
             }
             Some(Supported(_)) => {
-                let below = |node, prefix: String| check(table, node, &prefix, builds, notes);
+                let below = |node, prefix: String| check(table, node, &prefix, builds, diagnostics);
                 if has_below(&format!("{path}[].")) {
                     value
                         .items()

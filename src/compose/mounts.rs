@@ -21,11 +21,11 @@ const DATA_WORDS: &str = "data db upload media storage log files backup volume s
                           redis mongo";
 
 /// Valid mount options in the short syntax.
-const MODES: &str =
+const MOUNT_OPTIONS: &str =
     "ro rw z Z cached delegated consistent nocopy shared rshared slave rslave private rprivate";
 
 /// Maximum number of files in a mounted directory to scan for service names.
-const SEARCHED_MAX: usize = 200;
+const SCANNED_FILES_MAX: usize = 200;
 
 /// One item of `volumes`.
 struct Mount<'a> {
@@ -38,7 +38,7 @@ struct Mount<'a> {
 }
 
 fn is_mode(word: &str) -> bool {
-    MODES.split(' ').any(|mode| mode == word)
+    MOUNT_OPTIONS.split(' ').any(|mode| mode == word)
 }
 
 impl<'a> Mount<'a> {
@@ -133,8 +133,8 @@ fn build_context(service: &Service<'_>, files: &ComposeFiles) -> Option<PathBuf>
         .unwrap_or_default();
     let builds_it = |(name, other): &(String, Node)| {
         let other = files.variables.interpolated(other, &Diagnostics::default());
-        let usual = format!("{}-{name}", files.name);
-        let is_same = service.node.get_text("image") == other.get_text("image").or(Some(&usual));
+        let fallback = format!("{}-{name}", files.name);
+        let is_same = service.node.get_text("image") == other.get_text("image").or(Some(&fallback));
         other.get("build").filter(|_| is_same).cloned()
     };
     let build = service.node.get("build").cloned();
@@ -234,20 +234,20 @@ impl MountTranslator<'_> {
                     &Vec::from_iter(size.into_iter().chain(mode)).join(","),
                 );
             } else {
-                service.notes.error(
+                service.diagnostics.error(
                     item,
                     "this is not a mount; write SOURCE:TARGET or SOURCE:TARGET:ro",
                 );
             }
         }
-        let mut left_out = Vec::new();
+        let mut omitted = Vec::new();
         mounts.sort_by_key(|mount| mount.source.is_none());
         for mount in &mounts {
             match (mount.source, mount.local_path(self.files)) {
                 // Skip an anonymous volume nested in an omitted source code mount. It only kept
                 // that mount from hiding files in the image.
                 (None, _)
-                    if left_out
+                    if omitted
                         .iter()
                         .any(|outer| Path::new(&mount.target).starts_with(outer)) => {}
                 (None, _) => {
@@ -261,7 +261,7 @@ impl MountTranslator<'_> {
                 }
                 (Some(source), Some(path)) => {
                     if self.local(service, mount, source, &path) == MountContent::Sources {
-                        left_out.push(mount.target.clone());
+                        omitted.push(mount.target.clone());
                     }
                 }
                 (Some(source), None) if mount.is_path => node_path(service, mount, source),
@@ -285,7 +285,7 @@ impl MountTranslator<'_> {
             let text = format!(
                 "volume {source} is not listed under `volumes` at the top; a path begins with ./ or /"
             );
-            return service.notes.error(mount.node, text);
+            return service.diagnostics.error(mount.node, text);
         };
         let is_bind = declared
             .get_text("driver_opts.o")
@@ -299,7 +299,7 @@ impl MountTranslator<'_> {
             .or_else(|| declared.get_text("external.name"));
         match (declared.get_text("driver_opts.device"), name) {
             (Some(device), _) if is_bind && device.starts_with('/') => node_path(service, mount, device),
-            _ if has_driver || declared.get("driver_opts").is_some() => service.notes.error(
+            _ if has_driver || declared.get("driver_opts").is_some() => service.diagnostics.error(
                 declared,
                 format!(
                     "volume {source} has a driver or options, which are not supported; create it with `docker volume \
@@ -320,7 +320,7 @@ impl MountTranslator<'_> {
         source: &str,
         path: &Path,
     ) -> MountContent {
-        let (notes, node) = (service.notes, mount.node);
+        let (diagnostics, node) = (service.diagnostics, mount.node);
         let content = match content(service, mount, path, self.files) {
             MountContent::Files if self.data_dirs.contains(path) => MountContent::Data,
             content @ (MountContent::Files | MountContent::Data | MountContent::Sources) => content,
@@ -331,9 +331,9 @@ impl MountTranslator<'_> {
                 if build_context(service, self.files)
                     .is_some_and(|context| context.starts_with(path))
                 {
-                    notes.note(node, text)
+                    diagnostics.note(node, text)
                 } else {
-                    notes.warn(
+                    diagnostics.warn(
                         node,
                         format!("{text}; if the program writes data there, use a named volume"),
                     )
@@ -342,10 +342,10 @@ impl MountTranslator<'_> {
             MountContent::Files => {
                 if !mount.read_only {
                     let text = "is sent with each release, and is read-only; what the program changes needs a volume";
-                    notes.note(node, format!("{source} {text}"));
+                    diagnostics.note(node, format!("{source} {text}"));
                 }
                 if path.join(".env").exists() {
-                    notes.warn(
+                    diagnostics.warn(
                         node,
                         format!("{source} has a file .env, which is sent along and not encrypted"),
                     );
@@ -370,7 +370,7 @@ impl MountTranslator<'_> {
                     .and_then(|all| all.child(&name[self.files.name.len() + 1..]));
                 if first != path || declared.is_some() {
                     let text = "which another folder or volume of this file is too; rename one, or use a named volume";
-                    notes.error(node, format!("{source} would be the volume {name}, {text}"));
+                    diagnostics.error(node, format!("{source} would be the volume {name}, {text}"));
                 } else if has_entries(path) {
                     self.project.folders.insert(name.clone(), path.to_owned());
                     let text =
@@ -378,14 +378,14 @@ impl MountTranslator<'_> {
                     let advice =
                         "later changes here are not sent; if it is configuration or code, add :ro";
                     if mount.is_named_data() {
-                        notes.note(node, text)
+                        diagnostics.note(node, text)
                     } else {
-                        notes.warn(node, format!("{text}; {advice}"))
+                        diagnostics.warn(node, format!("{text}; {advice}"))
                     }
                 } else if !path.exists() && is_file && path.extension().is_some() {
-                    notes.error(node, format!("there is no file {source}"));
+                    diagnostics.error(node, format!("there is no file {source}"));
                 } else {
-                    notes.note(node, format!("{source} becomes the volume {name}"));
+                    diagnostics.note(node, format!("{source} becomes the volume {name}"));
                 }
                 volume(service, mount, &name);
             }
@@ -404,11 +404,11 @@ impl MountTranslator<'_> {
                 self.project.blobs.push(blob);
             }
             Err(error) => service
-                .notes
+                .diagnostics
                 .error(node, format!("cannot read {}: {error}", path.display())),
         }
         let mut open = vec![path.to_owned()];
-        for _ in 0..SEARCHED_MAX {
+        for _ in 0..SCANNED_FILES_MAX {
             let Some(path) = open.pop() else { break };
             let mut inner = Vec::from_iter(
                 fs::read_dir(&path)
@@ -433,17 +433,17 @@ impl MountTranslator<'_> {
             .text()
             .unwrap_or_default();
         let Some(declared) = self.top.get(kind).and_then(|all| all.child(source)) else {
-            return service.notes.error(
+            return service.diagnostics.error(
                 item,
                 format!("{source} is not listed under `{kind}` at the top"),
             );
         };
-        let folder = Path::new(if kind == "secrets" {
+        let directory = Path::new(if kind == "secrets" {
             "/run/secrets"
         } else {
             "/"
         });
-        let target = folder
+        let target = directory
             .join(item.get_text("target").unwrap_or(source))
             .to_string_lossy()
             .into_owned();
@@ -477,7 +477,7 @@ impl MountTranslator<'_> {
         };
         match value {
             Ok(value) if value.len() > VALUE_MAX => {
-                service.notes.error(
+                service.diagnostics.error(
                     declared,
                     format!("{source} has more than {VALUE_MAX} bytes; mount it under volumes"),
                 );
@@ -487,7 +487,7 @@ impl MountTranslator<'_> {
                 service.push("cfg", item, json!({"name": name, "file": target}));
                 service.secrets.insert(name, Some(value));
             }
-            Err(problem) => service.notes.error(declared, problem),
+            Err(problem) => service.diagnostics.error(declared, problem),
         }
     }
 }
@@ -545,7 +545,7 @@ fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
                  socket is meant, move this line to `x-maelstrom: {{volumes: [{source}:{target}{}]}}`",
                 if *read_only { ":ro" } else { "" }
             );
-            service.notes.error(node, text);
+            service.diagnostics.error(node, text);
         }
         return;
     }
@@ -560,7 +560,7 @@ fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
     {
         let text = "is a path of whichever node runs the service; use a named volume, or choose the node with \
                     `x-maelstrom: {constraints: [node=NAME]}`";
-        service.notes.warn(node, format!("{source} {text}"));
+        service.diagnostics.warn(node, format!("{source} {text}"));
     }
     let creates = node.text().is_some() || node.is_on("bind.create_host_path");
     let (source, options) = (

@@ -9,16 +9,16 @@ use super::service::Service;
 use super::yaml::Node;
 
 /// Well-known ports of databases, caches and brokers.
-const STORE_PORTS: [u16; 15] = [
+const DATASTORE_PORTS: [u16; 15] = [
     1433, 1521, 2181, 2379, 3306, 4222, 5432, 5672, 6379, 9042, 9092, 9200, 11211, 26257, 27017,
 ];
 
 /// Well-known image names of databases, caches and brokers.
-const STORE_IMAGES: &str = "postgres postgis pgvector timescaledb mysql mysql-server mariadb redis valkey keydb dragonfly \
+const DATASTORE_IMAGES: &str = "postgres postgis pgvector timescaledb mysql mysql-server mariadb redis valkey keydb dragonfly \
                             memcached mongo rabbitmq elasticsearch opensearch cassandra zookeeper nats";
 
 /// Well-known ports of protocols other than plain HTTP, such as SSH, mail and TLS.
-const TCP_PORTS: [u16; 27] = [
+const NON_HTTP_PORTS: [u16; 27] = [
     21, 22, 23, 25, 53, 110, 143, 389, 443, 465, 514, 587, 636, 993, 995, 1025, 1883, 2222, 2525,
     3478, 5044, 5222, 6881, 8443, 8883, 22000, 25565,
 ];
@@ -84,7 +84,7 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
 impl Service<'_> {
     pub(super) fn is_store(&self) -> bool {
         self.node.get("build").is_none()
-            && STORE_IMAGES
+            && DATASTORE_IMAGES
                 .split(' ')
                 .any(|name| name == self.image_name())
     }
@@ -97,7 +97,7 @@ impl Service<'_> {
                 "this is not [[ADDRESS:]PUBLISHED:]PORT[/tcp], with at most {RANGE_MAX} ports in a range"
             );
             all.extend(parse(node).unwrap_or_else(|| {
-                self.notes.error(node, text);
+                self.diagnostics.error(node, text);
                 Vec::new()
             }));
         }
@@ -107,7 +107,7 @@ impl Service<'_> {
                 .and_then(|text| range(text.split('/').next()?))
                 .is_none()
             {
-                self.notes.error(
+                self.diagnostics.error(
                     node,
                     format!("this is not a port, or a range of at most {RANGE_MAX} ports"),
                 );
@@ -118,9 +118,9 @@ impl Service<'_> {
         {
             let text = "the nodes pass on no UDP; to listen on the node itself, add `x-maelstrom: {network: host}`";
             if tcp.is_empty() {
-                self.notes.error(node, text)
+                self.diagnostics.error(node, text)
             } else {
-                self.notes
+                self.diagnostics
                     .warn(node, format!("this port is left out: {text}"))
             }
         }
@@ -138,13 +138,13 @@ impl Service<'_> {
     }
 
     fn is_private(&self, port: &PublishedPort) -> bool {
-        STORE_PORTS.contains(&port.target) || (self.is_store() && port.target != 15672)
+        DATASTORE_PORTS.contains(&port.target) || (self.is_store() && port.target != 15672)
     }
 
     fn speaks_http(&self, port: &PublishedPort) -> bool {
         match port.node.get_text("app_protocol") {
             Some(protocol) => protocol.eq_ignore_ascii_case("http"),
-            None => !self.is_private(port) && !TCP_PORTS.contains(&port.target),
+            None => !self.is_private(port) && !NON_HTTP_PORTS.contains(&port.target),
         }
     }
 }
@@ -179,7 +179,7 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
     let is_only = http.iter().filter(|ports| !ports.is_empty()).count() == 1;
     let mut sources = BTreeMap::new();
     for ((service, ports), http) in services.iter_mut().zip(published).zip(http) {
-        let (component, notes) = (service.component.clone(), service.notes);
+        let (component, diagnostics) = (service.component.clone(), service.diagnostics);
         let label = service.name.to_ascii_lowercase().replace(['_', '.'], "-");
         let host = if is_only {
             host.to_owned()
@@ -217,14 +217,14 @@ pub(super) fn route(services: &mut [Service<'_>], host: &str) -> BTreeMap<String
                     let how = format!(
                         "`maelctl port-forward {component} {target}` reaches it from this machine"
                     );
-                    notes.note(node, format!("port {target} stays private; {how}"));
+                    diagnostics.note(node, format!("port {target} stays private; {how}"));
                     continue;
                 }
             };
             if position.is_some() && port.is_loopback {
-                notes.warn(node, format!("this port was only for its own machine, and is now reached as {host} on every node"));
+                diagnostics.warn(node, format!("this port was only for its own machine, and is now reached as {host} on every node"));
             } else if port.has_address {
-                notes.warn(
+                diagnostics.warn(
                     node,
                     "the address is ignored: this port is reached on every address of every node",
                 );

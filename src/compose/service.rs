@@ -7,14 +7,14 @@ use serde_json::{Value as Json, json};
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
 use super::docker::BuildSpec;
-use super::variables::{COMMANDS, argument_setting};
+use super::variables::{COMMAND_KEYS, argument_setting};
 use super::yaml::{Node, Value, read_text};
 use crate::model::cfg::{CfgName, VALUE_MAX};
 use crate::model::component::START_TIMEOUT;
 use crate::model::units::{format_duration, parse_duration};
 
 /// Compose keys that map directly to a definition field.
-const PLAIN: [(&str, &str); 21] = [
+const DIRECT_MAPPED_KEYS: [(&str, &str); 21] = [
     ("user", "user"),
     ("working_dir", "cwd"),
     ("hostname", "hostname"),
@@ -40,7 +40,7 @@ const PLAIN: [(&str, &str); 21] = [
 ];
 
 /// Compose keys with byte-size values.
-const SIZES: [(&str, &str); 5] = [
+const BYTE_SIZE_KEYS: [(&str, &str); 5] = [
     ("shm_size", "shm_size"),
     ("mem_limit", "memory.limit"),
     ("deploy.resources.limits.memory", "memory.limit"),
@@ -69,7 +69,7 @@ pub(super) struct Service<'a> {
     pub(super) component: String,
     /// The service's YAML, after interpolation.
     pub(super) node: Node,
-    pub(super) notes: &'a Diagnostics,
+    pub(super) diagnostics: &'a Diagnostics,
     /// The definition being built. `origins` maps each field to its source key.
     pub(super) doc: Json,
     pub(super) origins: BTreeMap<String, Node>,
@@ -123,7 +123,7 @@ impl Service<'_> {
     /// Translates the keys that do not depend on other services.
     pub(super) fn read(&mut self, files: &ComposeFiles) {
         let node = self.node.clone();
-        for (key, field) in PLAIN {
+        for (key, field) in DIRECT_MAPPED_KEYS {
             let is_limit = ["pids_limit", "cpu"].contains(&field);
             match node.get(key).map(|one| (one, one.text())) {
                 Some((one, Some(""))) if key == "entrypoint" => self.set(field, one, json!([""])),
@@ -137,7 +137,7 @@ impl Service<'_> {
                 None => {}
             }
         }
-        for (field, one) in SIZES
+        for (field, one) in BYTE_SIZE_KEYS
             .iter()
             .filter_map(|(key, field)| Some((field, node.get(key)?)))
         {
@@ -145,7 +145,7 @@ impl Service<'_> {
                 Some(0) => {}
                 Some(bytes) => self.set(field, one, bytes),
                 None => self
-                    .notes
+                    .diagnostics
                     .error(one, "this is not an amount of bytes, such as 512m or 2g"),
             }
         }
@@ -165,7 +165,7 @@ impl Service<'_> {
             // Warn about other pull policies, which have no effect: tags are resolved and pinned at
             // each release.
             if !["always", "missing", "if_not_present", "never", "build"].contains(&text) {
-                self.notes.warn(
+                self.diagnostics.warn(
                     policy,
                     format!("pull_policy {text} is ignored: a tag is looked up at each apply"),
                 );
@@ -228,7 +228,7 @@ impl Service<'_> {
             match (text.strip_prefix("node.labels."), text.strip_prefix("node.hostname")) {
                 (Some(label), _) => self.push("constraints", one, label),
                 (_, Some(name)) => self.push("constraints", one, format!("node{name}")),
-                _ => self.notes.warn(one, "this constraint is ignored: all nodes are equal; use node.hostname or node.labels.NAME"),
+                _ => self.diagnostics.warn(one, "this constraint is ignored: all nodes are equal; use node.hostname or node.labels.NAME"),
             }
         }
     }
@@ -246,7 +246,7 @@ impl Service<'_> {
             (None, ["CMD", words @ ..]) => Some(json!(words)),
             (None, []) => None,
             (None, _) => {
-                return self.notes.error(
+                return self.diagnostics.error(
                     check,
                     "healthcheck.test must begin with CMD, CMD-SHELL or NONE",
                 );
@@ -296,15 +296,16 @@ impl Service<'_> {
                     self.environment
                         .extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
                 }
-                Ok(text) => self
-                    .environment
-                    .extend(files.variables.env_file(&text, path, self.notes)),
+                Ok(text) => {
+                    self.environment
+                        .extend(files.variables.env_file(&text, path, self.diagnostics))
+                }
                 Err(_)
                     if one
                         .get("required")
                         .is_some_and(|required| !required.is_true()) => {}
                 Err(error) => self
-                    .notes
+                    .diagnostics
                     .error(one, format!("cannot read {path}: {error}")),
             }
             self.origins.insert("env".to_owned(), one.clone());
@@ -316,13 +317,13 @@ impl Service<'_> {
                 (Value::Null, Some(text)) => drop(self.environment.insert(name, text.to_owned())),
                 (Value::Null, None) => {
                     self.environment.remove(&name);
-                    self.notes.note(
+                    self.diagnostics.note(
                         &value,
                         format!("variable {name} has no value here, so it is not set"),
                     );
                 }
                 (Value::List(_) | Value::Map(_), _) => self
-                    .notes
+                    .diagnostics
                     .error(&value, format!("{name} must be a single value")),
             }
         }
@@ -353,7 +354,7 @@ impl Service<'_> {
             .root
             .get("services")
             .and_then(|all| all.child(self.name));
-        for key in COMMANDS.into_iter().chain(["labels"]) {
+        for key in COMMAND_KEYS.into_iter().chain(["labels"]) {
             let Some(node) = written.and_then(|service| service.get(key)) else {
                 continue;
             };
@@ -366,7 +367,7 @@ impl Service<'_> {
                     "{key} gets the value of {name}, which `comp show` and `export` then print; to keep it secret, \
                      pass it in `environment`, and let a shell read $${name}"
                 );
-                self.notes.warn(node, text);
+                self.diagnostics.warn(node, text);
             }
         }
         let pairs = written.and_then(|service| service.get("environment"));
@@ -383,7 +384,7 @@ impl Service<'_> {
         {
             let text = "privileged gives the container all of whichever node it runs on; if that is meant, add \
                         `x-maelstrom: {privileged: true}`, else use cap_add and devices";
-            self.notes.error(one, text);
+            self.diagnostics.error(one, text);
         }
         let Some(mode) = node
             .get("network_mode")
@@ -392,14 +393,14 @@ impl Service<'_> {
             return;
         };
         match mode.text().unwrap_or_default() {
-            "" | "bridge" | "default" => self.notes.harmless("network_mode"),
-            "none" => self.notes.warn(mode, "network_mode none is ignored: the container can reach the internet"),
-            "host" => self.notes.error(
+            "" | "bridge" | "default" => self.diagnostics.harmless("network_mode"),
+            "none" => self.diagnostics.warn(mode, "network_mode none is ignored: the container can reach the internet"),
+            "host" => self.diagnostics.error(
                 mode,
                 "network_mode host opens the ports of the container on whichever node it runs on, and allows one \
                  instance per node; if that is meant, add `x-maelstrom: {network: host}`, else publish its ports",
             ),
-            other => self.notes.error(
+            other => self.diagnostics.error(
                 mode,
                 format!(
                     "network_mode {other} is not supported: instances may be on different nodes, and share no \
@@ -425,11 +426,11 @@ impl Service<'_> {
             {
                 let lack = format!("service {} has neither image nor build", self.name);
                 match node.get("command") {
-                    Some(command) => self.notes.note(
+                    Some(command) => self.diagnostics.note(
                         command,
                         format!("{lack}, so its command runs as a program, on nodes with `--runtime process`"),
                     ),
-                    None => self.notes.error(&node, lack),
+                    None => self.diagnostics.error(&node, lack),
                 }
             }
             return None;
@@ -445,9 +446,9 @@ impl Service<'_> {
             let missing = format!("there is no {}", super::mounts::normal(&file).display());
             match image {
                 Some(_) => self
-                    .notes
+                    .diagnostics
                     .note(build, format!("{missing}, so the image is used as it is")),
-                None => self.notes.error(build, missing),
+                None => self.diagnostics.error(build, missing),
             }
             return None;
         }
@@ -484,7 +485,7 @@ impl Service<'_> {
                     "build argument {name} is visible in the process list during the build; if it is a \
                      secret, export it in your shell, or end its name with _SECRET"
                 );
-                self.notes.warn(build, text);
+                self.diagnostics.warn(build, text);
             }
             new.arguments.push(format!("--build-arg={name}={value}"));
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::keys::{KeySupport, SERVICE, TOP};
+use super::keys::{KeySupport, SERVICE_KEYS, TOP_LEVEL_KEYS};
 use super::*;
 use crate::base::reference;
 use crate::model::blob::Manifest;
@@ -23,18 +23,18 @@ fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
         working_dir: dir.path().to_owned(),
         ..Options::default()
     };
-    let notes = Diagnostics::default();
-    let project =
-        ComposeFiles::open(&options, &notes).and_then(|files| files.translate(None, true, &notes));
+    let diagnostics = Diagnostics::default();
+    let project = ComposeFiles::open(&options, &diagnostics)
+        .and_then(|files| files.translate(None, true, &diagnostics));
     (
         project,
-        String::from_iter(notes.take().iter().map(|note| format!("{note}\n"))),
+        String::from_iter(diagnostics.take().iter().map(|note| format!("{note}\n"))),
     )
 }
 
 fn good(files: &[(&str, &str)]) -> Project {
-    let (project, notes) = read(files);
-    project.expect(&notes)
+    let (project, diagnostics) = read(files);
+    project.expect(&diagnostics)
 }
 
 fn doc<'a>(project: &'a Project, service: &str) -> &'a Json {
@@ -74,7 +74,10 @@ fn compose_reference_is_up_to_date() {
         [Vec::from_iter(keys).join(", "), behavior]
     };
     let mut page = INTRODUCTION.to_owned();
-    for (title, keys) in [("Service keys", SERVICE), ("Top-level keys", TOP)] {
+    for (title, keys) in [
+        ("Service keys", SERVICE_KEYS),
+        ("Top-level keys", TOP_LEVEL_KEYS),
+    ] {
         let table = reference::table(["Keys", "Behavior"], keys.iter().map(row));
         page += &format!("## {title}\n\n{table}");
     }
@@ -95,12 +98,12 @@ fn interpolation_matches_docker_compose() {
         let file = format!(
             "services: {{a: {{image: x, expose: [1], environment: {{V: '{text}', N: 1.10, O: no}}}}}}"
         );
-        let (project, notes) = read(&[("compose.yaml", &file), (".env", env)]);
+        let (project, diagnostics) = read(&[("compose.yaml", &file), (".env", env)]);
         assert_eq!(
-            doc(&project.expect(&notes), "a")["env"],
+            doc(&project.expect(&diagnostics), "a")["env"],
             json!({"V": value, "N": "1.10", "O": "no"})
         );
-        assert_eq!(notes, "");
+        assert_eq!(diagnostics, "");
     }
 }
 
@@ -196,8 +199,11 @@ fn errors_include_line_numbers() {
         (service("depends_on: [a]"), "a depend on each other"),
         (service("extends: a"), "it extends this one"),
     ] {
-        let notes = read(&[("compose.yaml", &file)]).1;
-        assert!(notes.contains(note), "{note:?} is not in:\n{notes}");
+        let diagnostics = read(&[("compose.yaml", &file)]).1;
+        assert!(
+            diagnostics.contains(note),
+            "{note:?} is not in:\n{diagnostics}"
+        );
     }
 }
 
@@ -391,15 +397,15 @@ fn value_derived_from_secret_is_secret_or_warns() {
     healthcheck: {test: 'ping -p$DB_PASSWORD'}
     command: serve --password ${DB_PASSWORD} --token $TOKEN
 ";
-    let (project, notes) = read(&[
+    let (project, diagnostics) = read(&[
         ("compose.yaml", file),
         (".env", "DB_PASSWORD=hush\nTOKEN=a b"),
     ]);
     assert!(
-        notes.contains("warning: compose.yaml:7: command gets the value of TOKEN"),
-        "{notes}"
+        diagnostics.contains("warning: compose.yaml:7: command gets the value of TOKEN"),
+        "{diagnostics}"
     );
-    let project = project.expect(&notes);
+    let project = project.expect(&diagnostics);
     let doc = doc(&project, "a");
     assert_eq!(doc["env"], json!({"HINT": "$DB_PASSWORD"}));
     assert!(!doc.to_string().contains("hush"), "{doc}");

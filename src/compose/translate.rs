@@ -21,34 +21,35 @@ use crate::model::{Component, Source, ValidationErrors};
 
 /// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
 /// keys override the translated value.
-const JOINED: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
+const APPENDED_LIST_KEYS: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
 
 impl ComposeFiles {
     /// Translates the project. `host` overrides the host name in the file; `builds` is whether
-    /// images will be built. On failure, records an error in `notes` and returns `None`.
+    /// images will be built. On failure, records an error in `diagnostics` and returns `None`.
     pub fn translate(
         &self,
         host: Option<&str>,
         builds: bool,
-        notes: &Diagnostics,
+        diagnostics: &Diagnostics,
     ) -> Option<Project> {
-        keys::check(keys::TOP, &self.root, "", builds, notes);
+        keys::check(keys::TOP_LEVEL_KEYS, &self.root, "", builds, diagnostics);
         let kept = ["volumes", "networks", "secrets", "configs", "x-maelstrom"];
         let top = self
             .root
             .entries()
             .iter()
             .filter(|(key, _)| kept.contains(&&**key));
-        let top = self
-            .variables
-            .interpolated(&self.root.with(Value::Map(top.cloned().collect())), notes);
+        let top = self.variables.interpolated(
+            &self.root.with(Value::Map(top.cloned().collect())),
+            diagnostics,
+        );
         for (key, node) in top
             .get("x-maelstrom")
             .map(Node::entries)
             .unwrap_or_default()
         {
             if !["host", "infer"].contains(&&**key) {
-                notes.error(
+                diagnostics.error(
                     node,
                     format!(
                         "x-maelstrom has no key {key} at the top of a file; allowed: host, infer"
@@ -60,7 +61,7 @@ impl ComposeFiles {
         project.spec.host = host
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
-        let mut services = self.services(builds, notes)?;
+        let mut services = self.services(builds, diagnostics)?;
         for service in &mut services {
             let build = service.read_image(self);
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
@@ -76,7 +77,7 @@ impl ComposeFiles {
             project: &mut project,
         };
         services.iter_mut().for_each(|service| mounts.read(service));
-        check_networks(&services, &top, notes);
+        check_networks(&services, &top, diagnostics);
         let calls = CallGraph {
             services: &services,
         };
@@ -90,10 +91,10 @@ impl ComposeFiles {
         };
         let runs = Vec::from_iter(services.iter().zip(&roles).map(runs));
         if top.get("x-maelstrom.infer").is_none_or(Node::is_true) {
-            let usual = format!("{}.localhost", self.name.replace('_', "-"));
-            let host = parse_host(project.spec.host.as_deref().unwrap_or(&usual));
+            let fallback = format!("{}.localhost", self.name.replace('_', "-"));
+            let host = parse_host(project.spec.host.as_deref().unwrap_or(&fallback));
             let host = host
-                .map_err(|refusal| notes.fail(format!("the host name {refusal}")))
+                .map_err(|error| diagnostics.fail(format!("the host name {error}")))
                 .ok()?;
             let found = services
                 .iter()
@@ -104,7 +105,7 @@ impl ComposeFiles {
                 service.infer(*role, uses, ports);
             }
         }
-        let after = self.order(&services, notes);
+        let after = self.order(&services, diagnostics);
         for (service, runs) in services.into_iter().zip(runs) {
             project
                 .spec
@@ -114,7 +115,7 @@ impl ComposeFiles {
             (spec.runs, spec.after) = (runs, Vec::from_iter(after[&name].iter().cloned()));
             project.spec.components.insert(name, spec);
         }
-        (!notes.has_errors()).then_some(project)
+        (!diagnostics.has_errors()).then_some(project)
     }
 
     /// The project host name set in the file.
@@ -129,7 +130,11 @@ impl ComposeFiles {
     }
 
     /// The services enabled by the active profiles.
-    fn services<'a>(&'a self, builds: bool, notes: &'a Diagnostics) -> Option<Vec<Service<'a>>> {
+    fn services<'a>(
+        &'a self,
+        builds: bool,
+        diagnostics: &'a Diagnostics,
+    ) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
         for (name, node) in self
             .root
@@ -147,47 +152,47 @@ impl ComposeFiles {
                 || self.profiles.contains("*")
                 || profiles.any(|one| self.profiles.contains(one)))
             {
-                notes.note(
+                diagnostics.note(
                     node,
                     format!("service {name} is left out; --profile starts it"),
                 );
                 continue;
             }
-            let node = self.variables.interpolated_service(node, notes);
+            let node = self.variables.interpolated_service(node, diagnostics);
             if ["deploy.replicas", "scale"]
                 .iter()
                 .any(|key| node.get_text(key) == Some("0"))
             {
-                notes.note(
+                diagnostics.note(
                     &node,
                     format!("service {name} is left out, because it has no replicas"),
                 );
                 continue;
             }
-            keys::check(keys::SERVICE, &node, "", builds, notes);
+            keys::check(keys::SERVICE_KEYS, &node, "", builds, diagnostics);
             let component = format!(
                 "{}-{}",
                 self.name,
                 name.to_ascii_lowercase().replace('.', "-")
             );
             if let Err(error) = crate::base::id::check_name(&component) {
-                notes.error(
+                diagnostics.error(
                     &node,
                     format!("the name of the component, {component}, {error}"),
                 );
             } else if services.iter().any(|other| other.component == component) {
-                notes.error(
+                diagnostics.error(
                     &node,
                     format!("two services would be the component {component}; rename one"),
                 );
             } else if node.get("x-maelstrom").is_some_and(|own| !own.is_map()) {
-                notes.error(&node, "x-maelstrom must be a map");
+                diagnostics.error(&node, "x-maelstrom must be a map");
             } else {
                 services.push(Service {
                     name,
                     component,
                     node,
-                    notes,
+                    diagnostics,
                     doc: json!({}),
                     origins: BTreeMap::new(),
                     environment: BTreeMap::new(),
@@ -196,8 +201,8 @@ impl ComposeFiles {
                 });
             }
         }
-        if services.is_empty() && !notes.has_errors() {
-            notes.error(&self.root, "the project has no service to start");
+        if services.is_empty() && !diagnostics.has_errors() {
+            diagnostics.error(&self.root, "the project has no service to start");
         }
         Some(services).filter(|all| !all.is_empty())
     }
@@ -206,7 +211,7 @@ impl ComposeFiles {
     fn order(
         &self,
         services: &[Service<'_>],
-        notes: &Diagnostics,
+        diagnostics: &Diagnostics,
     ) -> BTreeMap<String, BTreeSet<String>> {
         let mut after = BTreeMap::new();
         for service in services {
@@ -215,18 +220,18 @@ impl ComposeFiles {
                 let is_optional = entry
                     .get("required")
                     .is_some_and(|required| !required.is_true());
-                let is_left_out = self
+                let is_omitted = self
                     .root
                     .get("services")
                     .is_some_and(|all| all.child(&name).is_some());
                 match services.iter().find(|other| other.name == name) {
                     Some(other) => drop(before.insert(other.component.clone())),
                     None if is_optional => {}
-                    None if is_left_out => notes.warn(
+                    None if is_omitted => diagnostics.warn(
                         &entry,
                         format!("{} depends on {name}, which is left out", service.name),
                     ),
-                    None => notes.error(
+                    None => diagnostics.error(
                         &entry,
                         format!(
                             "{} depends on {name}, and there is no such service",
@@ -247,13 +252,13 @@ impl ComposeFiles {
             members
                 .iter()
                 .take(1)
-                .for_each(|first| notes.error(&first.node, &text));
+                .for_each(|first| diagnostics.error(&first.node, &text));
         }
         after
     }
 }
 
-fn check_networks(services: &[Service<'_>], top: &Node, notes: &Diagnostics) {
+fn check_networks(services: &[Service<'_>], top: &Node, diagnostics: &Diagnostics) {
     for service in services
         .iter()
         .filter(|one| one.node.get("network_mode").is_none())
@@ -263,7 +268,7 @@ fn check_networks(services: &[Service<'_>], top: &Node, notes: &Diagnostics) {
                 None if name == "default" => {}
                 None => {
                     let text = format!("network {name} is not listed under `networks` at the top");
-                    notes.error(entry.as_ref().unwrap_or(&service.node), text);
+                    diagnostics.error(entry.as_ref().unwrap_or(&service.node), text);
                 }
                 Some(network) => {
                     let external = network
@@ -276,12 +281,12 @@ fn check_networks(services: &[Service<'_>], top: &Node, notes: &Diagnostics) {
                             "network {name} is made elsewhere, on one machine; remove it and call other projects with \
                              `x-maelstrom: {{uses: [NAME]}}`, or create it on each node and write `x-maelstrom: {{network: NAME}}`"
                         );
-                        notes.error(external, text);
+                        diagnostics.error(external, text);
                     }
                     if let Some(internal) = network.get("internal").filter(|one| one.is_true()) {
                         let text = "internal is ignored: nobody reaches these services from outside, but they can reach \
                                     the internet; block that in the firewall of the nodes";
-                        notes.warn(internal, text);
+                        diagnostics.warn(internal, text);
                     }
                 }
             }
@@ -319,7 +324,7 @@ impl Service<'_> {
                      `x-maelstrom: {{kind: worker}}` says what it is",
                     self.name
                 );
-                self.notes.note(&node, text);
+                self.diagnostics.note(&node, text);
             }
         }
         if is_container {
@@ -399,7 +404,7 @@ impl Service<'_> {
         {
             let text = "replicas on different nodes each get a volume of their own; to share it, choose one node with \
                         `x-maelstrom: {constraints: [node=NAME]}`";
-            self.notes.warn(at, text);
+            self.diagnostics.warn(at, text);
         }
         count(&replicas).filter(|_| is_fixed)
     }
@@ -453,10 +458,10 @@ impl Service<'_> {
             match name.parse().map(|name| Source::parse(&name, &doc)) {
                 Ok(Ok(_)) => {}
                 Ok(Err(ValidationErrors(errors))) => errors.iter().for_each(|error| {
-                    self.notes
+                    self.diagnostics
                         .error(node.get(&error.field).unwrap_or(&node), error.to_string())
                 }),
-                Err(error) => self.notes.error(
+                Err(error) => self.diagnostics.error(
                     &node,
                     format!("the name of the event source, {name}, {error}"),
                 ),
@@ -471,7 +476,7 @@ impl Service<'_> {
     fn finish(mut self) -> (String, ComponentSpec) {
         let own = self.node.get("x-maelstrom").cloned();
         for (field, node) in own.iter().flat_map(Node::entries) {
-            if JOINED.contains(&&**field) {
+            if APPENDED_LIST_KEYS.contains(&&**field) {
                 node.items()
                     .iter()
                     .for_each(|item| self.push(field, item, item.json()));
@@ -497,16 +502,16 @@ impl Service<'_> {
                 .field
                 .rmatch_indices(['.', '['])
                 .map(|(at, _)| &error.field[..at]);
-            let place = |path: &str| {
+            let location = |path: &str| {
                 own.as_ref()
                     .and_then(|own| own.get(path))
                     .or_else(|| self.origins.get(path))
             };
-            let place = place(&error.field).or_else(|| paths.find_map(place));
+            let location = location(&error.field).or_else(|| paths.find_map(location));
             // Skip the error for a missing image, which has already been reported.
             if error.field != "image" || self.doc.get("image").is_some() {
-                self.notes
-                    .error(place.unwrap_or(&self.node), error.to_string());
+                self.diagnostics
+                    .error(location.unwrap_or(&self.node), error.to_string());
             }
         }
         let secrets = self.secrets.into_iter();

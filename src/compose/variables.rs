@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 16;
 const VALUE_MAX: usize = 1 << 20;
 
 /// The keys of a service that hold a command.
-pub(super) const COMMANDS: [&str; 3] = ["command", "entrypoint", "healthcheck.test"];
+pub(super) const COMMAND_KEYS: [&str; 3] = ["command", "entrypoint", "healthcheck.test"];
 
 /// The setting name for a secret interpolated into a command. `None` if the value would affect word
 /// splitting.
@@ -33,17 +33,19 @@ pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
 pub(super) struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    pub(super) fn read(options: &Options, dir: &Path, notes: &Diagnostics) -> Self {
+    pub(super) fn read(options: &Options, dir: &Path, diagnostics: &Diagnostics) -> Self {
         let mut all = Self(options.environment.clone());
         let given = options
             .env_files
             .iter()
             .map(|file| (options.working_dir.join(file), file.to_string_lossy()));
-        let usual = Some((dir.join(".env"), ".env".into())).filter(|(path, _)| path.is_file());
-        for (path, shown) in given.chain(usual.filter(|_| options.env_files.is_empty())) {
+        let fallback = Some((dir.join(".env"), ".env".into())).filter(|(path, _)| path.is_file());
+        for (path, display_name) in given.chain(fallback.filter(|_| options.env_files.is_empty())) {
             match read_text(&path) {
-                Ok(text) => all.0.extend(all.env_file(&text, &shown, notes)),
-                Err(error) => notes.fail(format!("cannot read {shown}: {error}")),
+                Ok(text) => all
+                    .0
+                    .extend(all.env_file(&text, &display_name, diagnostics)),
+                Err(error) => diagnostics.fail(format!("cannot read {display_name}: {error}")),
             }
             all.0.extend(options.environment.clone());
         }
@@ -84,45 +86,45 @@ impl Variables {
 
     /// Interpolates a service like [`Self::interpolated`], except that a secret in a command
     /// becomes a `$(SETTING)` reference instead of its value.
-    pub(super) fn interpolated_service(&self, service: &Node, notes: &Diagnostics) -> Node {
-        let mut filled = self.interpolated(service, notes);
-        for path in COMMANDS {
-            let place = path
+    pub(super) fn interpolated_service(&self, service: &Node, diagnostics: &Diagnostics) -> Node {
+        let mut filled = self.interpolated(service, diagnostics);
+        for path in COMMAND_KEYS {
+            let location = path
                 .split('.')
                 .try_fold(&mut filled, |node, key| node.get_mut(key));
-            if let Some((written, place)) = service.get(path).zip(place) {
+            if let Some((written, location)) = service.get(path).zip(location) {
                 let mut hiding = self.clone();
                 for (name, value) in self.secrets_in(written) {
                     if let Some(setting) = argument_setting(&name, value) {
                         hiding.0.insert(name, format!("$({setting})"));
                     }
                 }
-                *place = hiding.interpolated(written, &Diagnostics::default());
+                *location = hiding.interpolated(written, &Diagnostics::default());
             }
         }
         filled
     }
 
     /// Returns a copy of the tree with variables interpolated.
-    pub(super) fn interpolated(&self, node: &Node, notes: &Diagnostics) -> Node {
+    pub(super) fn interpolated(&self, node: &Node, diagnostics: &Diagnostics) -> Node {
         node.with(match &node.value {
             Value::Null => Value::Null,
             Value::Text(text) => Value::Text(interpolate(
                 text,
                 &|name| self.get(name),
-                (notes, &node.place),
+                (diagnostics, &node.location),
                 0,
             )),
             Value::List(items) => Value::List(
                 items
                     .iter()
-                    .map(|one| self.interpolated(one, notes))
+                    .map(|one| self.interpolated(one, diagnostics))
                     .collect(),
             ),
             Value::Map(entries) => Value::Map(
                 entries
                     .iter()
-                    .map(|(key, one)| (key.clone(), self.interpolated(one, notes)))
+                    .map(|(key, one)| (key.clone(), self.interpolated(one, diagnostics)))
                     .collect(),
             ),
         })
@@ -132,15 +134,15 @@ impl Variables {
     pub(super) fn env_file(
         &self,
         text: &str,
-        shown: &str,
-        notes: &Diagnostics,
+        display_name: &str,
+        diagnostics: &Diagnostics,
     ) -> BTreeMap<String, String> {
         let (mut all, mut rest) = (
             BTreeMap::<String, String>::new(),
             text.trim_start_matches('\u{feff}'),
         );
-        let mut place = SourceLocation {
-            file: Rc::from(shown),
+        let mut location = SourceLocation {
+            file: Rc::from(display_name),
             line: 1,
         };
         while !rest.is_empty() {
@@ -158,7 +160,11 @@ impl Variables {
             let value = if statement.is_empty() || statement.starts_with('#') {
                 None
             } else if name.is_empty() || !name.bytes().all(is_name) {
-                notes.add(Severity::Error, Some(&place), "the line is not NAME=VALUE");
+                diagnostics.add(
+                    Severity::Error,
+                    Some(&location),
+                    "the line is not NAME=VALUE",
+                );
                 None
             } else if value.is_empty() {
                 self.get(name).map(str::to_owned)
@@ -170,27 +176,27 @@ impl Variables {
                     Some(Ok((text, after))) => {
                         next = after.split_once('\n').map_or("", |(_, next)| next);
                         Some(if from.starts_with('"') {
-                            interpolate(&text, &lookup, (notes, &place), 0)
+                            interpolate(&text, &lookup, (diagnostics, &location), 0)
                         } else {
                             text
                         })
                     }
                     Some(Err(())) => {
-                        notes.add(
+                        diagnostics.add(
                             Severity::Error,
-                            Some(&place),
+                            Some(&location),
                             format!("the quote of {name} is not closed"),
                         );
                         None
                     }
                     None => {
                         let text = value[1..].split(" #").next().unwrap_or_default().trim();
-                        Some(interpolate(text, &lookup, (notes, &place), 0))
+                        Some(interpolate(text, &lookup, (diagnostics, &location), 0))
                     }
                 }
             };
             all.extend(value.map(|value| (name.to_owned(), value)));
-            place.line += rest[..rest.len() - next.len()].matches('\n').count();
+            location.line += rest[..rest.len() - next.len()].matches('\n').count();
             rest = next;
         }
         all
@@ -200,11 +206,11 @@ impl Variables {
 /// Parses a `.env` file, whose values may reference `environment`.
 pub fn read_env_file(
     text: &str,
-    shown: &str,
+    display_name: &str,
     environment: BTreeMap<String, String>,
-    notes: &Diagnostics,
+    diagnostics: &Diagnostics,
 ) -> BTreeMap<String, String> {
-    Variables(environment).env_file(text, shown, notes)
+    Variables(environment).env_file(text, display_name, diagnostics)
 }
 
 /// Parses a leading quoted string and returns it with the remaining input. `None` if there is no
@@ -246,7 +252,7 @@ fn interpolate(
     at: (&Diagnostics, &SourceLocation),
     depth: usize,
 ) -> String {
-    let tell = |level, text: String| at.0.add(level, Some(at.1), text);
+    let report = |level, text: String| at.0.add(level, Some(at.1), text);
     let (mut filled, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('$') {
         filled.push_str(before);
@@ -254,7 +260,7 @@ fn interpolate(
             Some(inner) => match closing_brace(inner).filter(|_| depth < DEPTH_MAX) {
                 Some(end) => (&inner[..end], &inner[end + 1..]),
                 None => {
-                    tell(
+                    report(
                         Severity::Error,
                         "a ${ is not closed; write $$ for a dollar sign".to_owned(),
                     );
@@ -276,28 +282,32 @@ fn interpolate(
             interpolate(word.as_str(), lookup, at, depth + 1)
         });
         match (sign, value) {
-            _ if name.is_empty() || operation == ":" => tell(Severity::Error, FORMS.to_owned()),
+            _ if name.is_empty() || operation == ":" => {
+                report(Severity::Error, SYNTAX_HINT.to_owned())
+            }
             (None | Some('-' | '?'), Some(value)) => filled.push_str(value),
             (Some('-'), None) | (Some('+'), Some(_)) => filled.push_str(&word()),
             (Some('+'), None) => {}
             (Some('?'), None) => {
-                let why = Some(word()).filter(|why| !why.is_empty());
-                let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-                tell(
+                let reason = Some(word()).filter(|reason| !reason.is_empty());
+                let reason = reason
+                    .map(|reason| format!(": {reason}"))
+                    .unwrap_or_default();
+                report(
                     Severity::Error,
-                    format!("variable {name} has no value{why}; set it in .env or in the shell"),
+                    format!("variable {name} has no value{reason}; set it in .env or in the shell"),
                 );
             }
-            (None, None) => tell(
+            (None, None) => report(
                 Severity::Warning,
                 format!(
                     "variable {name} has no value, so it is empty; set it in .env, or write $$ for a dollar sign"
                 ),
             ),
-            (Some(_), _) => tell(Severity::Error, FORMS.to_owned()),
+            (Some(_), _) => report(Severity::Error, SYNTAX_HINT.to_owned()),
         }
         if filled.len() > VALUE_MAX {
-            tell(
+            report(
                 Severity::Error,
                 format!("the value has more than {VALUE_MAX} bytes"),
             );
@@ -307,7 +317,7 @@ fn interpolate(
     filled + rest
 }
 
-const FORMS: &str = "a variable is written ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?error}; write $$ for a \
+const SYNTAX_HINT: &str = "a variable is written ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?error}; write $$ for a \
                      dollar sign";
 
 fn name_length(text: &str) -> usize {

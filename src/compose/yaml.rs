@@ -25,10 +25,10 @@ const NODE_SIZE: usize = 64;
 const DEPTH_MAX: usize = 64;
 
 /// Keys whose lists are replaced on merge. Other lists are concatenated.
-const REPLACED: [&str; 3] = ["command", "entrypoint", "test"];
+const REPLACE_ON_MERGE_KEYS: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// The keys that may be a map, or a list of `NAME` or `NAME=VALUE`.
-const PAIRS: [&str; 6] = [
+const MAP_OR_LIST_KEYS: [&str; 6] = [
     "environment",
     "labels",
     "args",
@@ -40,7 +40,7 @@ const PAIRS: [&str; 6] = [
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     /// Source location. For a map value, this is the line of its key.
-    pub(super) place: SourceLocation,
+    pub(super) location: SourceLocation,
     pub(super) value: Value,
     /// Whether the value is tagged `!override` or `!reset`, and so replaces the value from an
     /// earlier file.
@@ -56,16 +56,16 @@ pub(super) enum Value {
 }
 
 impl Node {
-    /// Parses a file whose root is a map. On failure, records an error in `notes` and returns
+    /// Parses a file whose root is a map. On failure, records an error in `diagnostics` and returns
     /// `None`.
-    pub(super) fn read(path: &Path, shown: &str, notes: &Diagnostics) -> Option<Self> {
-        let read =
-            read_text(path).map_err(|error| notes.fail(format!("cannot read {shown}: {error}")));
+    pub(super) fn read(path: &Path, display_name: &str, diagnostics: &Diagnostics) -> Option<Self> {
+        let read = read_text(path)
+            .map_err(|error| diagnostics.fail(format!("cannot read {display_name}: {error}")));
         let text = read.ok()?;
         let mut reader = TreeBuilder {
             events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
-            place: SourceLocation {
-                file: Rc::from(shown),
+            location: SourceLocation {
+                file: Rc::from(display_name),
                 line: 1,
             },
             anchors: BTreeMap::new(),
@@ -74,7 +74,7 @@ impl Node {
         let read = reader.document().map_err(|problem| {
             let line = text
                 .lines()
-                .nth(reader.place.line.saturating_sub(1))
+                .nth(reader.location.line.saturating_sub(1))
                 .unwrap_or_default();
             let has_tab = line.trim_start_matches(' ').starts_with('\t');
             let problem = if has_tab {
@@ -82,7 +82,7 @@ impl Node {
             } else {
                 &problem.to_string()
             };
-            notes.add(Severity::Error, Some(&reader.place), problem);
+            diagnostics.add(Severity::Error, Some(&reader.location), problem);
         });
         read.ok()
     }
@@ -90,7 +90,7 @@ impl Node {
     /// Creates a node with this node's source location.
     pub(super) fn with(&self, value: Value) -> Self {
         Self {
-            place: self.place.clone(),
+            location: self.location.clone(),
             value,
             replaces: false,
         }
@@ -209,10 +209,12 @@ impl Node {
                 for (key, mut node) in new {
                     match entries.iter_mut().find(|(name, _)| *name == key) {
                         None => entries.push((key, node)),
-                        Some((_, old)) if REPLACED.contains(&&*key) => *old = node,
+                        Some((_, old)) if REPLACE_ON_MERGE_KEYS.contains(&&*key) => *old = node,
                         Some((_, old)) => {
                             for side in [&mut *old, &mut node] {
-                                if PAIRS.contains(&&*key) && matches!(side.value, Value::List(_)) {
+                                if MAP_OR_LIST_KEYS.contains(&&*key)
+                                    && matches!(side.value, Value::List(_))
+                                {
                                     side.value = Value::Map(side.pairs());
                                 } else if key == "build" && side.text().is_some() {
                                     side.value =
@@ -228,7 +230,7 @@ impl Node {
             }
             (Value::List(items), Value::List(new), false) => items.extend(new),
             (Value::Map(_) | Value::List(_), Value::Null, false) => {}
-            (_, value, _) => (self.value, self.place) = (value, later.place),
+            (_, value, _) => (self.value, self.location) = (value, later.location),
         }
     }
 
@@ -295,10 +297,10 @@ enum ParseError {
     InvalidMerge,
 }
 
-/// Builds the tree from the events of the parser. Errors refer to `place`.
+/// Builds the tree from the events of the parser. Errors refer to `location`.
 struct TreeBuilder<'a> {
     events: Parser<'a, StrInput<'a>>,
-    place: SourceLocation,
+    location: SourceLocation,
     anchors: BTreeMap<usize, Node>,
     size: usize,
 }
@@ -308,11 +310,11 @@ impl<'a> TreeBuilder<'a> {
     fn next(&mut self) -> Result<Option<Event<'a>>, ParseError> {
         for found in self.events.by_ref() {
             let (event, span) = found.map_err(|error| {
-                self.place.line = error.marker().line();
+                self.location.line = error.marker().line();
                 ParseError::Syntax(error.info())
             })?;
             if event.is_node() || matches!(event, Event::SequenceEnd | Event::MappingEnd) {
-                self.place.line = span.start.line();
+                self.location.line = span.start.line();
                 return Ok(Some(event));
             }
         }
@@ -330,7 +332,7 @@ impl<'a> TreeBuilder<'a> {
 
     /// Parses the next value. Returns `None` at the end of a list or map.
     fn node(&mut self, depth: usize) -> Result<Option<Node>, ParseError> {
-        let (event, place) = (self.next()?, self.place.clone());
+        let (event, location) = (self.next()?, self.location.clone());
         if depth > DEPTH_MAX {
             return Err(ParseError::TooDeep);
         }
@@ -367,7 +369,7 @@ impl<'a> TreeBuilder<'a> {
             return Ok(None);
         };
         let node = Node {
-            place,
+            location,
             value: if tag == "reset" { Value::Null } else { value },
             replaces: ["reset", "override"].contains(&tag),
         };
@@ -395,7 +397,7 @@ impl<'a> TreeBuilder<'a> {
                 _ => entries.push((
                     name,
                     Node {
-                        place: key.place,
+                        location: key.location,
                         ..value
                     },
                 )),

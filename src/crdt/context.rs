@@ -74,9 +74,9 @@ impl VersionVector {
 
     /// Merges another version vector into this one. Returns whether that changed anything.
     pub fn adopt(&mut self, other: &Self) -> bool {
-        other
-            .iter()
-            .fold(false, |news, (writer, at)| self.raise(writer, at) || news)
+        other.iter().fold(false, |changed, (writer, at)| {
+            self.raise(writer, at) || changed
+        })
     }
 }
 

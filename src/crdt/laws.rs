@@ -14,8 +14,8 @@ use crate::crdt::owned::{OwnedRow, OwnedRows, OwnedVersion};
 use crate::crdt::registry::{Registry, Write, WritePrecondition};
 use crate::crdt::row::{Dot, Key, Kind, Register, Row, SIBLINGS_MAX};
 
-const NODES: usize = 4;
-const KEYS: u64 = 3;
+const NODE_COUNT: usize = 4;
+const KEY_COUNT: u64 = 3;
 
 /// The writes to a key that a node has seen, according to the model.
 type CausalHistory = BTreeSet<Dot>;
@@ -43,11 +43,11 @@ impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::from_seed(seed);
         Self {
-            nodes: (0..NODES)
+            nodes: (0..NODE_COUNT)
                 .map(|n| Registry::restore(NodeId(n as u64), Hlc::default(), []))
                 .collect(),
-            skew: (0..NODES).map(|_| rng.below(400)).collect(),
-            seen: vec![BTreeMap::new(); NODES],
+            skew: (0..NODE_COUNT).map(|_| rng.below(400)).collect(),
+            seen: vec![BTreeMap::new(); NODE_COUNT],
             writes: BTreeMap::new(),
             in_flight: Vec::new(),
             now: 1_000_000,
@@ -60,7 +60,7 @@ impl Simulation {
     }
 
     fn node(&mut self) -> usize {
-        self.rng.below(NODES as u64) as usize
+        self.rng.below(NODE_COUNT as u64) as usize
     }
 
     fn step(&mut self) {
@@ -76,7 +76,7 @@ impl Simulation {
 
     fn write(&mut self) {
         let node = self.node();
-        let key = Key::new(Kind::COMPONENT, &self.rng.below(KEYS).to_string()).expect("a key");
+        let key = Key::new(Kind::COMPONENT, &self.rng.below(KEY_COUNT).to_string()).expect("a key");
         let text = self.rng.next_u64().to_le_bytes();
         let row = (self.rng.below(4) > 0).then(|| Row {
             format: 1,
@@ -88,8 +88,8 @@ impl Simulation {
             expect: WritePrecondition::Any,
         };
         let wall = self.wall(node);
-        let written = self.nodes[node].write(vec![write], wall).expect("a write");
-        if written.is_unchanged() {
+        let receipt = self.nodes[node].write(vec![write], wall).expect("a write");
+        if receipt.is_unchanged() {
             return;
         }
         let dot = self.nodes[node].register(&key).expect("written").siblings()[0].dot;
@@ -101,10 +101,10 @@ impl Simulation {
             .insert(dot, (seen.clone(), row));
         assert!(fresh.is_none(), "a dot was used twice");
         seen.insert(dot);
-        for to in 0..NODES {
+        for to in 0..NODE_COUNT {
             // Half of the messages are lost.
             if to != node && self.rng.below(2) == 0 {
-                let bytes = written.changed[0].encoded.to_vec();
+                let bytes = receipt.changed[0].encoded.to_vec();
                 self.in_flight.push(Message {
                     to,
                     key: key.clone(),
@@ -151,12 +151,12 @@ impl Simulation {
     /// arrive via intermediate nodes.
     fn sync_all(&mut self) {
         for _ in 0..2 {
-            for from in 0..NODES {
+            for from in 0..NODE_COUNT {
                 let rows: Vec<_> = self.nodes[from]
                     .registers()
                     .map(|(key, row)| (key.clone(), row.clone()))
                     .collect();
-                for to in 0..NODES {
+                for to in 0..NODE_COUNT {
                     for (key, register) in &rows {
                         self.nodes[to].merge(key.clone(), register.clone());
                     }
@@ -224,7 +224,7 @@ fn nodes_converge_without_lost_or_resurrected_writes() {
 /// other.
 fn registers(seed: u64) -> Vec<Register> {
     let mut rng = Rng::from_seed(seed);
-    let mut copies: Vec<Option<Register>> = vec![None; 5];
+    let mut replicas: Vec<Option<Register>> = vec![None; 5];
     let mut at = 1;
     for _ in 0..20 {
         let (a, b) = (rng.below(5) as usize, rng.below(5) as usize);
@@ -238,12 +238,12 @@ fn registers(seed: u64) -> Vec<Register> {
                 format: 1,
                 bytes: at.to_le_bytes().to_vec().into(),
             });
-            copies[a] = Some(Register::write(copies[a].as_ref(), dot, row));
-        } else if let (Some(one), Some(two)) = (&copies[a], &copies[b]) {
-            copies[a] = Some(one.merge(two));
+            replicas[a] = Some(Register::write(replicas[a].as_ref(), dot, row));
+        } else if let (Some(one), Some(two)) = (&replicas[a], &replicas[b]) {
+            replicas[a] = Some(one.merge(two));
         }
     }
-    copies.into_iter().flatten().collect()
+    replicas.into_iter().flatten().collect()
 }
 
 fn owned_row() -> impl Strategy<Value = (u64, u64, OwnedRow)> {

@@ -118,12 +118,12 @@ pub enum MergeOutcome {
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
+struct RegisterEntry {
     register: Register,
     digest: u64,
 }
 
-impl Entry {
+impl RegisterEntry {
     fn new(key: &Key, register: Register) -> Self {
         Self {
             digest: register.digest(key.kind(), key.name()),
@@ -165,7 +165,7 @@ impl Entry {
 pub struct Registry {
     node: NodeId,
     clock: Clock,
-    rows: BTreeMap<TreeKey, Entry>,
+    rows: BTreeMap<TreeKey, RegisterEntry>,
     tree: HashTree,
     context: VersionVector,
 }
@@ -194,7 +194,7 @@ impl Registry {
         });
         let mut tree = HashTree::default();
         let rows = all.into_iter().map(|(tree_key, register)| {
-            let entry = Entry::new(&tree_key.key, register);
+            let entry = RegisterEntry::new(&tree_key.key, register);
             tree.change(tree_key.hash, None, Some(entry.digest));
             (tree_key, entry)
         });
@@ -220,7 +220,7 @@ impl Registry {
         kind: Kind,
         name: &str,
         row: Row,
-        expect: WritePrecondition,
+        precondition: WritePrecondition,
         now: Wall,
     ) -> Result<WriteReceipt, PutError> {
         let key = Key::new(kind, name)?;
@@ -228,7 +228,7 @@ impl Registry {
             vec![Write {
                 key,
                 row: Some(row),
-                expect,
+                expect: precondition,
             }],
             now,
         )
@@ -242,7 +242,7 @@ impl Registry {
         &mut self,
         kind: Kind,
         name: &str,
-        expect: WritePrecondition,
+        precondition: WritePrecondition,
         now: Wall,
     ) -> Result<WriteReceipt, PutError> {
         let key = Key::new(kind, name)?;
@@ -250,7 +250,7 @@ impl Registry {
             vec![Write {
                 key,
                 row: None,
-                expect,
+                expect: precondition,
             }],
             now,
         )
@@ -321,8 +321,8 @@ impl Registry {
     /// Reverts a write that failed to persist and was not replicated. A key into which a peer's
     /// register has since been merged is not reverted, because the merged register is already
     /// durable and the write cannot be separated from it.
-    pub fn undo(&mut self, written: WriteReceipt) {
-        for (key, before, version) in written.undo {
+    pub fn undo(&mut self, receipt: WriteReceipt) {
+        for (key, before, version) in receipt.undo {
             if self.register(&key).map(Register::version) == Some(version) {
                 self.set(key.into(), before);
             }
@@ -486,8 +486,8 @@ impl Registry {
 
     /// Advances the clock to a timestamp that a peer has already seen from this node, so that no
     /// timestamp is reused after a restore from backup.
-    pub(crate) fn recall(&mut self, moment: Hlc) {
-        self.clock.restore(moment);
+    pub(crate) fn recall(&mut self, timestamp: Hlc) {
+        self.clock.restore(timestamp);
     }
 
     /// Removes values that are known to have been overwritten. Returns `None` if there were none,
@@ -530,7 +530,7 @@ impl Registry {
     /// here, to keep the hash tree in sync.
     fn set(&mut self, tree_key: TreeKey, register: Option<Register>) -> Option<Register> {
         let hash = tree_key.hash;
-        let new = register.map(|register| Entry::new(&tree_key.key, register));
+        let new = register.map(|register| RegisterEntry::new(&tree_key.key, register));
         let digest = new.as_ref().map(|new| new.digest);
         let old = match new {
             Some(new) => self.rows.insert(tree_key, new),

@@ -41,7 +41,7 @@ pub use options::{Options, TombstoneGc};
 pub use peers::ReplicationLag;
 
 use frame::{Frame, add_row};
-use peers::Peer;
+use peers::PeerSyncState;
 use pull::PullSession;
 use push::RecentPushes;
 
@@ -106,7 +106,7 @@ pub struct Replica {
     now: Now,
     alive: BTreeSet<NodeId>,
     known: BTreeSet<NodeId>,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerSyncState>,
     pull: Option<PullSession>,
     /// Incremented whenever an anti-entropy fetch changes local state, so that root hash mismatches
     /// found earlier are rechecked.
@@ -119,13 +119,13 @@ pub struct Replica {
     forgotten: BTreeSet<Key>,
     is_save_due: bool,
     synced: Wall,
-    began: Mono,
+    started_at: Mono,
     /// Timestamp of the last local write.
     own: Hlc,
     /// Whether the version vector may cover this node's own writes; see [`Replica::cover_own_writes`].
     covers_own_writes: bool,
-    compare_at: Mono,
-    collect_at: Mono,
+    next_anti_entropy: Mono,
+    next_gc: Mono,
     stats: Stats,
 }
 
@@ -146,7 +146,7 @@ impl Replica {
             .max()
             .unwrap_or_default();
         registry.adopt(&saved.context);
-        let compare_at = now.mono.after(options.anti_entropy_interval(&mut rng));
+        let next_anti_entropy = now.mono.after(options.anti_entropy_interval(&mut rng));
         Self {
             registry,
             node,
@@ -165,11 +165,11 @@ impl Replica {
             forgotten: BTreeSet::new(),
             is_save_due: false,
             synced: saved.synced,
-            began: now.mono,
+            started_at: now.mono,
             own,
             covers_own_writes: false,
-            compare_at,
-            collect_at: now.mono.after(options.collect_every),
+            next_anti_entropy,
+            next_gc: now.mono.after(options.collect_every),
             stats: Stats::default(),
             options,
         }
@@ -191,16 +191,16 @@ impl Replica {
     /// # Errors
     /// See [`Registry::write`].
     pub(super) fn write(&mut self, batch: Vec<Write>, now: Wall) -> Result<WriteReceipt, PutError> {
-        let written = self.registry.write(batch, now)?;
+        let receipt = self.registry.write(batch, now)?;
         if mutants::is(Mutant::ShownEarly) {
-            self.publish(&written.changed, self.now);
+            self.publish(&receipt.changed, self.now);
         }
-        Ok(written)
+        Ok(receipt)
     }
 
     /// Reverts a write that could not be made durable.
-    pub(super) fn undo(&mut self, written: WriteReceipt) {
-        self.registry.undo(written);
+    pub(super) fn undo(&mut self, receipt: WriteReceipt) {
+        self.registry.undo(receipt);
     }
 
     /// Broadcasts local writes, which must already be durable.
@@ -362,8 +362,8 @@ impl Replica {
             .filter_map(|peer| peer.due(self.pull.is_some()))
             .min();
         let pull = self.pull.as_ref().map(|pull| pull.deadline);
-        let compare = (!self.alive.is_empty()).then_some(self.compare_at);
-        [peers, pull, compare, Some(self.collect_at)]
+        let compare = (!self.alive.is_empty()).then_some(self.next_anti_entropy);
+        [peers, pull, compare, Some(self.next_gc)]
             .into_iter()
             .flatten()
             .min()
@@ -379,13 +379,13 @@ impl Replica {
         {
             self.end_pull();
         }
-        if self.collect_at <= now.mono {
-            self.collect_at = now.mono.after(self.options.collect_every);
+        if self.next_gc <= now.mono {
+            self.next_gc = now.mono.after(self.options.collect_every);
             self.cover_own_writes();
             self.collect();
         }
-        if self.compare_at <= now.mono {
-            self.compare_at = now
+        if self.next_anti_entropy <= now.mono {
+            self.next_anti_entropy = now
                 .mono
                 .after(self.options.anti_entropy_interval(&mut self.rng));
             let index = self.rng.below(self.alive.len() as u64);

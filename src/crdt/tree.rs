@@ -9,7 +9,7 @@ use crate::crdt::row::{Key, Kind};
 /// Fan-out of the hash tree: the number of groups, and of buckets per group. At 100,000 rows each
 /// of the 4,096 buckets holds 24 keys, so locating one difference transfers two lists of 64 sums
 /// and 24 keys, about 1.5 KB.
-pub const FAN: usize = 64;
+pub const FAN_OUT: usize = 64;
 
 /// Right shift that maps a hash to its bucket.
 const BUCKET_SHIFT: u32 = 64 - 12;
@@ -71,8 +71,8 @@ impl Default for HashTree {
     fn default() -> Self {
         Self {
             root: 0,
-            groups: vec![0; FAN].into(),
-            buckets: vec![0; FAN * FAN].into(),
+            groups: vec![0; FAN_OUT].into(),
+            buckets: vec![0; FAN_OUT * FAN_OUT].into(),
         }
     }
 }
@@ -93,7 +93,7 @@ impl HashTree {
     #[must_use]
     pub fn buckets(&self, group: usize) -> &[u64] {
         self.buckets
-            .get(group * FAN..(group + 1) * FAN)
+            .get(group * FAN_OUT..(group + 1) * FAN_OUT)
             .unwrap_or_default()
     }
 
@@ -103,7 +103,7 @@ impl HashTree {
         self.root = self.root.wrapping_add(difference);
         let bucket = usize::try_from(hash >> BUCKET_SHIFT).unwrap_or(0);
         for sum in [
-            self.groups.get_mut(bucket / FAN),
+            self.groups.get_mut(bucket / FAN_OUT),
             self.buckets.get_mut(bucket),
         ]
         .into_iter()
@@ -130,7 +130,7 @@ mod tests {
         }
         let sum = |sums: &[u64]| sums.iter().fold(0_u64, |a, b| a.wrapping_add(*b));
         assert_eq!(sum(tree.groups()), tree.root());
-        for group in 0..FAN {
+        for group in 0..FAN_OUT {
             assert_eq!(sum(tree.buckets(group)), tree.groups()[group]);
         }
         for (n, hash) in hashes.iter().enumerate() {

@@ -119,7 +119,7 @@ pub struct Writer<R> {
     /// Whether a commit is in flight.
     is_committing: bool,
     /// A failed commit of remote rows, awaiting retry.
-    refused: Option<Commit<R>>,
+    failed_commit: Option<Commit<R>>,
     /// Time of the next disk retry. `None` while the disk is healthy.
     retry_at: Option<Mono>,
     /// The result of the last commit.
@@ -135,7 +135,7 @@ impl<R> Writer<R> {
             edits: Vec::new(),
             inputs: Vec::new(),
             is_committing: false,
-            refused: None,
+            failed_commit: None,
             retry_at: (!disk_works).then_some(now),
             result: None,
         }
@@ -156,7 +156,7 @@ impl<R> Writer<R> {
     /// Whether edits are rejected because a commit is pending.
     #[must_use]
     pub fn is_blocked(&self) -> bool {
-        self.refused.is_some() || self.is_committing || self.replica.must_commit()
+        self.failed_commit.is_some() || self.is_committing || self.replica.must_commit()
     }
 
     /// Applies an edit atomically in memory and returns the changed keys. The receipt is returned
@@ -198,18 +198,18 @@ impl<R> Writer<R> {
         let keys = commit.keys().cloned().collect();
         match (commit.edits.is_empty(), is_durable) {
             (true, true) => self.result = Some(Output::Merged(keys)),
-            (true, false) => self.refused = Some(commit),
+            (true, false) => self.failed_commit = Some(commit),
             (false, true) => {
                 self.replica.publish(&commit.changes, now);
                 let edits = commit.edits.into_iter().map(|(edit, _)| edit).collect();
                 self.result = Some(Output::Acknowledge { keys, edits });
             }
             (false, false) => {
-                let (edits, mut written): (_, Vec<_>) = commit.edits.into_iter().unzip();
+                let (edits, mut receipt): (_, Vec<_>) = commit.edits.into_iter().unzip();
                 if mutants::is(Mutant::UndoneInOrder) {
-                    written.reverse();
+                    receipt.reverse();
                 }
-                for one in written.into_iter().rev() {
+                for one in receipt.into_iter().rev() {
                     self.replica.undo(one);
                 }
                 self.result = Some(Output::Undone { keys, edits });
@@ -248,8 +248,8 @@ impl<R> Writer<R> {
             self.apply(input, now);
         }
         let is_retry_due = self.retry_at.is_some_and(|at| at <= now.mono);
-        if self.refused.is_some() {
-            let commit = self.refused.take_if(|_| is_retry_due)?;
+        if self.failed_commit.is_some() {
+            let commit = self.failed_commit.take_if(|_| is_retry_due)?;
             return Some(self.commit(commit));
         }
         let output = self.replica.poll_output().or_else(|| {
@@ -280,7 +280,7 @@ impl<R> Writer<R> {
         match input {
             // Drop incoming frames while a failed commit awaits retry; anti-entropy repairs the
             // loss.
-            Input::Frame(..) if self.refused.is_some() => {}
+            Input::Frame(..) if self.failed_commit.is_some() => {}
             Input::Frame(from, bytes) => _ = replica.handle_frame(from, &bytes, now),
             Input::Peer(PeerChange::Members { alive, known }) => {
                 replica.set_members(alive, known, now);
@@ -292,7 +292,7 @@ impl<R> Writer<R> {
 
     fn commit_edits(&mut self) -> Output<R> {
         let edits = std::mem::take(&mut self.edits);
-        let changes = edits.iter().flat_map(|(_, written)| &written.changed);
+        let changes = edits.iter().flat_map(|(_, receipt)| &receipt.changed);
         let changes: Vec<Change> = changes.cloned().collect();
         if changes.is_empty() {
             let edits = edits.into_iter().map(|(edit, _)| edit).collect();

@@ -126,7 +126,7 @@ type Context = State<Arc<ApiContext>>;
 type ApiResult<T> = Result<Json<T>, ApiError>;
 
 /// Number of log lines or events buffered for a slow client: at most 4 MiB, at 16 KiB per line.
-const STREAM_QUEUE: usize = 256;
+const STREAM_QUEUE_CAPACITY: usize = 256;
 
 /// The base OpenAPI document. Paths are added when handlers are registered.
 #[derive(OpenApi)]
@@ -145,11 +145,11 @@ const STREAM_QUEUE: usize = 256;
     servers((url = "http://127.0.0.1:8374")),
     components(schemas(ApiError))
 )]
-struct Document;
+struct OpenApiDocument;
 
 /// Builds the route table.
 fn routes() -> OpenApiRouter<Arc<ApiContext>> {
-    OpenApiRouter::with_openapi(Document::openapi())
+    OpenApiRouter::with_openapi(OpenApiDocument::openapi())
         .routes(routes!(components::list_components))
         .routes(routes!(placement::get_plan))
         .routes(routes!(rollouts::get_rollout))
@@ -373,11 +373,11 @@ mod tests {
     /// Generates the OpenAPI document, adding what utoipa cannot infer and deduplicating schemas.
     fn document() -> Value {
         let mut document = serde_json::to_value(routes().into_openapi()).expect("JSON");
-        let refusal = json!({
+        let rejection = json!({
             "description": "An error",
             "content": {"application/json": {"schema": {"$ref": "#/components/schemas/ApiError"}}}
         });
-        document["components"]["responses"] = json!({"Refusal": refusal});
+        document["components"]["responses"] = json!({"Refusal": rejection});
         for (path, item) in object(&mut document["paths"]) {
             for operation in object(item).values_mut() {
                 let responses = object(&mut operation["responses"]);
@@ -385,8 +385,8 @@ mod tests {
                     let status: http::StatusCode = status.parse().expect("a status");
                     response["description"] = json!(status.canonical_reason());
                 }
-                let refusal = json!({"$ref": "#/components/responses/Refusal"});
-                responses.insert("default".to_owned(), refusal);
+                let rejection = json!({"$ref": "#/components/responses/Refusal"});
+                responses.insert("default".to_owned(), rejection);
             }
             if path.contains("{name}") {
                 item["parameters"] = json!([

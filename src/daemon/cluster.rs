@@ -30,20 +30,20 @@ pub(crate) use discovery::Discovery;
 pub(crate) use start::{JoinContext, start};
 
 /// Metadata key for the peer addresses to dial after a restart.
-pub(crate) const PEERS: &str = "peers";
+pub(crate) const PEERS_KEY: &str = "peers";
 
 /// Metadata key for this node's address.
-pub(crate) const ADDRESS: &str = "address";
+pub(crate) const ADDRESS_KEY: &str = "address";
 
 /// Metadata key for the known cluster nodes.
-pub(crate) const KNOWN: &str = "known";
+pub(crate) const KNOWN_NODES_KEY: &str = "known";
 
 /// Metadata key for [`Members::names`].
-pub(crate) const NAMES: &str = "names";
+pub(crate) const NODE_NAMES_KEY: &str = "names";
 
 /// Exit reason after an operator removed this node, whether detected in the local registry or
 /// reported by a peer.
-pub(crate) const REMOVED: &str = "this node was removed from the cluster with `maelctl node rm`; to use the \
+pub(crate) const NODE_REMOVED_MESSAGE: &str = "this node was removed from the cluster with `maelctl node rm`; to use the \
                        machine again, start with an empty data directory";
 
 /// Maximum number of persisted peer addresses.

@@ -371,7 +371,7 @@ impl RawConfig {
 
 /// The keys and values of a TOML file.
 fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>, Error> {
-    let refuse = |problem: String| {
+    let invalid = |problem: String| {
         let text = format!(
             "configuration file {}: {}\n",
             path.display(),
@@ -380,9 +380,9 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
         Error::raw(ErrorKind::Io, text)
     };
     let text = std::fs::read_to_string(path)
-        .map_err(|error| refuse(format!("cannot be read: {error}")))?;
+        .map_err(|error| invalid(format!("cannot be read: {error}")))?;
     let file: BTreeMap<String, String> =
-        toml::from_str(&text).map_err(|error| refuse(error.to_string()))?;
+        toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
     let keys: Vec<&str> = settings
         .get_arguments()
         .map(|arg| arg.get_id().as_str())
@@ -392,7 +392,7 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
     };
     let near = suggest::nearest(unknown, keys.iter().copied());
     let hint = near.map(|near| format!("did you mean {near}? "));
-    Err(refuse(format!(
+    Err(invalid(format!(
         "unknown key {unknown}; {}allowed: {}",
         hint.unwrap_or_default(),
         keys.join(", ")
@@ -400,13 +400,13 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
 }
 
 fn address(text: &str) -> Result<SocketAddr, ValueError> {
-    let refuse = |_| {
+    let invalid = |_| {
         ValueError::new(
             "is not an address",
             "IP:PORT, such as 0.0.0.0:8008 or [::]:8008",
         )
     };
-    text.parse().map_err(refuse)
+    text.parse().map_err(invalid)
 }
 
 fn port_or_none(text: &str) -> Result<PortOrNone, ValueError> {
@@ -426,11 +426,11 @@ fn directory(text: &str) -> Result<String, ValueError> {
 }
 
 fn read_roots(path: &str) -> Result<RootCertificates, ValueError> {
-    let refuse = |problem| ValueError::new(problem, "a file with certificates in PEM");
+    let invalid = |problem| ValueError::new(problem, "a file with certificates in PEM");
     let roots = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<RootCertificates, _>>);
-    match roots.map_err(|error| refuse(format!("cannot be read: {error}")))? {
-        roots if roots.is_empty() => Err(refuse("has no certificate".to_owned())),
+    match roots.map_err(|error| invalid(format!("cannot be read: {error}")))? {
+        roots if roots.is_empty() => Err(invalid("has no certificate".to_owned())),
         roots => Ok(roots),
     }
 }
@@ -525,11 +525,11 @@ fn group_number(group: &str, groups: &str) -> Option<u32> {
 
 /// Reads the join token from a file.
 fn read_token(path: &str) -> Result<AnyToken, ValueError> {
-    let refuse = |problem| ValueError::new(problem, "a file with what `maelstromd token` prints");
+    let invalid = |problem| ValueError::new(problem, "a file with what `maelstromd token` prints");
     let text = std::fs::read_to_string(path)
-        .map_err(|error| refuse(format!("cannot be read: {error}")))?;
+        .map_err(|error| invalid(format!("cannot be read: {error}")))?;
     text.parse::<AnyToken>()
-        .map_err(|error| refuse(error.to_string()))
+        .map_err(|error| invalid(error.to_string()))
 }
 
 /// Selects the variable for the Docker address: `MAEL_DOCKER_HOST`, falling back to the standard

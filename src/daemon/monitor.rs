@@ -1,6 +1,6 @@
 //! Monitoring: samples this node's metrics every second and detects cluster problems.
 //!
-//! Each node stores only its own metrics. Cluster-wide views query all nodes for a [`Sample`] or
+//! Each node stores only its own metrics. Cluster-wide views query all nodes for a [`NodeSample`] or
 //! their history.
 
 pub(crate) mod audit;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::api::{ProblemView, QueueSummary, Usage};
+use crate::admin::api::{ByteUsage, ProblemView, QueueSummary};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, NodeName};
@@ -34,7 +34,7 @@ use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::node::ClusterView;
-use crate::observe::metrics::blocks::{Block, MetricsRange, StepMetrics};
+use crate::observe::metrics::blocks::{MetricsBlock, MetricsRange, StepMetrics};
 use crate::observe::metrics::{MetricCounters, MetricsWindow, Recorder};
 use crate::registry::catalog::Catalog;
 use crate::source::sqs::status::QueueStatuses;
@@ -49,7 +49,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of per-minute blocks buffered while the disk hangs. Further blocks are dropped.
-const MINUTES_WAITING: usize = 16;
+const PENDING_BLOCKS_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Monitor {
@@ -67,20 +67,20 @@ pub(crate) struct Monitor {
     summaries: Mutex<SummaryCache>,
     local: Mutex<LocalProblems>,
     /// Last measured usage of the data directory's file system.
-    disk: Mutex<Option<Usage>>,
+    disk: Mutex<Option<ByteUsage>>,
     files: Arc<MetricsStore>,
-    minutes: mpsc::Sender<Block>,
+    minutes: mpsc::Sender<MetricsBlock>,
     cores: u32,
 }
 
 /// A snapshot of one node's metrics.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Sample {
+pub(crate) struct NodeSample {
     version: String,
     load: Option<f64>,
     cores: u32,
-    memory: Option<Usage>,
-    disk: Option<Usage>,
+    memory: Option<ByteUsage>,
+    disk: Option<ByteUsage>,
     recent: Vec<(ComponentName, MetricCounters)>,
     /// Memory in bytes and permit utilization, keyed by instance id.
     instances: BTreeMap<String, (u64, f64)>,
@@ -95,7 +95,7 @@ impl Monitor {
         services: &Services,
         stop: &CancellationToken,
     ) -> Arc<Self> {
-        let (minutes, ended) = mpsc::channel(MINUTES_WAITING);
+        let (minutes, ended) = mpsc::channel(PENDING_BLOCKS_MAX);
         let monitor = Arc::new(Self {
             name: config.name.clone(),
             started: Clock::wall(),
@@ -127,7 +127,7 @@ impl Monitor {
         self.problems.subscribe()
     }
 
-    pub(crate) fn disk(&self) -> Option<Usage> {
+    pub(crate) fn disk(&self) -> Option<ByteUsage> {
         *self.disk.lock()
     }
 }
@@ -146,12 +146,12 @@ async fn collect(monitor: Arc<Monitor>, stop: CancellationToken) {
     let _ = monitor.minutes.try_send(last);
 }
 
-async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<Block>) {
+async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>) {
     let files = || Arc::clone(&monitor.files);
     let reader = files();
     let saved = on_disk(move || reader.problems()).await.unwrap_or_default();
     monitor.restore_problems(saved);
-    let mut news = monitor.problems.subscribe();
+    let mut problem_updates = monitor.problems.subscribe();
     let mut tick = tokio::time::interval(DISK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -159,8 +159,8 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<Block>) {
         let stored = tokio::select! {
             Some(minute) = minutes.recv() => on_disk(move || files.append(&minute)).await,
             _ = tick.tick() => {
-                let is_new = news.has_changed().unwrap_or(false);
-                let problems = is_new.then(|| Arc::clone(&news.borrow_and_update()));
+                let is_new = problem_updates.has_changed().unwrap_or(false);
+                let problems = is_new.then(|| Arc::clone(&problem_updates.borrow_and_update()));
                 let work = move || (files.usage(), problems.map_or(Ok(()), |all| files.save_problems(&all)));
                 let (usage, saved) = on_disk(work).await.unzip();
                 *monitor.disk.lock() = usage.flatten();
@@ -187,19 +187,22 @@ impl Monitor {
     fn record(&self, statuses: &[ComponentStatus]) {
         let mut samples: BTreeMap<(ComponentName, String), MetricCounters> = BTreeMap::new();
         self.catalog.endpoint_sets.for_each(|endpoints| {
-            endpoints.take_counters(|fingerprint, sums| {
-                if !sums.is_empty() {
-                    samples.insert((endpoints.component.clone(), fingerprint.to_owned()), sums);
+            endpoints.take_counters(|fingerprint, counters| {
+                if !counters.is_empty() {
+                    samples.insert(
+                        (endpoints.component.clone(), fingerprint.to_owned()),
+                        counters,
+                    );
                 }
             });
         });
         for status in statuses {
             let key = |fingerprint: &str| (status.component.clone(), fingerprint.to_owned());
             for instance in &status.instances {
-                let levels = &mut samples.entry(key(&instance.fingerprint)).or_default().peak;
-                levels.instances += 1;
-                levels.in_flight += u64::from(instance.in_flight);
-                levels.memory += instance.memory;
+                let gauges = &mut samples.entry(key(&instance.fingerprint)).or_default().peak;
+                gauges.instances += 1;
+                gauges.in_flight += u64::from(instance.in_flight);
+                gauges.memory += instance.memory;
             }
             if status.waiting > 0 {
                 samples.entry(key("")).or_default().peak.waiting = status.waiting.into();
@@ -208,10 +211,13 @@ impl Monitor {
         let mut by_revision: BTreeMap<(ComponentName, u32), MetricCounters> = BTreeMap::new();
         let mut summaries = self.summaries.lock();
         let definitions = self.catalog.read();
-        for ((name, fingerprint), sums) in samples {
+        for ((name, fingerprint), counters) in samples {
             let revisions = summaries.revisions(&definitions, &name);
             let number = revisions.map_or(0, |known| known.number_of(&fingerprint));
-            by_revision.entry((name, number)).or_default().add(&sums);
+            by_revision
+                .entry((name, number))
+                .or_default()
+                .add(&counters);
         }
         summaries.forget_removed(&definitions);
         let mut recorder = self.recorder.lock();
@@ -222,7 +228,7 @@ impl Monitor {
     }
 
     /// Takes a snapshot of this node's metrics.
-    pub(crate) async fn sample(&self, span: MetricsWindow) -> Sample {
+    pub(crate) async fn sample(&self, span: MetricsWindow) -> NodeSample {
         if span == MetricsWindow::TenSeconds {
             self.queue_statuses.request_backlog_refresh();
         }
@@ -236,11 +242,11 @@ impl Monitor {
                 (one.id.to_string(), (one.memory, busy))
             });
         let recent = self.recorder.lock().recent(span);
-        Sample {
+        NodeSample {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             load: load(),
             cores: self.cores,
-            memory: memory(0).map(|memory| Usage {
+            memory: memory(0).map(|memory| ByteUsage {
                 used: memory.total.saturating_sub(memory.available),
                 total: memory.total,
             }),
@@ -282,8 +288,8 @@ impl Monitor {
 
     /// Returns this node's metrics history for a time range, omitting empty steps.
     pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, StepMetrics)> {
-        let (files, asked) = (Arc::clone(&self.files), range.clone());
-        let mut steps = on_disk(move || files.steps(&asked))
+        let (files, requested) = (Arc::clone(&self.files), range.clone());
+        let mut steps = on_disk(move || files.steps(&requested))
             .await
             .unwrap_or_default();
         range.add(&mut steps, &self.recorder.lock().minute());

@@ -31,20 +31,20 @@ use crate::daemon::config::Config;
 use crate::model::Component;
 use crate::model::failure::Failure;
 use crate::proxy::ingress::{HttpSource, Options};
-use crate::proxy::ingress::{Port, Tls};
+use crate::proxy::ingress::{ListenerRole, Tls};
 use crate::proxy::{self, Forwarder};
 pub(crate) use mesh::MeshServer;
 
 /// The servers' listening sockets. Connections queue until [`start`].
-pub(crate) struct Ports {
-    http: Vec<(Port, TcpListener)>,
+pub(crate) struct ServerSockets {
+    http: Vec<(ListenerRole, TcpListener)>,
     tls: Option<Arc<Tls>>,
     invoke_api: Option<TcpListener>,
     metrics: Option<TcpListener>,
     sources: SourcePorts,
 }
 
-impl Ports {
+impl ServerSockets {
     /// Opens the listening sockets of all client-facing servers.
     ///
     /// # Errors
@@ -56,15 +56,15 @@ impl Ports {
             .is_some_and(|address| address.port() == config.http.port());
         let mut all = vec![(
             if redirects {
-                Port::Redirect
+                ListenerRole::Redirect
             } else {
-                Port::Http
+                ListenerRole::Http
             },
             http,
         )];
         for (port, listener) in [
-            (Port::Https, listeners::https(config)),
-            (Port::Redirect, listeners::redirect(config)),
+            (ListenerRole::Https, listeners::https(config)),
+            (ListenerRole::Redirect, listeners::redirect(config)),
         ] {
             all.extend(
                 sockets
@@ -89,7 +89,7 @@ impl Ports {
 /// Starts the client-facing servers, which run until `stop` is cancelled.
 pub(crate) fn start(
     config: &Config,
-    ports: Ports,
+    ports: ServerSockets,
     services: &Arc<Services>,
     monitor: Arc<Monitor>,
     stop: &CancellationToken,
@@ -108,7 +108,7 @@ pub(crate) fn start(
         )),
         settings: Some(Arc::clone(&services.catalog) as _),
         tls: ports.tls.clone(),
-        buffer_folder: Some(config.data_dir.as_path().into()),
+        buffer_dir: Some(config.data_dir.as_path().into()),
         buffer_max: buffer_max(config),
         ..Options::default()
     };
@@ -131,8 +131,8 @@ pub(crate) fn start(
     let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
     let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
     telemetry::spawn_critical("tcp sources", sources);
-    let calls = MeshServer::start(Arc::clone(services), invoke, config.drain_timeout);
-    (Servers(vec![http.server, invoke_api, metrics]), calls)
+    let mesh_server = MeshServer::start(Arc::clone(services), invoke, config.drain_timeout);
+    (Servers(vec![http.server, invoke_api, metrics]), mesh_server)
 }
 
 /// Caps buffered bodies at a quarter of the disk space free at startup, because the registry shares

@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::evaluate::{Decision, SETTINGS_ADVICE};
+use super::evaluate::{RolloutDecision, SETTINGS_ADVICE};
 use super::revisions::{ChangeReason, Outcome, Revision, Revisions};
 use crate::model::bake::{
-    BAKE_RESPONSES, BakeReport, BakeStage, CLIENTS, ErrorBaseline, RECENT_RESPONSES,
+    BAKE_RESPONSES, BakeReport, BakeStage, ErrorBaseline, MIN_FAILING_CLIENTS, RECENT_RESPONSES,
     ResponseCounts, is_error_rate_elevated, is_error_rate_significant,
 };
-use crate::model::component::Rollout;
+use crate::model::component::RolloutStrategy;
 
 /// Number of failures among the old revision's recent responses that indicates an outage.
 const OUTAGE_THRESHOLD: u64 = 3;
@@ -41,30 +41,30 @@ pub struct BakeAnalysis {
     baseline_ratio: f64,
     stage: BakeStage,
     /// Fingerprints of earlier revisions whose responses mostly succeeded.
-    worked: BTreeSet<String>,
+    working_fingerprints: BTreeSet<String>,
 }
 
 impl BakeAnalysis {
     pub fn of<'a>(reports: impl Iterator<Item = &'a BakeReport>) -> Self {
-        let (mut this, mut usual) = (Self::default(), ErrorBaseline::default());
+        let (mut this, mut baseline) = (Self::default(), ErrorBaseline::default());
         for report in reports {
             add(&mut this.all, &report.tally);
             if report.stage > BakeStage::WarmUp {
                 add(&mut this.counted, &report.tally);
             }
-            usual.answers = usual.answers.saturating_add(report.usual.answers);
-            usual.failed = usual.failed.saturating_add(report.usual.failed);
-            usual.last_failed = usual.last_failed.max(report.usual.last_failed);
+            baseline.answers = baseline.answers.saturating_add(report.usual.answers);
+            baseline.failed = baseline.failed.saturating_add(report.usual.failed);
+            baseline.last_failed = baseline.last_failed.max(report.usual.last_failed);
             if report.usual.answers > report.usual.failed.saturating_mul(2) {
-                this.worked.insert(report.before.clone());
+                this.working_fingerprints.insert(report.before.clone());
             }
             this.stage = this.stage.max(report.stage);
         }
         if this.all.good == 0 {
             this.counted = this.all.clone();
         }
-        let share = |part: u64, whole: u64, is_telling| {
-            if is_telling {
+        let share = |part: u64, whole: u64, is_meaningful| {
+            if is_meaningful {
                 part as f64 / whole as f64
             } else {
                 0.0
@@ -73,11 +73,11 @@ impl BakeAnalysis {
         // Infer an outage from the old revision's last responses only while there are few standby
         // retries, which are the better indicator.
         let is_outage =
-            usual.last_failed >= OUTAGE_THRESHOLD && this.all.asked < STANDBY_SUCCESS_THRESHOLD;
-        let before = share(usual.last_failed, RECENT_RESPONSES, is_outage);
+            baseline.last_failed >= OUTAGE_THRESHOLD && this.all.asked < STANDBY_SUCCESS_THRESHOLD;
+        let before = share(baseline.last_failed, RECENT_RESPONSES, is_outage);
         let now = share(this.all.failed_too, this.all.asked, this.all.asked > 0);
-        this.baseline_ratio = usual.share().max(before).max(now);
-        if usual.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
+        this.baseline_ratio = baseline.share().max(before).max(now);
+        if baseline.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
             // Without a baseline (e.g. after a restart), tolerate any error rate: the old revision
             // may have failed just as often.
             this.baseline_ratio = 1.0;
@@ -110,11 +110,11 @@ impl BakeAnalysis {
     /// Whether the revision has failed its bake.
     pub fn is_bad(&self) -> bool {
         let tally = &self.counted;
-        let is_hopeless =
+        let is_total_failure =
             tally.good == 0 && (tally.failed >= BAKE_RESPONSES || self.stage >= BakeStage::Long);
         let is_proven = tally.asked.saturating_sub(tally.failed_too) >= STANDBY_SUCCESS_THRESHOLD
-            || tally.clients.len() >= CLIENTS;
-        (is_hopeless || is_proven)
+            || tally.clients.len() >= MIN_FAILING_CLIENTS;
+        (is_total_failure || is_proven)
             && is_error_rate_significant(tally.failed, tally.responses(), self.baseline_ratio)
     }
 
@@ -133,13 +133,13 @@ impl BakeAnalysis {
         &self,
         all: &Revisions,
         (number, age): (u32, Duration),
-        rollout: Rollout,
+        rollout: RolloutStrategy,
         is_other: impl FnOnce(&Revision) -> bool,
-    ) -> Option<Decision> {
+    ) -> Option<RolloutDecision> {
         let revision = all.get(number).filter(|_| all.is_baking(number, age))?;
         if !self.is_bad() {
             let outcome = self.has_passed().then_some(Outcome::Proven)?;
-            return Some(Decision {
+            return Some(RolloutDecision {
                 outcome,
                 back_to: None,
             });
@@ -164,7 +164,7 @@ impl BakeAnalysis {
         // marked healthy. Jobs and short-lived revisions are never marked healthy, and a healthy
         // revision may still have failed its requests.
         let mut good = all
-            .newest_before(number, &self.worked)
+            .newest_before(number, &self.working_fingerprints)
             .or_else(|| all.good_before(number, &BTreeSet::new()))
             .filter(|_| rollout.rollback);
         if revision.why != ChangeReason::Put {
@@ -174,7 +174,7 @@ impl BakeAnalysis {
             problem.push_str(SETTINGS_ADVICE);
             good = None;
         }
-        Some(Decision {
+        Some(RolloutDecision {
             outcome: Outcome::Errors { problem },
             back_to: good.map(|good| good.number),
         })
@@ -201,7 +201,7 @@ mod tests {
 
     /// A release scenario. Error rates are percentages.
     #[derive(Clone, Copy)]
-    struct Case {
+    struct BakeScenario {
         /// The old revision's error rate before and during the release.
         old: (u64, u64),
         new: u64,
@@ -209,7 +209,7 @@ mod tests {
         has_standby: bool,
     }
 
-    const GOOD: Case = Case {
+    const GOOD: BakeScenario = BakeScenario {
         old: (0, 0),
         new: 0,
         clients: 50,
@@ -217,27 +217,27 @@ mod tests {
     };
 
     /// Simulates 200 releases of 600 requests each, and counts the failed bakes.
-    fn found_bad(case: Case) -> usize {
+    fn found_bad(scenario: BakeScenario) -> usize {
         let is_found = |seed: &u64| {
             let mut rng = Rng::from_seed(*seed);
             let (old, new) = (Meter::default(), Meter::default());
             let mut answer = |meter: &Meter, percent| {
                 let fails = rng.below(100) < percent;
                 if fails {
-                    meter.tally_failure(RequestOrigin::Client(rng.below(case.clients)))
+                    meter.tally_failure(RequestOrigin::Client(rng.below(scenario.clients)))
                 } else {
                     meter.tally_success()
                 }
                 // Only GET requests are retried on the standby.
-                if fails && case.has_standby && rng.below(10) < 7 {
+                if fails && scenario.has_standby && rng.below(10) < 7 {
                     meter
                         .retry_on_standby()
-                        .end(rng.below(percent) >= case.old.1);
+                        .end(rng.below(percent) >= scenario.old.1);
                 }
             };
-            (0..2000).for_each(|_| answer(&old, case.old.0));
+            (0..2000).for_each(|_| answer(&old, scenario.old.0));
             (0..600).any(|_| {
-                answer(&new, case.new);
+                answer(&new, scenario.new);
                 let report = BakeReport {
                     stage: BakeStage::Counting,
                     tally: new.tally(),
@@ -260,7 +260,7 @@ mod tests {
             (10, true),
         ] {
             assert_eq!(
-                found_bad(Case {
+                found_bad(BakeScenario {
                     new,
                     has_standby,
                     ..GOOD
@@ -270,7 +270,7 @@ mod tests {
             );
         }
         assert_eq!(
-            found_bad(Case {
+            found_bad(BakeScenario {
                 new: 50,
                 clients: 1,
                 ..GOOD
@@ -278,7 +278,7 @@ mod tests {
             200
         );
         assert_eq!(
-            found_bad(Case {
+            found_bad(BakeScenario {
                 new: 100,
                 clients: 1,
                 has_standby: false,
@@ -287,7 +287,7 @@ mod tests {
             200
         );
         assert!(
-            found_bad(Case {
+            found_bad(BakeScenario {
                 old: (5, 5),
                 new: 50,
                 ..GOOD
@@ -298,16 +298,16 @@ mod tests {
     #[test]
     fn baseline_errors_outage_or_single_client_cause_no_rollback() {
         for (percent, has_standby) in [(1, true), (1, false), (5, false), (20, true), (20, false)] {
-            let case = Case {
+            let scenario = BakeScenario {
                 old: (percent, percent),
                 new: percent,
                 has_standby,
                 ..GOOD
             };
-            assert_eq!(found_bad(case), 0, "{percent} %");
+            assert_eq!(found_bad(scenario), 0, "{percent} %");
         }
         assert_eq!(
-            found_bad(Case {
+            found_bad(BakeScenario {
                 old: (100, 100),
                 new: 100,
                 has_standby: false,
@@ -316,7 +316,7 @@ mod tests {
             0
         );
         assert_eq!(
-            found_bad(Case {
+            found_bad(BakeScenario {
                 new: 30,
                 clients: 1,
                 has_standby: false,
@@ -325,7 +325,7 @@ mod tests {
             0
         );
         assert_eq!(
-            found_bad(Case {
+            found_bad(BakeScenario {
                 old: (0, 100),
                 new: 100,
                 ..GOOD
@@ -344,7 +344,7 @@ mod tests {
                 asked,
                 failed_too: 0,
             };
-            let usual = ErrorBaseline {
+            let baseline = ErrorBaseline {
                 answers,
                 failed,
                 last_failed: failed,
@@ -352,7 +352,7 @@ mod tests {
             let report = BakeReport {
                 stage: BakeStage::Counting,
                 tally,
-                usual,
+                usual: baseline,
                 ..BakeReport::default()
             };
             BakeAnalysis::of([&report].into_iter()).is_bad()
@@ -371,7 +371,12 @@ mod tests {
         );
     }
 
-    fn decision(why: ChangeReason, stage: BakeStage, good: u64, failed: u64) -> Option<Decision> {
+    fn decision(
+        why: ChangeReason,
+        stage: BakeStage,
+        good: u64,
+        failed: u64,
+    ) -> Option<RolloutDecision> {
         let mut all = Revisions::first("a".into(), Wall(1));
         all.mark(1, Outcome::Healthy);
         all.push(("a", &json!({})), "b".into(), Wall(2), why, json!({}));
@@ -382,14 +387,14 @@ mod tests {
             clients: [1, 2, 3].into(),
             ..ResponseCounts::default()
         };
-        let usual = ErrorBaseline {
+        let baseline = ErrorBaseline {
             answers: 50,
             ..ErrorBaseline::default()
         };
         let report = BakeReport {
             stage,
             tally,
-            usual,
+            usual: baseline,
             ..BakeReport::default()
         };
         let component = Component::parse(&"a".parse().expect("a name"), &json!({"command": "x"}));

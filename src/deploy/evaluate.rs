@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::deploy::revisions::{ChangeReason, Outcome, Revision, Revisions};
-use crate::model::component::Rollout;
+use crate::model::component::RolloutStrategy;
 
 /// Time an instance must serve before its revision is healthy. Equals the minimum uptime below
 /// which an exit counts as a failed start.
@@ -12,14 +12,14 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
 /// Failed starts after which a revision fails; one or two may be transient. With restart backoff, a
 /// process that exits immediately reaches this in about a second.
-const FAILED_STARTS: u32 = 3;
+const FAILED_STARTS_MAX: u32 = 3;
 
 /// Hint appended when a failed revision differs from a working one only in its settings.
 pub(super) const SETTINGS_ADVICE: &str = "; the definition is one that worked, so look at the settings that changed since: `maelctl cfg ls`";
 
 /// Observed startup state of the current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Observation {
+pub struct StartupObservation {
     /// Time since the revision's first instance or failed start, or since an instance was last
     /// ready.
     pub tried: Duration,
@@ -35,7 +35,7 @@ pub struct Observation {
 
 /// The outcome to record for the current revision, and any rollback.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decision {
+pub struct RolloutDecision {
     pub outcome: Outcome,
     /// The rollback target.
     pub back_to: Option<u32>,
@@ -47,16 +47,16 @@ pub struct Decision {
 pub fn decide(
     all: &Revisions,
     number: u32,
-    observed: &Observation,
-    rollout: Rollout,
+    observed: &StartupObservation,
+    rollout: RolloutStrategy,
     is_other: impl FnOnce(&Revision) -> bool,
-) -> Option<Decision> {
+) -> Option<RolloutDecision> {
     let (outcome, back_to) =
         match evaluate_revision(all, number, observed, rollout.deadline, rollout.rollback) {
             // Nothing to record: startup may still succeed, or the outcome is already known.
-            Verdict::Pending | Verdict::Settled => return None,
-            Verdict::Healthy => (Outcome::Healthy, None),
-            Verdict::Failed {
+            StartupVerdict::Pending | StartupVerdict::Settled => return None,
+            StartupVerdict::Healthy => (Outcome::Healthy, None),
+            StartupVerdict::Failed {
                 mut problem,
                 back_to,
             } => {
@@ -72,11 +72,11 @@ pub fn decide(
                 (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
             }
         };
-    Some(Decision { outcome, back_to })
+    Some(RolloutDecision { outcome, back_to })
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Verdict {
+enum StartupVerdict {
     /// The revision's outcome has already been recorded.
     Settled,
     /// The outcome is still pending.
@@ -93,48 +93,48 @@ enum Verdict {
 fn evaluate_revision(
     all: &Revisions,
     number: u32,
-    observed: &Observation,
+    observed: &StartupObservation,
     deadline: Duration,
     may_roll_back: bool,
-) -> Verdict {
+) -> StartupVerdict {
     let Some(revision) = all.get(number) else {
-        return Verdict::Pending;
+        return StartupVerdict::Pending;
     };
     if revision.is_healthy() || revision.has_errors() {
-        return Verdict::Settled;
+        return StartupVerdict::Settled;
     }
     if let Some(ready) = observed.ready {
         return if ready >= HEALTHY_AFTER {
-            Verdict::Healthy
+            StartupVerdict::Healthy
         } else {
-            Verdict::Pending
+            StartupVerdict::Pending
         };
     }
     if revision.has_failed() {
-        return Verdict::Settled;
+        return StartupVerdict::Settled;
     }
-    let why = observed.problem.clone();
-    let problem = if observed.failures >= FAILED_STARTS {
+    let reason = observed.problem.clone();
+    let problem = if observed.failures >= FAILED_STARTS_MAX {
         format!(
             "{} starts failed: {}",
             observed.failures,
-            why.unwrap_or_else(|| "the reason is unknown".to_owned())
+            reason.unwrap_or_else(|| "the reason is unknown".to_owned())
         )
     } else if observed.tried >= deadline {
         let late = format!(
             "not ready within {}",
             crate::model::units::format_duration(deadline)
         );
-        why.map_or_else(|| late.clone(), |why| format!("{late}: {why}"))
+        reason.map_or_else(|| late.clone(), |reason| format!("{late}: {reason}"))
     } else {
-        return Verdict::Pending;
+        return StartupVerdict::Pending;
     };
-    let may = may_roll_back && !matches!(revision.why, ChangeReason::Rollback { .. });
+    let can_roll_back = may_roll_back && !matches!(revision.why, ChangeReason::Rollback { .. });
     let back_to = all
         .good_before(number, &observed.serving)
-        .filter(|_| may)
+        .filter(|_| can_roll_back)
         .map(|good| good.number);
-    Verdict::Failed { problem, back_to }
+    StartupVerdict::Failed { problem, back_to }
 }
 
 #[cfg(test)]
@@ -161,10 +161,10 @@ mod tests {
         all
     }
 
-    fn observed(tried: u64, ready: Option<u64>, failures: u32) -> Observation {
+    fn observed(tried: u64, ready: Option<u64>, failures: u32) -> StartupObservation {
         let problem = (failures > 0).then(|| "exited with code 1".to_owned());
         let (tried, ready) = (Duration::from_secs(tried), ready.map(Duration::from_secs));
-        Observation {
+        StartupObservation {
             tried,
             ready,
             failures,
@@ -173,35 +173,41 @@ mod tests {
         }
     }
 
-    fn verdict(all: &Revisions, number: u32, observed: &Observation) -> Verdict {
+    fn verdict(all: &Revisions, number: u32, observed: &StartupObservation) -> StartupVerdict {
         evaluate_revision(all, number, observed, DEADLINE, true)
     }
 
     #[test]
     fn revision_is_pending_until_ready_long_enough() {
-        assert_eq!(verdict(&two(), 2, &observed(5, None, 0)), Verdict::Pending);
+        assert_eq!(
+            verdict(&two(), 2, &observed(5, None, 0)),
+            StartupVerdict::Pending
+        );
         assert_eq!(
             verdict(&two(), 2, &observed(15, Some(9), 0)),
-            Verdict::Pending
+            StartupVerdict::Pending
         );
         assert_eq!(
             verdict(&two(), 2, &observed(15, Some(10), 2)),
-            Verdict::Healthy
+            StartupVerdict::Healthy
         );
         assert_eq!(
             verdict(&two(), 1, &observed(999, None, 9)),
-            Verdict::Settled,
+            StartupVerdict::Settled,
             "it worked once: that is another matter"
         );
     }
 
     #[test]
     fn three_failed_starts_or_the_deadline_trigger_rollback() {
-        assert_eq!(verdict(&two(), 2, &observed(1, None, 2)), Verdict::Pending);
+        assert_eq!(
+            verdict(&two(), 2, &observed(1, None, 2)),
+            StartupVerdict::Pending
+        );
         let problem = "3 starts failed: exited with code 1".to_owned();
         assert_eq!(
             verdict(&two(), 2, &observed(1, None, 3)),
-            Verdict::Failed {
+            StartupVerdict::Failed {
                 problem,
                 back_to: Some(1)
             }
@@ -209,7 +215,7 @@ mod tests {
         let problem = "not ready within 1m".to_owned();
         assert_eq!(
             verdict(&two(), 2, &observed(60, None, 0)),
-            Verdict::Failed {
+            StartupVerdict::Failed {
                 problem,
                 back_to: Some(1)
             }
@@ -217,7 +223,7 @@ mod tests {
         let problem = "not ready within 1m: exited with code 1".to_owned();
         assert_eq!(
             verdict(&two(), 2, &observed(60, None, 1)),
-            Verdict::Failed {
+            StartupVerdict::Failed {
                 problem,
                 back_to: Some(1)
             }
@@ -227,9 +233,11 @@ mod tests {
     #[test]
     fn no_rollback_without_a_target_or_when_disabled() {
         let mut all = two();
-        let failed = |verdict: Verdict| match verdict {
-            Verdict::Failed { back_to, .. } => back_to,
-            other @ (Verdict::Settled | Verdict::Pending | Verdict::Healthy) => panic!("{other:?}"),
+        let failed = |verdict: StartupVerdict| match verdict {
+            StartupVerdict::Failed { back_to, .. } => back_to,
+            other @ (StartupVerdict::Settled
+            | StartupVerdict::Pending
+            | StartupVerdict::Healthy) => panic!("{other:?}"),
         };
         assert_eq!(
             failed(evaluate_revision(
@@ -266,14 +274,16 @@ mod tests {
             ChangeReason::Put,
             json!({}),
         );
-        let back_to = |observed: &Observation| match verdict(&all, 2, observed) {
-            Verdict::Failed { back_to, .. } => back_to,
-            other @ (Verdict::Settled | Verdict::Pending | Verdict::Healthy) => panic!("{other:?}"),
+        let back_to = |observed: &StartupObservation| match verdict(&all, 2, observed) {
+            StartupVerdict::Failed { back_to, .. } => back_to,
+            other @ (StartupVerdict::Settled
+            | StartupVerdict::Pending
+            | StartupVerdict::Healthy) => panic!("{other:?}"),
         };
         let failed = observed(1, None, 3);
         assert_eq!(back_to(&failed), None);
         assert_eq!(
-            back_to(&Observation {
+            back_to(&StartupObservation {
                 serving: ["a".to_owned()].into(),
                 ..failed
             }),
@@ -290,10 +300,13 @@ mod tests {
                 problem: "x".into(),
             },
         );
-        assert_eq!(verdict(&all, 2, &observed(99, None, 9)), Verdict::Settled);
+        assert_eq!(
+            verdict(&all, 2, &observed(99, None, 9)),
+            StartupVerdict::Settled
+        );
         assert_eq!(
             verdict(&all, 2, &observed(99, Some(10), 9)),
-            Verdict::Healthy
+            StartupVerdict::Healthy
         );
     }
 }

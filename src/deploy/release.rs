@@ -248,7 +248,7 @@ impl Release {
     /// components became ready.
     pub fn next(
         &self,
-        parts: &BTreeMap<ComponentName, ReleaseComponent>,
+        components: &BTreeMap<ComponentName, ReleaseComponent>,
         ready_since: &mut Option<Mono>,
         now: Mono,
     ) -> Vec<ReleaseAction> {
@@ -259,20 +259,20 @@ impl Release {
             }
             Stage::Done | Stage::Failed(_) => return Vec::new(),
         }
-        if !self.is_locked && parts.values().any(|part| part.runs) {
+        if !self.is_locked && components.values().any(|part| part.runs) {
             return vec![ReleaseAction::Lock];
         }
-        let mut problems = parts.iter();
+        let mut problems = components.iter();
         if let Some(problem) = problems.find_map(|(name, part)| self.problem(name, part)) {
             return vec![ReleaseAction::Abort(problem)];
         }
-        if parts.keys().all(|name| self.is_done(name, parts)) {
+        if components.keys().all(|name| self.is_done(name, components)) {
             let is_steady = now.since(*ready_since.get_or_insert(now)) >= MIN_READY_TIME;
             return Vec::from_iter(is_steady.then_some(ReleaseAction::Finish));
         }
         *ready_since = None;
         let step = |(name, part): (&ComponentName, &ReleaseComponent)| {
-            let may_begin = self.may_begin(name, parts);
+            let may_begin = self.may_begin(name, components);
             let name = name.clone();
             match (part.differs, part.runs && !self.ran.contains(&name)) {
                 (false, true) if part.health == Health::Ready => Some(ReleaseAction::Ran(name)),
@@ -282,7 +282,7 @@ impl Release {
                 (false, false) => None,
             }
         };
-        parts.iter().filter_map(step).collect()
+        components.iter().filter_map(step).collect()
     }
 
     /// Whether all transitive dependencies are done, including those reached through unchanged
@@ -290,14 +290,17 @@ impl Release {
     fn may_begin(
         &self,
         name: &ComponentName,
-        parts: &BTreeMap<ComponentName, ReleaseComponent>,
+        components: &BTreeMap<ComponentName, ReleaseComponent>,
     ) -> bool {
         let (mut seen, mut open) = (BTreeSet::new(), vec![name]);
         while let Some(next) = open.pop() {
-            let before = parts.get(next).into_iter().flat_map(|part| &part.after);
+            let before = components
+                .get(next)
+                .into_iter()
+                .flat_map(|part| &part.after);
             open.extend(before.filter(|one| seen.insert(*one)));
         }
-        seen.into_iter().all(|one| self.is_done(one, parts))
+        seen.into_iter().all(|one| self.is_done(one, components))
     }
 
     /// Whether a component needs no further work. Unchanged components are not awaited, because
@@ -305,9 +308,9 @@ impl Release {
     fn is_done(
         &self,
         name: &ComponentName,
-        parts: &BTreeMap<ComponentName, ReleaseComponent>,
+        components: &BTreeMap<ComponentName, ReleaseComponent>,
     ) -> bool {
-        parts.get(name).is_none_or(|part| {
+        components.get(name).is_none_or(|part| {
             if part.differs {
                 false
             } else if part.runs {
@@ -395,21 +398,21 @@ impl Project {
     ///
     /// One release wins. Components are merged separately by last-writer-wins and may come from
     /// either side, so the release is reopened until a node has reconciled them all.
-    pub fn merge(copies: impl IntoIterator<Item = Self>) -> Option<Self> {
-        let mut copies = Vec::from_iter(copies);
-        copies.sort_by_cached_key(|one| {
+    pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Option<Self> {
+        let mut siblings = Vec::from_iter(siblings);
+        siblings.sort_by_cached_key(|one| {
             let Release { number, id, .. } = one.release;
             // An aborted sibling wins over others of the same release.
-            let is_given_up = matches!(one.release.stage, Stage::GoingBack(_) | Stage::Failed(_));
-            (number, id, is_given_up, serde_json::to_vec(one).ok())
+            let is_aborted = matches!(one.release.stage, Stage::GoingBack(_) | Stage::Failed(_));
+            (number, id, is_aborted, serde_json::to_vec(one).ok())
         });
         // Deduplicate, so that equal siblings do not reopen the release. The registry does not
         // treat them as a conflict, so rewriting the value would never resolve them.
-        copies.dedup();
-        let mut merged = copies.pop()?;
+        siblings.dedup();
+        let mut merged = siblings.pop()?;
         let release = &mut merged.release;
-        let is_reopened = !copies.is_empty();
-        for other in copies {
+        let is_reopened = !siblings.is_empty();
+        for other in siblings {
             merged.members.extend(other.members);
             // Also reconcile components changed by earlier releases that only the other sibling
             // finished or rolled back.
@@ -438,12 +441,13 @@ impl Project {
 
 /// Returns the names blocked by a dependency cycle, or `None` if the graph is acyclic.
 pub fn find_cycle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Vec<N>> {
-    let mut left: BTreeSet<&N> = after.keys().collect();
+    let mut remaining: BTreeSet<&N> = after.keys().collect();
     loop {
-        let before = left.clone();
-        left.retain(|name| after[name].iter().any(|one| before.contains(one)));
-        if left.len() == before.len() {
-            return Some(Vec::from_iter(left.into_iter().cloned())).filter(|all| !all.is_empty());
+        let before = remaining.clone();
+        remaining.retain(|name| after[name].iter().any(|one| before.contains(one)));
+        if remaining.len() == before.len() {
+            return Some(Vec::from_iter(remaining.into_iter().cloned()))
+                .filter(|all| !all.is_empty());
         }
     }
 }

@@ -161,8 +161,11 @@ impl Revisions {
 
     /// Merges concurrently written siblings. Distinct revisions with the same number are all kept,
     /// and the later ones are renumbered deterministically.
-    pub fn merge(copies: impl IntoIterator<Item = Self>) -> Self {
-        let mut all: Vec<Revision> = copies.into_iter().flat_map(|copy| copy.revisions).collect();
+    pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Self {
+        let mut all: Vec<Revision> = siblings
+            .into_iter()
+            .flat_map(|copy| copy.revisions)
+            .collect();
         all.sort_by(|a, b| (a.number, a.at, &a.fingerprint).cmp(&(b.number, b.at, &b.fingerprint)));
         let mut revisions: Vec<Revision> = Vec::with_capacity(all.len());
         let mut numbers: Vec<u32> = Vec::with_capacity(all.len());

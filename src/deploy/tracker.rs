@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
-use crate::deploy::evaluate::Observation;
+use crate::deploy::evaluate::StartupObservation;
 use crate::deploy::status::{InstanceReport, StartFailure};
 use crate::model::instance::InstanceState;
 
@@ -61,13 +61,13 @@ impl RolloutTracker {
         instances: impl Iterator<Item = InstanceReport<'a>>,
         failures: impl Iterator<Item = StartFailure<'a>>,
         now: Mono,
-    ) -> Option<Observation> {
-        let (mut ready, mut observation) = (Vec::new(), Observation::default());
-        let (mut is_tried, mut is_fetched) = (false, false);
+    ) -> Option<StartupObservation> {
+        let (mut ready, mut observation) = (Vec::new(), StartupObservation::default());
+        let (mut is_tried, mut is_pulling) = (false, false);
         for instance in instances {
             if instance.fingerprint == fingerprint {
                 is_tried = true;
-                is_fetched |= instance.state == InstanceState::Pulling;
+                is_pulling |= instance.state == InstanceState::Pulling;
                 ready.extend(instance.serves().then_some(instance.id));
             } else if instance.serves() {
                 observation.serving.insert(instance.fingerprint.to_owned());
@@ -82,8 +82,8 @@ impl RolloutTracker {
         if !is_tried {
             return None;
         }
-        let known = known.filter(|trial| trial.fingerprint == fingerprint);
-        let trial = self.open.entry(name.clone()).or_insert_with(|| {
+        let known = known.filter(|rollout| rollout.fingerprint == fingerprint);
+        let rollout = self.open.entry(name.clone()).or_insert_with(|| {
             known.unwrap_or_else(|| PendingRollout {
                 fingerprint: fingerprint.to_owned(),
                 tried: Duration::ZERO,
@@ -92,21 +92,21 @@ impl RolloutTracker {
             })
         });
         // The instance that was ready at the last check, if it still is.
-        let known = trial
+        let known = rollout
             .ready
             .take()
             .filter(|(id, _)| ready.contains(&id.as_str()));
-        trial.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
-        let passed = now.since(std::mem::replace(&mut trial.at, now));
-        if trial.ready.is_some() {
+        rollout.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
+        let elapsed = now.since(std::mem::replace(&mut rollout.at, now));
+        if rollout.ready.is_some() {
             // Reset the deadline whenever an instance is ready, because job instances never run
             // long enough to mark the revision healthy.
-            trial.tried = Duration::ZERO;
-        } else if !is_fetched {
-            trial.tried += passed;
+            rollout.tried = Duration::ZERO;
+        } else if !is_pulling {
+            rollout.tried += elapsed;
         }
-        observation.tried = trial.tried;
-        observation.ready = trial.ready.as_ref().map(|(_, since)| now.since(*since));
+        observation.tried = rollout.tried;
+        observation.ready = rollout.ready.as_ref().map(|(_, since)| now.since(*since));
         Some(observation)
     }
 }
@@ -117,7 +117,7 @@ mod tests {
     use crate::base::id::NodeId;
 
     /// Observes a single instance in `state`, and returns the seconds counted towards the deadline.
-    fn tried(trials: &mut RolloutTracker, state: InstanceState, second: u64) -> u64 {
+    fn tried(tracker: &mut RolloutTracker, state: InstanceState, second: u64) -> u64 {
         let instance = InstanceReport {
             node: NodeId(1),
             id: "api-1",
@@ -128,39 +128,39 @@ mod tests {
             "api".parse().expect("a name"),
             Mono(0).after(Duration::from_secs(second)),
         );
-        let observed = trials.observe(&name, "a", [instance].into_iter(), std::iter::empty(), now);
+        let observed = tracker.observe(&name, "a", [instance].into_iter(), std::iter::empty(), now);
         observed.expect("it is tried").tried.as_secs()
     }
 
     #[test]
     fn image_pull_time_does_not_count_towards_the_deadline() {
-        let mut trials = RolloutTracker::default();
-        assert_eq!(tried(&mut trials, InstanceState::Pulling, 0), 0);
-        assert_eq!(tried(&mut trials, InstanceState::Pulling, 600), 0);
-        assert_eq!(tried(&mut trials, InstanceState::Starting, 602), 2);
-        assert_eq!(tried(&mut trials, InstanceState::Pulling, 900), 2);
+        let mut tracker = RolloutTracker::default();
+        assert_eq!(tried(&mut tracker, InstanceState::Pulling, 0), 0);
+        assert_eq!(tried(&mut tracker, InstanceState::Pulling, 600), 0);
+        assert_eq!(tried(&mut tracker, InstanceState::Starting, 602), 2);
+        assert_eq!(tried(&mut tracker, InstanceState::Pulling, 900), 2);
     }
 
     #[test]
     fn deadline_resets_when_an_instance_was_ready() {
-        let mut trials = RolloutTracker::default();
-        tried(&mut trials, InstanceState::Starting, 0);
-        tried(&mut trials, InstanceState::Ready, 599);
-        assert_eq!(tried(&mut trials, InstanceState::Starting, 601), 2);
+        let mut tracker = RolloutTracker::default();
+        tried(&mut tracker, InstanceState::Starting, 0);
+        tried(&mut tracker, InstanceState::Ready, 599);
+        assert_eq!(tried(&mut tracker, InstanceState::Starting, 601), 2);
     }
 
     #[test]
     fn stall_resets_pending_rollouts() {
-        let mut trials = RolloutTracker::default();
-        assert!(!trials.are_outdated(None), "it has just started");
-        assert!(!trials.are_outdated(Some(Mono(1))));
-        tried(&mut trials, InstanceState::Starting, 0);
-        assert!(!trials.are_outdated(Some(Mono(1))));
-        assert_eq!(tried(&mut trials, InstanceState::Starting, 5), 5);
-        assert!(trials.are_outdated(None));
-        assert!(trials.are_outdated(None));
-        assert_eq!(tried(&mut trials, InstanceState::Starting, 10), 0);
-        assert!(!trials.are_outdated(Some(Mono(2))));
-        assert_eq!(tried(&mut trials, InstanceState::Starting, 15), 0);
+        let mut tracker = RolloutTracker::default();
+        assert!(!tracker.are_outdated(None), "it has just started");
+        assert!(!tracker.are_outdated(Some(Mono(1))));
+        tried(&mut tracker, InstanceState::Starting, 0);
+        assert!(!tracker.are_outdated(Some(Mono(1))));
+        assert_eq!(tried(&mut tracker, InstanceState::Starting, 5), 5);
+        assert!(tracker.are_outdated(None));
+        assert!(tracker.are_outdated(None));
+        assert_eq!(tried(&mut tracker, InstanceState::Starting, 10), 0);
+        assert!(!tracker.are_outdated(Some(Mono(2))));
+        assert_eq!(tried(&mut tracker, InstanceState::Starting, 15), 0);
     }
 }

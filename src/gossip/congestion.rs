@@ -12,24 +12,24 @@ use foca::ProbeNumber;
 use crate::base::time::Mono;
 
 /// Number of recent probes for which late acks are still measured.
-const HISTORY: usize = 16;
+const PROBE_HISTORY_LEN: usize = 16;
 
 /// The estimate is the median of this many answered probes, so one stalled peer does not affect it.
-const WINDOW: usize = 5;
+const MEDIAN_WINDOW: usize = 5;
 
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
-pub(super) struct Congestion {
+pub(super) struct CongestionEstimator {
     /// Recent probes, newest first: when each was last sent, and its delay once it is answered.
     probes: VecDeque<(ProbeNumber, Mono, Option<Duration>)>,
 }
 
-impl Congestion {
+impl CongestionEstimator {
     pub(super) fn record_sent(&mut self, number: ProbeNumber, now: Mono) {
         self.probes.retain(|(other, ..)| *other != number);
         self.probes.push_front((number, now, None));
-        self.probes.truncate(HISTORY);
+        self.probes.truncate(PROBE_HISTORY_LEN);
     }
 
     pub(super) fn record_ack(&mut self, number: ProbeNumber, rtt: Duration, now: Mono) {
@@ -42,7 +42,7 @@ impl Congestion {
     /// allow for variance.
     pub(super) fn backoff(&self) -> Duration {
         let answered = self.probes.iter().filter_map(|(.., delay)| *delay);
-        let mut delays: Vec<Duration> = answered.take(WINDOW).collect();
+        let mut delays: Vec<Duration> = answered.take(MEDIAN_WINDOW).collect();
         delays.sort_unstable();
         2 * delays.get(delays.len() / 2).copied().unwrap_or_default()
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use foca::{ProbeNumber, Timer, TimerToken};
 
-use super::congestion::Congestion;
+use super::congestion::CongestionEstimator;
 use super::packet::{Packet, SyncKind};
-use super::swim::{self, Entry, GossipScope};
+use super::swim::{self, GossipScope, MemberEntry};
 use super::{Event, Member, Membership, Peer, State};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
@@ -71,7 +71,7 @@ struct Probe {
 #[derive(Debug)]
 struct Suspicion {
     /// The suspect's entry in foca's member list. The suspicion ends when that entry changes.
-    entry: Entry,
+    entry: MemberEntry,
     cause: SuspicionCause,
     rounds: u32,
     due: Mono,
@@ -82,7 +82,7 @@ struct Suspicion {
 #[derive(Debug, Default)]
 pub(super) struct Detector {
     pub(super) rtt: BTreeMap<NodeId, Duration>,
-    pub(super) congestion: Congestion,
+    pub(super) congestion: CongestionEstimator,
     token: TimerToken,
     /// Deadline at which foca evaluates its probe and starts the next. Deferred while `probe` is
     /// pending.
@@ -147,7 +147,11 @@ impl Membership {
             ..
         } = timer
             && self.swim.get(member_id.node)
-                == Some(Entry::new(member_id, incarnation, foca::State::Suspect))
+                == Some(MemberEntry::new(
+                    member_id,
+                    incarnation,
+                    foca::State::Suspect,
+                ))
         {
             self.suspect(member_id.node, SuspicionCause::ProbeFailed);
         }
@@ -253,7 +257,7 @@ impl Membership {
             }
             current.cause = current.cause.max(cause);
         } else if cause > SuspicionCause::Reported || suspicions.len() < REPORTED_MAX {
-            let entry = Entry::new(peer, known.incarnation(), foca::State::Suspect);
+            let entry = MemberEntry::new(peer, known.incarnation(), foca::State::Suspect);
             self.apply(entry.clone(), GossipScope::Local);
             self.run_suspicion(Suspicion {
                 entry,
@@ -288,14 +292,14 @@ impl Membership {
             suspicion.rounds += 1;
             suspicion.due = self.now.after(self.detector.round(peer.node));
             self.detector.suspicions.insert(peer.node, suspicion);
-        } else if scope == GossipScope::Cluster && incarnation != swim::LEFT {
+        } else if scope == GossipScope::Cluster && incarnation != swim::LEAVE_INCARNATION {
             self.fire(Timer::ChangeSuspectToDown {
                 member_id: peer,
                 incarnation,
                 token: self.detector.token,
             });
         } else {
-            self.apply(Entry::down(peer), scope);
+            self.apply(MemberEntry::down(peer), scope);
         }
     }
 

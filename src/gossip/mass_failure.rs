@@ -16,13 +16,13 @@ const FREEZE_WINDOW: Duration = Duration::from_secs(5);
 const FREEZE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct MassFailure {
+pub(super) struct MassFailureDetector {
     losses: VecDeque<Mono>,
     /// Member count before the loss, and the freeze deadline.
     frozen: Option<(usize, Mono)>,
 }
 
-impl MassFailure {
+impl MassFailureDetector {
     pub(super) fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }

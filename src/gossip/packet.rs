@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 use foca::Header;
 use serde::{Deserialize, Serialize};
 
-use super::swim::Entry;
+use super::swim::MemberEntry;
 use super::{PacketError, Peer};
 use crate::base::id::NodeId;
 use crate::base::wire::{self, WireError};
@@ -29,8 +29,8 @@ pub(super) enum Packet {
     /// Part of the sender's member list.
     Sync {
         kind: SyncKind,
-        sender: Entry,
-        entries: Vec<Entry>,
+        sender: MemberEntry,
+        entries: Vec<MemberEntry>,
     },
     /// Another packet, sent through a third member.
     Relayed {
@@ -81,11 +81,11 @@ impl foca::Codec<Peer> for Codec {
         wire::take::<_, DECODED_MAX>(buf)
     }
 
-    fn encode_member(&mut self, member: &Entry, buf: impl BufMut) -> Result<(), WireError> {
+    fn encode_member(&mut self, member: &MemberEntry, buf: impl BufMut) -> Result<(), WireError> {
         wire::put(member, buf)
     }
 
-    fn decode_member(&mut self, buf: impl Buf) -> Result<Entry, WireError> {
+    fn decode_member(&mut self, buf: impl Buf) -> Result<MemberEntry, WireError> {
         wire::take::<_, DECODED_MAX>(buf)
     }
 }

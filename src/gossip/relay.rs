@@ -20,14 +20,14 @@ const RECENT_MAX: usize = 8;
 const RECENT_TTL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct Routes {
+pub(super) struct RelayTable {
     /// The senders of the latest direct packets, most recent first.
     recent: VecDeque<(NodeId, Mono)>,
     /// The relay for each member that is reachable only indirectly.
     relays: BTreeMap<NodeId, NodeId>,
 }
 
-impl Routes {
+impl RelayTable {
     pub(super) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
         self.relays.retain(|node, _| keep(node));
     }

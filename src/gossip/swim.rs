@@ -29,28 +29,28 @@ const BURST_ROUNDS: usize = 3;
 const BURST_COST: u32 = TOKENS_MAX / 8;
 
 /// Incarnation number that marks a `Down` entry as a graceful leave, for which foca has no state.
-pub(super) const LEFT: Incarnation = Incarnation::MAX;
+pub(super) const LEAVE_INCARNATION: Incarnation = Incarnation::MAX;
 
 type Foca = foca::Foca<Peer, Codec, Rng, NoCustomBroadcast>;
-type Runtime = AccumulatingRuntime<Peer>;
+type FocaRuntime = AccumulatingRuntime<Peer>;
 
 /// A member and its state, as foca stores and gossips it.
-pub(super) type Entry = foca::Member<Peer>;
+pub(super) type MemberEntry = foca::Member<Peer>;
 
-pub(super) fn entry(peer: Peer, state: State) -> Entry {
+pub(super) fn entry(peer: Peer, state: State) -> MemberEntry {
     match state {
-        State::Alive | State::Suspect => Entry::alive(peer),
-        State::Down => Entry::down(peer),
-        State::Left => Entry::new(peer, LEFT, foca::State::Down),
+        State::Alive | State::Suspect => MemberEntry::alive(peer),
+        State::Down => MemberEntry::down(peer),
+        State::Left => MemberEntry::new(peer, LEAVE_INCARNATION, foca::State::Down),
     }
 }
 
 /// Converts a foca entry to a member state. Never returns `Suspect`, which a node reports only
 /// after its own probe fails.
-pub(super) fn state_of(entry: &Entry) -> State {
+pub(super) fn state_of(entry: &MemberEntry) -> State {
     match entry.state() {
         foca::State::Alive | foca::State::Suspect => State::Alive,
-        foca::State::Down if entry.incarnation() == LEFT => State::Left,
+        foca::State::Down if entry.incarnation() == LEAVE_INCARNATION => State::Left,
         foca::State::Down => State::Down,
     }
 }
@@ -78,7 +78,7 @@ impl Swim {
         }
     }
 
-    pub(super) fn get(&self, node: NodeId) -> Option<Entry> {
+    pub(super) fn get(&self, node: NodeId) -> Option<MemberEntry> {
         let mut entries = self.foca.iter_membership_state();
         entries.find(|entry| entry.id().node == node).cloned()
     }
@@ -90,7 +90,7 @@ impl Swim {
     /// Discards pending gossip. foca cannot clear its queue, so this exhausts the transmissions
     /// without sending them.
     pub(super) fn discard_updates(&mut self) {
-        while self.has_updates() && self.foca.gossip(Runtime::new()).is_ok() {}
+        while self.has_updates() && self.foca.gossip(FocaRuntime::new()).is_ok() {}
     }
 }
 
@@ -141,7 +141,7 @@ impl Membership {
         Ok(())
     }
 
-    pub(super) fn apply(&mut self, entry: Entry, scope: GossipScope) {
+    pub(super) fn apply(&mut self, entry: MemberEntry, scope: GossipScope) {
         let broadcast = scope == GossipScope::Cluster;
         self.drive(|foca, runtime| foca.apply_many([entry].into_iter(), broadcast, runtime));
     }
@@ -187,7 +187,7 @@ impl Membership {
     /// an outdated timer.
     pub(super) fn drive(
         &mut self,
-        call: impl FnOnce(&mut Foca, &mut Runtime) -> Result<(), foca::Error>,
+        call: impl FnOnce(&mut Foca, &mut FocaRuntime) -> Result<(), foca::Error>,
     ) {
         let _ = self.try_drive(call);
     }
@@ -195,10 +195,10 @@ impl Membership {
     /// Calls foca and handles all of its output.
     fn try_drive(
         &mut self,
-        call: impl FnOnce(&mut Foca, &mut Runtime) -> Result<(), foca::Error>,
+        call: impl FnOnce(&mut Foca, &mut FocaRuntime) -> Result<(), foca::Error>,
     ) -> Result<(), foca::Error> {
         let (me, size) = (*self.me(), self.swim.foca.num_members());
-        let mut runtime = Runtime::new();
+        let mut runtime = FocaRuntime::new();
         let result = call(&mut self.swim.foca, &mut runtime);
         if *self.me() != me {
             // Apply an empty update, because after an identity change foca resumes probing only on

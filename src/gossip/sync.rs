@@ -12,7 +12,7 @@ use foca::Identity as _;
 use super::detector::SuspicionCause;
 use super::member_list::fingerprint;
 use super::packet::{ENTRIES_MAX, Packet, SyncKind};
-use super::swim::{self, Entry, GossipScope};
+use super::swim::{self, GossipScope, MemberEntry};
 use super::{Event, Member, Membership, Peer, Phase, State, TOKENS_MAX};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
@@ -54,7 +54,7 @@ struct PendingJoin {
 
 #[derive(Debug, Default)]
 pub(super) struct AntiEntropy {
-    pub(super) is_informed: bool,
+    pub(super) has_synced: bool,
     pub(super) last_change: Mono,
     /// Time of the last sync or matching digest.
     last_sync: Mono,
@@ -138,7 +138,7 @@ impl Membership {
 
     pub(super) fn compare_digest(&mut self, peer: Peer, digest: u32) {
         if digest == self.digest() {
-            self.sync.is_informed = true;
+            self.sync.has_synced = true;
             self.sync.last_sync = self.now;
             return;
         }
@@ -153,7 +153,12 @@ impl Membership {
         }
     }
 
-    pub(super) fn handle_sync(&mut self, kind: SyncKind, sender: Entry, entries: Vec<Entry>) {
+    pub(super) fn handle_sync(
+        &mut self,
+        kind: SyncKind,
+        sender: MemberEntry,
+        entries: Vec<MemberEntry>,
+    ) {
         let (peer, is_leaving) = (*sender.id(), !swim::state_of(&sender).is_live());
         self.apply(sender, GossipScope::Cluster);
         if is_leaving {
@@ -174,14 +179,14 @@ impl Membership {
         match kind {
             SyncKind::Pull => self.send_list(peer, SyncKind::Response),
             SyncKind::Response if is_member => {
-                self.sync.is_informed = true;
+                self.sync.has_synced = true;
                 self.sync.joins.remove(&peer.node);
             }
             SyncKind::Push | SyncKind::Response => {}
         }
     }
 
-    fn merge(&mut self, entry: Entry) {
+    fn merge(&mut self, entry: MemberEntry) {
         let (peer, theirs) = (*entry.id(), swim::state_of(&entry));
         let known = self.members.get(peer.node);
         match known.filter(|member| member.peer == peer) {
@@ -190,7 +195,7 @@ impl Membership {
                 // Both syncing nodes notify the disputed member, because it may be reachable from
                 // only one of them.
                 if self.take_tokens(peer.node, 1) {
-                    self.send_sync(peer, SyncKind::Push, [Entry::down(peer)]);
+                    self.send_sync(peer, SyncKind::Push, [MemberEntry::down(peer)]);
                 }
                 self.suspect(peer.node, SuspicionCause::Reported);
             }
@@ -199,7 +204,7 @@ impl Membership {
     }
 
     /// Handles a peer's entry for this node. Returns whether the peer must be corrected.
-    fn refute(&mut self, entry: Entry) -> bool {
+    fn refute(&mut self, entry: MemberEntry) -> bool {
         let (me, claimed, state) = (*self.me(), *entry.id(), entry.state());
         if state != foca::State::Down && self.detect_duplicate_id(&claimed) {
             return false;
@@ -243,7 +248,7 @@ impl Membership {
         if !self.take_tokens(to.node, LIST_COST) {
             return;
         }
-        let entries: Vec<Entry> = self
+        let entries: Vec<MemberEntry> = self
             .live_members()
             .chain(self.members.departed().take(LISTED_DEPARTED_MAX))
             .map(|Member { peer, state, .. }| swim::entry(*peer, *state))
@@ -256,14 +261,19 @@ impl Membership {
         }
     }
 
-    fn send_sync(&mut self, to: Peer, kind: SyncKind, entries: impl IntoIterator<Item = Entry>) {
+    fn send_sync(
+        &mut self,
+        to: Peer,
+        kind: SyncKind,
+        entries: impl IntoIterator<Item = MemberEntry>,
+    ) {
         self.send(to, &self.sync_packet(kind, entries.into_iter().collect()));
     }
 
-    pub(super) fn sync_packet(&self, kind: SyncKind, entries: Vec<Entry>) -> Packet {
+    pub(super) fn sync_packet(&self, kind: SyncKind, entries: Vec<MemberEntry>) -> Packet {
         Packet::Sync {
             kind,
-            sender: Entry::new(*self.me(), self.swim.incarnation, foca::State::Alive),
+            sender: MemberEntry::new(*self.me(), self.swim.incarnation, foca::State::Alive),
             entries,
         }
     }

@@ -21,15 +21,15 @@ fn ms(ms: u64) -> Mono {
     Mono(ms * 1_000_000)
 }
 
-fn sync(kind: SyncKind, sender: Peer, entries: impl IntoIterator<Item = Entry>) -> Packet {
+fn sync(kind: SyncKind, sender: Peer, entries: impl IntoIterator<Item = MemberEntry>) -> Packet {
     Packet::Sync {
         kind,
-        sender: Entry::alive(sender),
+        sender: MemberEntry::alive(sender),
         entries: entries.into_iter().collect(),
     }
 }
 
-fn swim(src: Peer, dst: Peer, message: Message<Peer>, updates: &[Entry]) -> Packet {
+fn swim(src: Peer, dst: Peer, message: Message<Peer>, updates: &[MemberEntry]) -> Packet {
     let header = Header {
         src,
         src_incarnation: 0,
@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// Delivers a gossip packet with `updates` from node 1 to node 0.
-    fn gossip(&mut self, updates: &[Entry]) {
+    fn gossip(&mut self, updates: &[MemberEntry]) {
         let packet = swim(peer(1), peer(0), Message::Gossip, updates);
         self.inject(1, &packet).expect("a valid packet");
     }
@@ -173,7 +173,11 @@ fn a_closed_port_is_a_crash_unless_it_is_refuted() {
 #[test]
 fn a_crash_at_the_highest_incarnation_number_is_not_a_leave() {
     let mut cluster = Cluster::new(3);
-    cluster.gossip(&[Entry::new(peer(2), swim::LEFT, foca::State::Alive)]);
+    cluster.gossip(&[MemberEntry::new(
+        peer(2),
+        swim::LEAVE_INCARNATION,
+        foca::State::Alive,
+    )]);
     cluster.report_closed_port(0, 2);
     cluster.run(100, without_2);
     assert_eq!(cluster.state(1, 2), Some(State::Down));
@@ -212,7 +216,7 @@ fn a_ban_outlasts_restarts_gossip_relays_and_retention() {
     let banned = Err(PacketError::Banned(NodeId(2)));
     assert_eq!(cluster.inject(2, &join), banned);
     assert_eq!(cluster.inject(1, &relayed(2, 0, &join)), banned);
-    cluster.gossip(&[Entry::alive(restarted)]);
+    cluster.gossip(&[MemberEntry::alive(restarted)]);
     assert_eq!(cluster.state(0, 2), None);
     assert_eq!(cluster.nodes[0].swim.foca.num_members(), 1);
 }
@@ -237,7 +241,7 @@ fn our_id_at_another_address_is_reported_once_unless_it_is_an_earlier_start() {
         ..peer(0)
     };
     let earlier = Peer { start: 1, ..copy };
-    let report = |about| sync(SyncKind::Push, peer(1), [Entry::alive(about)]);
+    let report = |about| sync(SyncKind::Push, peer(1), [MemberEntry::alive(about)]);
     for (from, packet, count) in [
         (0, sync(SyncKind::Pull, copy, []), 1),
         (1, report(copy), 1),
@@ -273,7 +277,7 @@ fn a_node_whose_start_counter_was_reset_supersedes_its_known_identity() {
 #[test]
 fn a_member_that_is_only_known_as_down_is_contacted_and_rejoins() {
     let mut cluster = Cluster::new(2);
-    cluster.gossip(&[Entry::down(peer(2))]);
+    cluster.gossip(&[MemberEntry::down(peer(2))]);
     let lone = Membership::new(peer(2), Rng::from_seed(2), ms(cluster.now));
     cluster.nodes.push(lone);
     cluster.run(3000, |_, _| true);
@@ -283,7 +287,7 @@ fn a_member_that_is_only_known_as_down_is_contacted_and_rejoins() {
 #[test]
 fn list_does_not_prove_failure_and_third_member_notifies_the_suspect() {
     let mut cluster = Cluster::new(3);
-    cluster.nodes[1].apply(Entry::down(peer(2)), GossipScope::Local);
+    cluster.nodes[1].apply(MemberEntry::down(peer(2)), GossipScope::Local);
     let events = cluster.run(5000, |from, to| from == 0 || to == 0);
     assert!(!events.contains(&(0, Event::Down(peer(2)))));
     assert_eq!(cluster.state(1, 2), Some(State::Alive));
@@ -293,9 +297,9 @@ fn list_does_not_prove_failure_and_third_member_notifies_the_suspect() {
 fn gossip_that_was_buffered_during_a_long_stall_is_discarded() {
     let mut cluster = Cluster::new(3);
     cluster.now += 14_000;
-    cluster.gossip(&[Entry::down(peer(2))]);
+    cluster.gossip(&[MemberEntry::down(peer(2))]);
     assert_eq!(cluster.run(2000, |_, _| true), []);
-    cluster.gossip(&[Entry::down(peer(2))]);
+    cluster.gossip(&[MemberEntry::down(peer(2))]);
     assert_eq!(cluster.state(0, 2), Some(State::Down));
 }
 
@@ -368,7 +372,7 @@ fn the_wire_format_is_stable() {
     let ping = swim(peer(1), peer(2), Message::Ping(7), &[]);
     let expected = [&[1, 0, 0, 43][..], &id(1), &[0], &id(2), &[0, 7, 0, 0]].concat();
     assert_eq!(ping.encode(), expected);
-    let pull = sync(SyncKind::Pull, peer(1), [Entry::down(peer(2))]);
+    let pull = sync(SyncKind::Pull, peer(1), [MemberEntry::down(peer(2))]);
     let expected = [&[1, 1, 1][..], &id(1), &[0, 0, 1], &id(2), &[0, 2]].concat();
     assert_eq!(pull.encode(), expected);
 }
@@ -402,11 +406,11 @@ fn any_peer() -> impl Strategy<Value = Peer> {
     })
 }
 
-fn any_entry() -> impl Strategy<Value = Entry> {
+fn any_entry() -> impl Strategy<Value = MemberEntry> {
     let states = &[foca::State::Alive, foca::State::Suspect, foca::State::Down][..];
     let incarnation = prop::sample::select(&[0, 1, u16::MAX][..]);
     (any_peer(), incarnation, prop::sample::select(states))
-        .prop_map(|(peer, incarnation, state)| Entry::new(peer, incarnation, state))
+        .prop_map(|(peer, incarnation, state)| MemberEntry::new(peer, incarnation, state))
 }
 
 proptest! {

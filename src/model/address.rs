@@ -23,45 +23,45 @@ const PATH_MAX: usize = 2048;
 /// # Errors
 /// The text has a port, a scheme, letters beyond ASCII, or labels that DNS does not allow.
 pub fn parse_host(text: &str) -> Result<String, ValueError> {
-    let refuse = |problem: &str| Err(ValueError::new(problem, HOST_FORM));
+    let reject = |problem: &str| Err(ValueError::new(problem, HOST_FORM));
     if text.contains('/') {
-        return refuse(
+        return reject(
             "has a / in it; leave out http:// or https://, and put the path into its own field",
         );
     }
     if let Some(inner) = text.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(address)) => Ok(format!("[{address}]")),
-            None if inner.contains("]:") => refuse("has a port, but routes match any port"),
-            Some(Err(_)) | None => refuse("is not an IPv6 address"),
+            None if inner.contains("]:") => reject("has a port, but routes match any port"),
+            Some(Err(_)) | None => reject("is not an IPv6 address"),
         };
     }
     if let Ok(address) = text.parse::<Ipv6Addr>() {
         return Ok(format!("[{address}]"));
     }
     if text.contains(':') {
-        return refuse("has a port, but routes match any port");
+        return reject("has a port, but routes match any port");
     }
     if !text.is_ascii() {
-        return refuse("has non-ASCII letters; use its xn-- form");
+        return reject("has non-ASCII letters; use its xn-- form");
     }
     let host = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let domain = host.strip_prefix("*.").unwrap_or(&host);
     if domain.contains('*') {
-        return refuse(
+        return reject(
             "has a * that is not the whole first label; leave the host out to match any",
         );
     }
     if host.len() > HOST_MAX {
-        return refuse("is longer than 253 bytes");
+        return reject("is longer than 253 bytes");
     }
     if !domain.split('.').all(is_label) {
-        return refuse("has a label that is not 1 to 63 of [a-z0-9_-] with no - at its ends");
+        return reject("has a label that is not 1 to 63 of [a-z0-9_-] with no - at its ends");
     }
     let last = domain.rsplit('.').next().unwrap_or_default();
     let numeric = last.bytes().all(|b| b.is_ascii_digit());
     if numeric && (domain != host || domain.parse::<Ipv4Addr>().is_err()) {
-        return refuse("ends with a number and is not an IPv4 address");
+        return reject("ends with a number and is not an IPv4 address");
     }
     Ok(host)
 }
@@ -80,10 +80,10 @@ fn is_label(label: &str) -> bool {
 /// # Errors
 /// The text has no leading `/`, or has a query, empty segments, `.` or `..` (encoded too), or `*`.
 pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
-    let refuse = |problem: &str| Err(ValueError::new(problem, PREFIX_FORM));
+    let reject = |problem: &str| Err(ValueError::new(problem, PREFIX_FORM));
     check_characters(text, PREFIX_FORM)?;
     if text.contains('?') {
-        return refuse("has a query, but routes match only the path");
+        return reject("has a query, but routes match only the path");
     }
     let path = if text.len() > 1 {
         text.strip_suffix('/').unwrap_or(text)
@@ -93,14 +93,14 @@ pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
     for segment in path.split('/').skip(1).filter(|_| text != "/") {
         let plain = segment.replace("%2e", ".").replace("%2E", ".");
         match plain.as_str() {
-            "" => return refuse("has an empty segment"),
+            "" => return reject("has an empty segment"),
             "." | ".." => {
-                return refuse(
+                return reject(
                     "has a . or .. segment, which clients resolve before they send a request",
                 );
             }
             "*" | "**" => {
-                return refuse("has a *, but a prefix already matches everything below it");
+                return reject("has a *, but a prefix already matches everything below it");
             }
             _ => {}
         }
@@ -117,17 +117,17 @@ pub fn target(text: &str) -> Result<String, ValueError> {
 }
 
 fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
-    let refuse = |problem: String| Err(ValueError::new(problem, form));
+    let reject = |problem: String| Err(ValueError::new(problem, form));
     if !text.starts_with('/') {
-        return refuse("does not start with /".to_owned());
+        return reject("does not start with /".to_owned());
     }
     if text.len() > PATH_MAX {
-        return refuse(format!("is longer than {PATH_MAX} bytes"));
+        return reject(format!("is longer than {PATH_MAX} bytes"));
     }
     // RFC 3986: unreserved, sub-delims, `:` and `@`, the separators, and `%`.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c);
     if let Some(found) = text.chars().find(|c| !is_allowed(*c)) {
-        return refuse(format!(
+        return reject(format!(
             "has {found:?}, which must be percent-encoded in a path"
         ));
     }
@@ -137,7 +137,7 @@ fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
         .match_indices('%')
         .any(|(at, _)| !hex(text.get(at + 1..at + 3)))
     {
-        return refuse("has a % that is not followed by two hexadecimal digits".to_owned());
+        return reject("has a % that is not followed by two hexadecimal digits".to_owned());
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Alternative field spellings: short forms, aliases and names from other tools.
 
 /// Objects that have a scalar shorthand, and the field that the scalar sets.
-pub const SHORT: &[(&str, &str)] = &[
+pub const SHORTHANDS: &[(&str, &str)] = &[
     ("image", "reference"),
     ("memory", "reserve"),
     ("concurrency", "limit"),

@@ -2,7 +2,7 @@
 //! holder can verify the CA's certificates without the CA certificate.
 
 /// Common name of every admin API CA.
-pub const API: &str = "maelstrom admin API";
+pub const API_CA_NAME: &str = "maelstrom admin API";
 
 /// Parent domain of the admin API's wildcard certificates. The first label identifies the CA that
 /// the client trusts.

@@ -17,7 +17,7 @@ const MIN_ERROR_RATIO: f64 = 0.05;
 const BASELINE_FACTOR: f64 = 3.0;
 
 /// Number of distinct failing clients needed to rule out a single misbehaving client.
-pub const CLIENTS: usize = 3;
+pub const MIN_FAILING_CLIENTS: usize = 3;
 
 /// Window of recent responses in which three failures indicate an outage that predates the release.
 pub const RECENT_RESPONSES: u64 = 20;
@@ -45,7 +45,7 @@ pub struct ResponseCounts {
     /// Responses with a status below 500.
     pub good: u64,
     pub failed: u64,
-    /// Hashes of the first [`CLIENTS`] clients whose requests failed.
+    /// Hashes of the first [`MIN_FAILING_CLIENTS`] clients whose requests failed.
     pub clients: BTreeSet<u16>,
     /// Failed requests retried on the standby, and how many of those failed again.
     pub asked: u64,

@@ -10,7 +10,7 @@ use crate::model::component::{Component, PullPolicy, VolumeKind, Workload};
 use crate::model::validation::ValueError;
 
 /// Name of the single top-level file or directory in the archive of a `files` mount.
-pub const CONTENT: &str = "content";
+pub const CONTENT_ENTRY: &str = "content";
 
 /// Top-level directory of a volume archive, with one subdirectory per volume.
 pub const VOLUMES: &str = "volumes";

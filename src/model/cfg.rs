@@ -18,13 +18,13 @@ pub const NAME_MAX: usize = 120;
 pub const VALUE_MAX: usize = 63 * 1024;
 
 /// The variable that holds the directory of an instance's settings files.
-pub const DIRECTORY: &str = "MAELSTROM_CFG";
+pub const DIRECTORY_VARIABLE: &str = "MAELSTROM_CFG";
 
 /// The prefix of the environment variables that Maelstrom sets.
 const RESERVED_PREFIX: &str = "MAELSTROM_";
 
 /// Allowed name syntax, for error messages.
-const FORM: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM_";
+const NAME_SYNTAX: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM_";
 
 /// Checks the name of an environment variable that a user sets.
 ///
@@ -36,13 +36,13 @@ pub fn check_variable(name: &str) -> Result<(), ValueError> {
     {
         return Err(ValueError::new(
             "is not the name of an environment variable",
-            FORM,
+            NAME_SYNTAX,
         ));
     }
     if name.starts_with(RESERVED_PREFIX) {
         return Err(ValueError::new(
             "is a name that Maelstrom sets itself",
-            FORM,
+            NAME_SYNTAX,
         ));
     }
     Ok(())
@@ -152,7 +152,7 @@ pub enum InjectionMode {
     /// A read-only file.
     File {
         /// An absolute path (containers only), or a file name in the directory given by the
-        /// [`DIRECTORY`] variable.
+        /// [`DIRECTORY_VARIABLE`] variable.
         path: String,
         /// A variable that holds the path of the file.
         variable: Option<String>,
@@ -225,16 +225,17 @@ pub(in crate::model) fn check_path(text: &str) -> Result<String, ValueError> {
                 "is the root directory, which comes from the image",
                 PATHS,
             )),
-            Err(refusal) => Err(ValueError::new(refusal.problem, PATHS)),
+            Err(error) => Err(ValueError::new(error.problem, PATHS)),
         };
     }
     let name = text.strip_prefix("./").unwrap_or(text);
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
-    let fits = (1..=NAME_MAX).contains(&name.len())
+    let is_valid = (1..=NAME_MAX).contains(&name.len())
         && name.bytes().all(inner)
         && name != "."
         && name != "..";
-    fits.then(|| name.to_owned())
+    is_valid
+        .then(|| name.to_owned())
         .ok_or_else(|| ValueError::new("is not a path or a name", PATHS))
 }
 
@@ -336,7 +337,7 @@ mod tests {
         let to = |text: &str| {
             text.parse::<SettingRef>()
                 .map(|one| one.to)
-                .map_err(|refusal| refusal.to_string())
+                .map_err(|error| error.to_string())
         };
         let file = |path: &str| {
             Ok(InjectionMode::File {

@@ -139,14 +139,14 @@ pub struct Component {
     pub queue_limit: u32,
     /// The largest request body in bytes; `None` for no limit.
     pub max_body: Option<u64>,
-    pub health: Health,
+    pub health: HealthCheckConfig,
     /// A pre-deploy job that runs before a changed definition takes effect. If it fails, the change
     /// is aborted.
     pub before: Option<ComponentName>,
     /// Whether a changed component starts new instances before it stops old ones.
     pub restart_order: RestartOrder,
     /// Rollout strategy.
-    pub rollout: Rollout,
+    pub rollout: RolloutStrategy,
     pub volumes: Vec<Volume>,
     /// Container network; `None` for the runtime's default.
     pub network: Option<String>,
@@ -168,8 +168,8 @@ impl Component {
 
     /// Returns the grace period between the stop signal and SIGKILL.
     pub fn stop_grace(&self) -> Duration {
-        let usual = self.kind.default_grace();
-        self.stop.grace.unwrap_or(usual)
+        let default_grace = self.kind.default_grace();
+        self.stop.grace.unwrap_or(default_grace)
     }
 
     /// Returns the listen port from `port`, or from `PORT` in `env`. If `None`, a process gets a
@@ -328,7 +328,7 @@ pub struct Command {
 
 /// Readiness and liveness check configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Health {
+pub struct HealthCheckConfig {
     /// The path that must answer a `GET` with 2xx or 3xx. `None`: an accepted connection is enough.
     pub path: Option<String>,
     /// `Host` header of the check. `None` uses the host of the component's route.
@@ -349,7 +349,7 @@ pub struct Health {
 /// The default `Host` for a component without a route. Frameworks allow it in development mode.
 pub const LOCALHOST: &str = "localhost";
 
-impl Health {
+impl HealthCheckConfig {
     pub fn has_command(&self) -> bool {
         self.command
             .first()
@@ -414,7 +414,7 @@ pub enum Singleton {
 
 /// Rollout strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rollout {
+pub struct RolloutStrategy {
     pub order: RolloutOrder,
     /// Whether a definition that fails is rolled back.
     pub rollback: bool,

@@ -12,10 +12,10 @@ use crate::base::id::NodeId;
 pub const LABEL_MAX: usize = 128;
 
 /// Built-in label holding the node name. Constraints on it also match the node ID.
-pub const NODE: &str = "node";
+pub const NODE_LABEL: &str = "node";
 
 /// Label holding the node ID. Internal to placement.
-pub const NODE_ID: &str = "node/id";
+pub const NODE_ID_LABEL: &str = "node/id";
 
 /// A condition on the labels of a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,14 +30,14 @@ impl Constraint {
     /// Whether a node with these labels meets the condition.
     pub fn is_met(&self, labels: &BTreeMap<String, String>) -> bool {
         let is = |key: &str| labels.get(key).is_some_and(|value| *value == self.value);
-        (is(&self.key) || (self.key == NODE && is(NODE_ID))) == self.equal
+        (is(&self.key) || (self.key == NODE_LABEL && is(NODE_ID_LABEL))) == self.equal
     }
 
     /// Creates a constraint that matches only `node`.
     #[must_use]
     pub fn on(node: NodeId) -> Self {
         Self {
-            key: NODE.to_owned(),
+            key: NODE_LABEL.to_owned(),
             value: node.to_string(),
             equal: true,
         }
@@ -45,7 +45,7 @@ impl Constraint {
 
     /// Whether this pins a single node with `node=NAME`.
     pub fn names_node(&self) -> bool {
-        self.key == NODE && self.equal
+        self.key == NODE_LABEL && self.equal
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn node_constraint_matches_name_or_id() {
         let id = NodeId(7).to_string();
-        let labels = [(NODE, "debian"), (NODE_ID, &id)];
+        let labels = [(NODE_LABEL, "debian"), (NODE_ID_LABEL, &id)];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let is_met = |text: &str| {
             let constraint: Constraint = text.parse().expect("a condition");

@@ -264,12 +264,12 @@ pub(in crate::model) mod tests {
     use super::*;
 
     /// Strategy for an optional field of a generated document.
-    pub(in crate::model) type Given = BoxedStrategy<Option<(&'static str, Value)>>;
+    pub(in crate::model) type OptionalFieldStrategy = BoxedStrategy<Option<(&'static str, Value)>>;
 
     pub(in crate::model) fn given<T: Serialize + Debug + 'static>(
         name: &'static str,
         value: impl Strategy<Value = T> + 'static,
-    ) -> Given {
+    ) -> OptionalFieldStrategy {
         let field = value.prop_map(move |value| (name, json!(value)));
         prop::option::weighted(0.1, field).boxed()
     }

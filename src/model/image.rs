@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 
 use crate::model::validation::ValueError;
 
-const FORM: &str = "[registry[:port]/]name[:tag][@digest] in lower case, such as nginx:1.27 or host:5000/team/api:v2";
+const REFERENCE_SYNTAX: &str = "[registry[:port]/]name[:tag][@digest] in lower case, such as nginx:1.27 or host:5000/team/api:v2";
 
 /// Maximum name length including the registry, as in the OCI reference parser.
 const NAME_MAX: usize = 255;
@@ -38,14 +38,14 @@ impl ImageRef {
     /// # Errors
     /// The error names the invalid part.
     pub fn parse(text: &str) -> Result<Self, ValueError> {
-        let refuse = |problem: &str| ValueError::new(problem, FORM);
+        let reject = |problem: &str| ValueError::new(problem, REFERENCE_SYNTAX);
         if text.contains("://") {
-            return Err(refuse("has a scheme such as https://; leave it out"));
+            return Err(reject("has a scheme such as https://; leave it out"));
         }
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) if is_digest(digest) => (rest, Some(digest)),
             Some(_) => {
-                return Err(refuse(
+                return Err(reject(
                     "has no digest such as sha256:<64 hexadecimal digits> after its @",
                 ));
             }
@@ -57,21 +57,21 @@ impl ImageRef {
         };
         let (name, tag) = match rest.split_once(':') {
             Some((name, tag)) if is_tag(tag) => (name, Some(tag)),
-            Some(_) => return Err(refuse("has a tag that is not 1 to 128 of [A-Za-z0-9_.-]")),
+            Some(_) => return Err(reject("has a tag that is not 1 to 128 of [A-Za-z0-9_.-]")),
             None => (rest, None),
         };
         if registry.is_some_and(|host| !is_registry(host)) {
-            return Err(refuse(
+            return Err(reject(
                 "has a registry that is not a host with an optional port",
             ));
         }
         if !name.split('/').all(is_component) {
-            return Err(refuse(
+            return Err(reject(
                 "has a name that is not parts of [a-z0-9] with single separators . _ __ - and /",
             ));
         }
         if registry.map_or(0, str::len) + name.len() > NAME_MAX {
-            return Err(refuse("has a name of more than 255 bytes"));
+            return Err(reject("has a name of more than 255 bytes"));
         }
         let tag = if digest.is_none() {
             Some(tag.unwrap_or("latest"))
@@ -300,7 +300,7 @@ mod tests {
             &long,
         ]) {
             let refusal = ImageRef::parse(text).expect_err(text);
-            assert_eq!(refusal.allowed, FORM);
+            assert_eq!(refusal.allowed, REFERENCE_SYNTAX);
         }
     }
 

@@ -25,12 +25,12 @@ impl OperatorOverrides {
     /// Merges concurrently written siblings, given newest first; `None` is a tombstone. Every
     /// acknowledged override is honored: the latest termination time wins, and a stop wins over a
     /// concurrent start.
-    pub fn read<'a>(copies: impl IntoIterator<Item = Option<&'a [u8]>>) -> Option<Self> {
-        let mut copies = copies.into_iter();
+    pub fn read<'a>(siblings: impl IntoIterator<Item = Option<&'a [u8]>>) -> Option<Self> {
+        let mut siblings = siblings.into_iter();
         // Treat an undecodable sibling, which a newer version wrote, as having no overrides.
         let parse = |bytes: &[u8]| serde_json::from_slice::<Self>(bytes).unwrap_or_default();
-        let latest = parse(copies.next()??);
-        let others = copies.flatten().map(parse);
+        let latest = parse(siblings.next()??);
+        let others = siblings.flatten().map(parse);
         Some(others.fold(latest, |all, one| Self {
             is_stopped: all.is_stopped || one.is_stopped,
             ended: all.ended.max(one.ended),
@@ -58,8 +58,8 @@ impl OperatorOverrides {
 mod tests {
     use super::*;
 
-    fn read(copies: &[Option<OperatorOverrides>]) -> Option<OperatorOverrides> {
-        let bytes = copies
+    fn read(siblings: &[Option<OperatorOverrides>]) -> Option<OperatorOverrides> {
+        let bytes = siblings
             .iter()
             .map(|copy| copy.map(|overrides| serde_json::to_vec(&overrides).expect("plain data")));
         let bytes: Vec<Option<Vec<u8>>> = bytes.collect();

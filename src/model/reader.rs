@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::model::aliases::{ALIASES, SHORT, foreign_name};
+use crate::model::aliases::{ALIASES, SHORTHANDS, foreign_name};
 use crate::model::fields::NamedEnum;
 use crate::model::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use crate::model::validation::{FieldError, ValidationErrors, ValueError};
@@ -35,9 +35,9 @@ pub(in crate::model) struct Errors {
 
 impl Errors {
     /// Records a validation error. `value` is the offending value as displayed to the user.
-    pub(in crate::model) fn add(&mut self, field: &str, value: String, refusal: ValueError) {
+    pub(in crate::model) fn add(&mut self, field: &str, value: String, error: ValueError) {
         if self.list.len() < ERRORS_MAX {
-            let ValueError { problem, allowed } = refusal;
+            let ValueError { problem, allowed } = error;
             self.list.push(FieldError {
                 field: field.to_owned(),
                 value,
@@ -115,7 +115,7 @@ impl<'a> Object<'a> {
             None => (name, self.map.get(name)),
             Some((group, part)) => match self.map.get(group) {
                 Some(Value::Object(parts)) => (name, parts.get(part)),
-                Some(short) if SHORT.contains(&(group, part)) => (group, Some(short)),
+                Some(short) if SHORTHANDS.contains(&(group, part)) => (group, Some(short)),
                 _ => (name, None),
             },
         };
@@ -138,7 +138,7 @@ impl<'a> Object<'a> {
             let mut groups = known.iter().filter_map(|path| path.split_once('.'));
             let is_group = groups.any(|(group, _)| group == name);
             let is_field = known.contains(&name.as_str());
-            let has_short_form = SHORT.iter().any(|(group, _)| group == name);
+            let has_short_form = SHORTHANDS.iter().any(|(group, _)| group == name);
             if !is_field && !is_group {
                 self.reject_name(e, None, name);
             } else if let (Value::Object(parts), true) = (value, is_group) {
@@ -164,12 +164,14 @@ impl<'a> Object<'a> {
 
     fn reject_name(&self, e: &mut Errors, group: Option<&str>, name: &str) {
         let known = self.names(group);
-        let near = suggest::nearest(name, known.iter().copied());
-        let near = near.or_else(|| foreign_name(name, &known));
-        let near = near.map_or_else(String::new, |near| format!(", did you mean {near}?"));
-        let refusal = ValueError::new(format!("is not a field{near}"), known.join(", "));
+        let suggestion = suggest::nearest(name, known.iter().copied());
+        let suggestion = suggestion.or_else(|| foreign_name(name, &known));
+        let suggestion = suggestion.map_or_else(String::new, |suggestion| {
+            format!(", did you mean {suggestion}?")
+        });
+        let error = ValueError::new(format!("is not a field{suggestion}"), known.join(", "));
         let path = group.map_or_else(|| self.path.to_owned(), |group| join(self.path, group));
-        e.add(&join(&path, name), shorten(name), refusal);
+        e.add(&join(&path, name), shorten(name), error);
     }
 
     /// The known fields and groups, or the known fields of a group.
@@ -249,10 +251,10 @@ impl<'a> Field<'a> {
         read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
     ) -> Option<T> {
         let value = self.value?;
-        let nothing = Map::new();
+        let empty = Map::new();
         let object = Object {
             path: &self.path,
-            map: value.as_object().unwrap_or(&nothing),
+            map: value.as_object().unwrap_or(&empty),
             known: RefCell::default(),
         };
         if !value.is_object() {
@@ -329,7 +331,7 @@ impl<'a> Field<'a> {
     ) -> Option<T> {
         let text = self.scalar(e)?;
         parse(&text)
-            .map_err(|refusal| self.reject(e, refusal.problem, refusal.allowed))
+            .map_err(|error| self.reject(e, error.problem, error.allowed))
             .ok()
     }
 
@@ -480,14 +482,14 @@ impl<'a> Field<'a> {
         }
         let mut pairs = BTreeMap::new();
         for (key, text, field) in given {
-            if let Err(refusal) = value(&text) {
-                field.reject(e, refusal.problem, refusal.allowed);
+            if let Err(error) = value(&text) {
+                field.reject(e, error.problem, error.allowed);
             }
             match name(&key) {
-                Err(refusal) => e.add(&field.path, shorten(&key), refusal),
+                Err(error) => e.add(&field.path, shorten(&key), error),
                 Ok(name) if pairs.contains_key(&name) => {
-                    let refusal = ValueError::new("is given twice", "each name once");
-                    e.add(&field.path, shorten(&key), refusal);
+                    let error = ValueError::new("is given twice", "each name once");
+                    e.add(&field.path, shorten(&key), error);
                 }
                 Ok(name) => drop(pairs.insert(name, text.into_owned())),
             }
@@ -520,9 +522,11 @@ pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Resu
         .find(|(word, _)| word.eq_ignore_ascii_case(text));
     found.map(|(_, value)| *value).ok_or_else(|| {
         let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        let near = suggest::nearest(text, words.iter().copied());
-        let near = near.map_or_else(String::new, |near| format!(", did you mean {near}?"));
-        ValueError::new(format!("is not a choice{near}"), words.join(", "))
+        let suggestion = suggest::nearest(text, words.iter().copied());
+        let suggestion = suggestion.map_or_else(String::new, |suggestion| {
+            format!(", did you mean {suggestion}?")
+        });
+        ValueError::new(format!("is not a choice{suggestion}"), words.join(", "))
     })
 }
 

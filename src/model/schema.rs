@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::model::aliases::{ALIASES, SHORT};
+use crate::model::aliases::{ALIASES, SHORTHANDS};
 use crate::model::fields::ToDocValue;
 
 /// One field of a definition.
@@ -174,7 +174,7 @@ pub(super) fn object(fields: &[FieldSpec]) -> Value {
                 *group = FieldType::Object(Vec::new()).schema();
             }
             group["anyOf"][0]["properties"][part] = schema.clone();
-            if SHORT.contains(&(name, part)) {
+            if SHORTHANDS.contains(&(name, part)) {
                 group["anyOf"][1] = schema.clone();
             }
         }

@@ -14,7 +14,7 @@ pub const CHUNK: usize = 32 * 1024;
 
 /// Flow control window: the maximum input frames not yet acknowledged by [`Frame::InputAck`]. The
 /// supervisor can buffer them all, so it detects a close even if the command reads no input.
-pub const WINDOW: usize = 16;
+pub const INPUT_WINDOW: usize = 16;
 
 /// Interval at which each side sends [`Frame::Heartbeat`].
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ pub const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Frame header size. As in Docker's streams: kind, three zero bytes and payload length.
-pub const HEAD: usize = 8;
+pub const FRAME_HEADER_LEN: usize = 8;
 
 /// A command to run in an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -106,7 +106,8 @@ impl Frame {
     /// # Errors
     /// The frame is too long, or has the wrong length for its kind.
     pub fn take(received: &mut BytesMut) -> Result<Option<Self>, MalformedFrame> {
-        let Some((&[kind, _, _, _, length @ ..], rest)) = received.split_first_chunk::<HEAD>()
+        let Some((&[kind, _, _, _, length @ ..], rest)) =
+            received.split_first_chunk::<FRAME_HEADER_LEN>()
         else {
             return Ok(None);
         };
@@ -117,7 +118,7 @@ impl Frame {
         if rest.len() < length {
             return Ok(None);
         }
-        received.advance(HEAD);
+        received.advance(FRAME_HEADER_LEN);
         let mut rest = received.split_to(length).freeze();
         Ok(Some(match (kind, length) {
             (0, _) => Self::Input(rest),

@@ -2,7 +2,7 @@
 
 use crate::model::validation::ValueError;
 
-const FORM: &str = "words and quotes only, such as server --name 'my api'; or a list; \
+const COMMAND_SYNTAX: &str = "words and quotes only, such as server --name 'my api'; or a list; \
                     for anything else sh -c '...'";
 
 /// Splits at white space outside of quotes. `'...'` is taken literally. In `"..."` a backslash
@@ -13,7 +13,7 @@ const FORM: &str = "words and quotes only, such as server --name 'my api'; or a 
 /// a shell would act on (`|`, `&`, `;`, `<`, `>`, `` ` ``, `$NAME`): there is no shell, and the
 /// program would get them literally.
 pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
-    let refuse = |problem: String| Err(ValueError::new(problem, FORM));
+    let reject = |problem: String| Err(ValueError::new(problem, COMMAND_SYNTAX));
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut rest = line.chars().peekable();
@@ -22,15 +22,15 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
             '\'' | '"' => {
                 let into = word.get_or_insert_default();
                 if !quoted(found, &mut rest, into) {
-                    return refuse(format!("has a {found} that is not closed"));
+                    return reject(format!("has a {found} that is not closed"));
                 }
             }
             '\\' => match rest.next() {
                 Some(next) => word.get_or_insert_default().push(next),
-                None => return refuse("ends with a backslash".to_owned()),
+                None => return reject("ends with a backslash".to_owned()),
             },
             '|' | '&' | ';' | '<' | '>' | '`' => {
-                return refuse(format!(
+                return reject(format!(
                     "has {found} outside of quotes, but no shell interprets it"
                 ));
             }
@@ -39,7 +39,7 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
                 .peek()
                 .is_some_and(|c| c.is_ascii_alphabetic() || "_{(".contains(*c)) =>
             {
-                return refuse("has a $ outside of quotes, but no shell expands it".to_owned());
+                return reject("has a $ outside of quotes, but no shell expands it".to_owned());
             }
             _ if found.is_ascii_whitespace() => words.extend(word.take()),
             _ => word.get_or_insert_default().push(found),

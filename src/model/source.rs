@@ -29,7 +29,7 @@ pub use cron::{
 };
 pub use http::Http;
 pub use once::Once;
-pub use request::Request;
+pub use request::RequestTemplate;
 pub(in crate::model) use request::{header_name, header_value};
 pub use sqs::{RejectionPolicy, Sqs, WAIT};
 pub use tcp::Tcp;

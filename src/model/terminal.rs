@@ -16,7 +16,7 @@ pub fn sanitized(text: &str) -> Cow<'_, str> {
     let mut out = String::with_capacity(text.len() + 16);
     let mut rest = text;
     while let Some(c) = rest.chars().next() {
-        if let Some(after) = without_colour(rest) {
+        if let Some(after) = strip_color(rest) {
             rest = after;
             continue;
         }
@@ -31,7 +31,7 @@ pub fn sanitized(text: &str) -> Cow<'_, str> {
 }
 
 /// Strips a leading ANSI SGR sequence, such as `ESC [ 1 ; 31 m`.
-fn without_colour(text: &str) -> Option<&str> {
+fn strip_color(text: &str) -> Option<&str> {
     let code = text.strip_prefix("\u{1b}[")?;
     let is_number = |c: char| c.is_ascii_digit() || matches!(c, ';' | ':');
     code.trim_start_matches(is_number).strip_prefix('m')

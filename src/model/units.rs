@@ -34,7 +34,7 @@ const BYTE_UNITS: [(&str, u64); 9] = [
 ];
 
 /// Maximum digits on each side of the decimal point; 18 always fit a `u64`.
-const DIGITS: usize = 18;
+const DIGITS_MAX: usize = 18;
 
 /// Parses `1h30m`, `250ms`, `1.5s` or a bare number of seconds. Units go from large to small, each
 /// at most once.
@@ -42,38 +42,38 @@ const DIGITS: usize = 18;
 /// # Errors
 /// The text is anything else, finer than a millisecond, or longer than 2^64 milliseconds.
 pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
-    let refuse = |problem: &str| ValueError::new(problem, DURATION_FORM);
+    let reject = |problem: &str| ValueError::new(problem, DURATION_FORM);
     let mut rest = text.trim();
     if let Some((number, "")) = split_number(rest) {
-        let millis = scale(number, 1_000).ok_or_else(|| refuse("is not a duration"))?;
+        let millis = scale(number, 1_000).ok_or_else(|| reject("is not a duration"))?;
         return exact(millis)
             .map(Duration::from_millis)
-            .ok_or_else(|| refuse("is finer than a millisecond"));
+            .ok_or_else(|| reject("is finer than a millisecond"));
     }
     let mut total: u64 = 0;
     let mut units = DURATION_UNITS.as_slice();
     while !rest.is_empty() {
-        let (number, after) = split_number(rest).ok_or_else(|| refuse("is not a duration"))?;
+        let (number, after) = split_number(rest).ok_or_else(|| reject("is not a duration"))?;
         let after = after.trim_start();
         let end = after
             .find(|c: char| !c.is_ascii_alphabetic())
             .unwrap_or(after.len());
         let (unit, after) = after.split_at(end);
         if !DURATION_UNITS.iter().any(|&(name, _)| name == unit) {
-            return Err(refuse("is not a duration"));
+            return Err(reject("is not a duration"));
         }
         let at = units.iter().position(|&(name, _)| name == unit);
-        let at = at.ok_or_else(|| refuse("has its units out of order or twice"))?;
-        let millis = scale(number, units[at].1).ok_or_else(|| refuse("is too long"))?;
-        let millis = exact(millis).ok_or_else(|| refuse("is finer than a millisecond"))?;
+        let at = at.ok_or_else(|| reject("has its units out of order or twice"))?;
+        let millis = scale(number, units[at].1).ok_or_else(|| reject("is too long"))?;
+        let millis = exact(millis).ok_or_else(|| reject("is finer than a millisecond"))?;
         total = total
             .checked_add(millis)
-            .ok_or_else(|| refuse("is too long"))?;
+            .ok_or_else(|| reject("is too long"))?;
         units = &units[at + 1..];
         rest = after.trim_start();
     }
     if units.len() == DURATION_UNITS.len() {
-        return Err(refuse("is not a duration"));
+        return Err(reject("is not a duration"));
     }
     Ok(Duration::from_millis(total))
 }
@@ -104,9 +104,9 @@ pub fn format_duration(duration: Duration) -> String {
 /// The text is anything else. `128M` is refused because Docker reads it as `1024 x 1024` and
 /// Kubernetes as `1000 x 1000`.
 pub fn parse_bytes(text: &str) -> Result<u64, ValueError> {
-    let refuse = |problem: &str| ValueError::new(problem, BYTES_FORM);
+    let reject = |problem: &str| ValueError::new(problem, BYTES_FORM);
     let (number, unit) =
-        split_number(text.trim()).ok_or_else(|| refuse("is not an amount of bytes"))?;
+        split_number(text.trim()).ok_or_else(|| reject("is not an amount of bytes"))?;
     let unit = unit.trim_start();
     let same =
         |name: &str| name.eq_ignore_ascii_case(unit) || (unit.len() == 2 && is_binary(name, unit));
@@ -118,16 +118,16 @@ pub fn parse_bytes(text: &str) -> Result<u64, ValueError> {
                 .iter()
                 .any(|letter| letter.eq_ignore_ascii_case(unit)) =>
             {
-                return Err(refuse(
+                return Err(reject(
                     "does not say whether its unit counts by 1000 or by 1024",
                 ));
             }
-            None => return Err(refuse("is not an amount of bytes")),
+            None => return Err(reject("is not an amount of bytes")),
         },
     };
     scale(number, factor)
         .map(|(whole, _)| whole)
-        .ok_or_else(|| refuse("is too large"))
+        .ok_or_else(|| reject("is too large"))
 }
 
 /// Whether `unit` is the two-letter spelling of a binary unit: `Mi` for `MiB`.
@@ -198,7 +198,7 @@ fn split_number(text: &str) -> Option<((&str, &str), &str)> {
         }
         None => ("", rest),
     };
-    (!whole.is_empty() && whole.len() <= DIGITS && part.len() <= DIGITS)
+    (!whole.is_empty() && whole.len() <= DIGITS_MAX && part.len() <= DIGITS_MAX)
         .then_some(((whole, part), rest))
 }
 

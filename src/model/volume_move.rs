@@ -64,9 +64,9 @@ pub enum MovePreconditionError {
 
 impl VolumeMove {
     /// Resolves concurrently written siblings. The most advanced one wins.
-    pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
-        let copies = copies.into_iter();
-        let moves = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
+    pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let siblings = siblings.into_iter();
+        let moves = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
         moves.max_by_key(|one| (one.number, one.stage))
     }
 
@@ -147,8 +147,8 @@ impl VolumeMove {
 
     /// Whether `node` must correct a node binding that points to a node with a stale copy. Such a
     /// binding comes from a write that had not yet seen this move.
-    pub fn corrects(&self, node: NodeId, home: NodeId) -> bool {
-        !self.is_in_progress() && self.holder() == node && self.stale.contains(&home)
+    pub fn corrects(&self, node: NodeId, bound_node: NodeId) -> bool {
+        !self.is_in_progress() && self.holder() == node && self.stale.contains(&bound_node)
     }
 
     pub fn access(&self, node: NodeId) -> VolumeAccess {

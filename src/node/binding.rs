@@ -41,13 +41,15 @@ impl NodeDirectory<'_> {
     /// Resolves the binding of a component that has no instances yet.
     pub fn initial_binding(&self, component: &Component) -> Option<NodeBinding> {
         let node = match (&component.home, component.named_node()) {
-            (Some(home), _) if self.removed.contains(&home.node) && !home.volumes.is_empty() => {
-                self.successor(home)?
+            (Some(binding), _)
+                if self.removed.contains(&binding.node) && !binding.volumes.is_empty() =>
+            {
+                self.successor(binding)?
             }
             // Data in a bind mount cannot be detected, so only an operator may rebind such a
             // component.
-            (Some(home), Some(name))
-                if self.removed.contains(&home.node) && !component.writes_to_host() =>
+            (Some(binding), Some(name))
+                if self.removed.contains(&binding.node) && !component.writes_to_host() =>
             {
                 self.named_by(component, name)?
             }
@@ -63,7 +65,7 @@ impl NodeDirectory<'_> {
             component
                 .home
                 .iter()
-                .any(|home| home.volumes.contains(*volume))
+                .any(|binding| binding.volumes.contains(*volume))
         };
         let mounted = component
             .named_volumes()
@@ -81,8 +83,9 @@ impl NodeDirectory<'_> {
     }
 
     /// Returns the bound node's current name, falling back to its name at binding time.
-    pub fn name_of(&self, home: &NodeBinding) -> String {
-        self.name(home.node).unwrap_or_else(|| home.name.clone())
+    pub fn name_of(&self, binding: &NodeBinding) -> String {
+        self.name(binding.node)
+            .unwrap_or_else(|| binding.name.clone())
     }
 
     /// The nodes with this name or ID.
@@ -105,11 +108,13 @@ impl NodeDirectory<'_> {
         let named = self.named(name);
         let volumes = component.kept_volumes();
         let serving = || only(self.serving(component).filter(|node| named.contains(node)));
-        let having = || {
+        let holders = || {
             self.node_with_volumes(&volumes)
                 .filter(|node| named.contains(node))
         };
-        only(named.iter().copied()).or_else(serving).or_else(having)
+        only(named.iter().copied())
+            .or_else(serving)
+            .or_else(holders)
     }
 
     fn serving(&self, component: &Component) -> impl Iterator<Item = NodeId> {
@@ -123,17 +128,21 @@ impl NodeDirectory<'_> {
     fn node_with_volumes(&self, volumes: &BTreeSet<&str>) -> Option<NodeId> {
         let has_all = |info: &NodeInfo| volumes.iter().all(|name| info.volumes.contains(*name));
         let nodes = self.status.nodes.iter();
-        let having = nodes.filter(|(_, info)| !volumes.is_empty() && has_all(info));
-        only(having.map(|(node, _)| *node))
+        let holders = nodes.filter(|(_, info)| !volumes.is_empty() && has_all(info));
+        only(holders.map(|(node, _)| *node))
     }
 
     /// Returns the unique node that appears to be the bound machine under a new ID.
-    fn successor(&self, home: &NodeBinding) -> Option<NodeId> {
-        let is_it = |info: &NodeInfo| {
-            info.formerly.contains(&home.node) && home.volumes.is_subset(&info.volumes)
+    fn successor(&self, binding: &NodeBinding) -> Option<NodeId> {
+        let is_successor = |info: &NodeInfo| {
+            info.formerly.contains(&binding.node) && binding.volumes.is_subset(&info.volumes)
         };
         let nodes = self.status.nodes.iter();
-        only(nodes.filter(|(_, info)| is_it(info)).map(|(node, _)| *node))
+        only(
+            nodes
+                .filter(|(_, info)| is_successor(info))
+                .map(|(node, _)| *node),
+        )
     }
 
     /// The name of a node, if it is still known.
@@ -149,17 +158,17 @@ impl NodeDirectory<'_> {
 /// Infers from a machine's volumes which removed node IDs it formerly had. Nodes in `met` were
 /// alive at the same time, so they are different machines and the volumes at most copies.
 pub fn infer_former_ids<'a>(
-    homes: impl IntoIterator<Item = &'a NodeBinding>,
+    bindings: impl IntoIterator<Item = &'a NodeBinding>,
     removed: &BTreeSet<NodeId>,
     met: &BTreeSet<NodeId>,
     volumes: &BTreeSet<String>,
 ) -> BTreeSet<NodeId> {
-    let is_here = |home: &&NodeBinding| {
-        let is_lost = removed.contains(&home.node) && !met.contains(&home.node);
-        is_lost && !home.volumes.is_empty() && home.volumes.is_subset(volumes)
+    let is_here = |binding: &&NodeBinding| {
+        let is_lost = removed.contains(&binding.node) && !met.contains(&binding.node);
+        is_lost && !binding.volumes.is_empty() && binding.volumes.is_subset(volumes)
     };
-    let homes = homes.into_iter().filter(is_here);
-    homes.map(|home| home.node).collect()
+    let bindings = bindings.into_iter().filter(is_here);
+    bindings.map(|binding| binding.node).collect()
 }
 
 /// Returns the iterator's only item, or `None` if it has none or several.
@@ -246,8 +255,8 @@ mod tests {
 
         /// Returns the component's new bound node, if it changes.
         fn binding_for(&self, component: &Component) -> Option<u64> {
-            let home = self.places().new_binding(component)?;
-            Some(home.node.0)
+            let binding = self.places().new_binding(component)?;
+            Some(binding.node.0)
         }
     }
 
@@ -267,40 +276,40 @@ mod tests {
     }
 
     /// Returns the component with its binding resolved in this cluster.
-    fn with_binding(mut component: Component, world: &TestCluster) -> Component {
-        let places = world.places();
-        let home = places.new_binding(&component);
-        let home = home.or_else(|| places.initial_binding(&component));
-        component.home = Some(home.expect("a home").into());
+    fn with_binding(mut component: Component, cluster: &TestCluster) -> Component {
+        let directory = cluster.places();
+        let binding = directory.new_binding(&component);
+        let binding = binding.or_else(|| directory.initial_binding(&component));
+        component.home = Some(binding.expect("a home").into());
         component
     }
 
     #[test]
     fn database_binds_to_its_serving_node_or_existing_volume() {
-        let world = TestCluster::new(&[("debian", "", true), ("debian", "", true)]);
-        assert_eq!(world.binding_for(&database()), None);
+        let cluster = TestCluster::new(&[("debian", "", true), ("debian", "", true)]);
+        assert_eq!(cluster.binding_for(&database()), None);
         assert_eq!(
-            world.serves(&database(), 2).binding_for(&database()),
+            cluster.serves(&database(), 2).binding_for(&database()),
             Some(2)
         );
-        let world = TestCluster::new(&[("n1", "", true), ("n2", "old data", true)]);
-        let first = world.places().initial_binding(&database());
-        let first = first.map(|home| home.node.0);
+        let cluster = TestCluster::new(&[("n1", "", true), ("n2", "old data", true)]);
+        let first = cluster.places().initial_binding(&database());
+        let first = first.map(|binding| binding.node.0);
         assert_eq!(first, Some(2), "it must not start empty");
         assert_eq!(
-            world.binding_for(&database()),
+            cluster.binding_for(&database()),
             None,
             "it may be starting elsewhere"
         );
         let cache = component(&json!({"max": 3, "volumes": ["data:/data"]}));
-        assert_eq!(world.serves(&cache, 1).binding_for(&cache), None);
-        let world = TestCluster::new(&[("n1", "data", true), ("n2", "data", true)]);
-        let first = world.places().initial_binding(&database());
+        assert_eq!(cluster.serves(&cache, 1).binding_for(&cache), None);
+        let cluster = TestCluster::new(&[("n1", "data", true), ("n2", "data", true)]);
+        let first = cluster.places().initial_binding(&database());
         assert_eq!(first, None, "who knows which is right");
-        let database = with_binding(database(), &world.serves(&database(), 1));
-        let world = TestCluster::new(&[("new", "data", true), ("n1", "data", true)]);
+        let database = with_binding(database(), &cluster.serves(&database(), 1));
+        let cluster = TestCluster::new(&[("new", "data", true), ("n1", "data", true)]);
         assert_eq!(
-            world.serves(&database, 2).binding_for(&database),
+            cluster.serves(&database, 2).binding_for(&database),
             None,
             "it stays"
         );
@@ -308,24 +317,24 @@ mod tests {
 
     #[test]
     fn name_stays_bound_to_the_node_that_had_it_first() {
-        let world = TestCluster::new(&[("n1", "", true), ("n2", "", true)]);
-        assert_eq!(world.binding_for(&named("n2")), Some(2));
-        assert_eq!(world.binding_for(&named(&NodeId(2).to_string())), Some(2));
-        assert_eq!(world.binding_for(&named("n3")), None);
-        let bound = with_binding(named("n2"), &world);
+        let cluster = TestCluster::new(&[("n1", "", true), ("n2", "", true)]);
+        assert_eq!(cluster.binding_for(&named("n2")), Some(2));
+        assert_eq!(cluster.binding_for(&named(&NodeId(2).to_string())), Some(2));
+        assert_eq!(cluster.binding_for(&named("n3")), None);
+        let bound = with_binding(named("n2"), &cluster);
         let renamed = TestCluster::new(&[("n2", "", true), ("other", "", true)]);
         assert_eq!(renamed.binding_for(&bound), None);
     }
 
     #[test]
     fn another_machine_with_the_name_replaces_only_a_removed_node_that_had_no_data() {
-        let world = TestCluster::new(&[("n1", "", true), ("n2", "", true)]);
-        let bound = with_binding(named("n2"), &world);
+        let cluster = TestCluster::new(&[("n1", "", true), ("n2", "", true)]);
+        let bound = with_binding(named("n2"), &cluster);
         let rebooting = || TestCluster::new(&[("n2", "", true), ("n2", "", false)]);
         assert_eq!(rebooting().binding_for(&bound), None);
         assert_eq!(rebooting().without(2).binding_for(&bound), Some(1));
         let folder = json!({"volumes": ["/srv/db:/data"], "constraints": ["node=n2"]});
-        let database = with_binding(component(&folder), &world);
+        let database = with_binding(component(&folder), &cluster);
         assert_eq!(rebooting().without(2).binding_for(&database), None);
     }
 
@@ -374,13 +383,13 @@ mod tests {
 
     #[test]
     fn former_identity_is_inferred_from_volumes_unless_nodes_coexisted() {
-        let world = TestCluster::new(&[("n1", "data", true)]);
-        let database = with_binding(database(), &world);
-        let home = database.home.as_deref();
+        let cluster = TestCluster::new(&[("n1", "data", true)]);
+        let database = with_binding(database(), &cluster);
+        let binding = database.home.as_deref();
         let check = |removed: &[u64], met: &[u64], volume: &str| {
             let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
             let volumes = [volume.to_owned()].into();
-            !infer_former_ids(home, &nodes(removed), &nodes(met), &volumes).is_empty()
+            !infer_former_ids(binding, &nodes(removed), &nodes(met), &volumes).is_empty()
         };
         assert!(check(&[1], &[2], "data"));
         assert!(!check(&[], &[], "data") && !check(&[1], &[1], "data"));

@@ -24,9 +24,9 @@ pub enum JoinState {
 
 /// The latest join state of each node, including this one.
 #[derive(Debug, Default)]
-pub(super) struct Bootstrap(BTreeMap<NodeId, JoinState>);
+pub(super) struct BootstrapTracker(BTreeMap<NodeId, JoinState>);
 
-impl Bootstrap {
+impl BootstrapTracker {
     pub(super) fn handle_state(&mut self, node: NodeId, state: JoinState) {
         self.0.insert(node, state);
     }
@@ -63,7 +63,8 @@ mod tests {
     /// 1 and 2 have each other as seeds.
     fn founder(third: Option<JoinState>) -> Option<NodeId> {
         let states = [reached(&[2]), reached(&[1])].into_iter().chain(third);
-        Bootstrap((1..).map(NodeId).zip(states).collect()).founder(&[1, 2, 3].map(NodeId).into())
+        BootstrapTracker((1..).map(NodeId).zip(states).collect())
+            .founder(&[1, 2, 3].map(NodeId).into())
     }
 
     #[test]
@@ -78,7 +79,7 @@ mod tests {
     #[test]
     fn a_node_that_is_no_seed_does_not_change_the_founder() {
         let nodes = [1, 2, 3].map(NodeId);
-        let bootstrap = Bootstrap(nodes.map(|node| (node, reached(&[2, 3]))).into());
+        let bootstrap = BootstrapTracker(nodes.map(|node| (node, reached(&[2, 3]))).into());
         assert_eq!(bootstrap.founder(&nodes.into()), Some(NodeId(2)));
     }
 }

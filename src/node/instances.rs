@@ -1,14 +1,14 @@
 //! Manages all components on this node and the memory that their instances share.
 //!
-//! [`Instances::handle`] takes input events, [`Instances::poll_effect`] returns the resulting
-//! [`Effect`]s, and [`Instances::poll_timeout`] gives the next deadline.
+//! [`InstanceManager::handle`] takes input events, [`InstanceManager::poll_effect`] returns the resulting
+//! [`Effect`]s, and [`InstanceManager::poll_timeout`] gives the next deadline.
 
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::timers::Timers;
+use super::timers::TimerQueue;
 use crate::activation::endpoints::EndpointSets;
 use crate::activation::{Activation, ActivationInput, Effect, Headroom, START_SLOT_DURATION};
 use crate::base::id::{ComponentName, InstanceId};
@@ -50,7 +50,7 @@ impl ResourceTotals {
 /// No instance starts beyond the capacity, so the totals exceed it only if it was lowered while
 /// instances ran.
 #[derive(Debug)]
-pub struct Instances {
+pub struct InstanceManager {
     totals: ResourceTotals,
     /// Total allocatable memory, in bytes.
     capacity: u64,
@@ -63,17 +63,17 @@ pub struct Instances {
     /// Components whose next start waits for memory.
     short_of_memory: BTreeSet<ComponentName>,
     activations: BTreeMap<ComponentName, Activation>,
-    timers: Timers<ComponentName>,
+    timers: TimerQueue<ComponentName>,
     effects: VecDeque<(ComponentName, Effect)>,
     scratch: Vec<Effect>,
-    /// Components whose instances changed since the last [`Instances::take_changed`].
+    /// Components whose instances changed since the last [`InstanceManager::take_changed`].
     changed: BTreeSet<ComponentName>,
     rng: Rng,
     endpoint_sets: Arc<EndpointSets>,
     draining: bool,
 }
 
-impl Instances {
+impl InstanceManager {
     /// Creates an empty set. `rng` is used for instance IDs and jitter.
     pub fn new(rng: Rng, endpoint_sets: Arc<EndpointSets>) -> Self {
         Self {
@@ -84,7 +84,7 @@ impl Instances {
             waiting_to_start: BTreeSet::new(),
             short_of_memory: BTreeSet::new(),
             activations: BTreeMap::new(),
-            timers: Timers::default(),
+            timers: TimerQueue::default(),
             effects: VecDeque::new(),
             scratch: Vec::new(),
             changed: BTreeSet::new(),
@@ -142,8 +142,8 @@ impl Instances {
     /// Handles an input event for a component, then fires due timers. [`ActivationInput::Define`] creates a
     /// new component; it may be deferred until first use unless the component has a minimum
     /// instance count.
-    pub fn handle(&mut self, name: ComponentName, fact: ActivationInput, now: Now) {
-        if let ActivationInput::Define(component, fingerprint) = &fact
+    pub fn handle(&mut self, name: ComponentName, input: ActivationInput, now: Now) {
+        if let ActivationInput::Define(component, fingerprint) = &input
             && !self.activations.contains_key(&name)
         {
             self.define(Arc::clone(component), fingerprint.clone());
@@ -151,18 +151,18 @@ impl Instances {
                 self.run(name.clone(), ActivationInput::Drain, now);
             }
         }
-        self.run(name, fact, now);
+        self.run(name, input, now);
         self.handle_timeout(now);
     }
 
     /// Adopts an instance from a previous daemon process, passing the input event to its
     /// component's activation. Call before any other input, followed by [`Self::settle_all`].
-    pub fn adopt(&mut self, id: InstanceId, fact: ActivationInput, now: Now) {
+    pub fn adopt(&mut self, id: InstanceId, input: ActivationInput, now: Now) {
         let name = id.component();
         match self.activations.get_mut(&name) {
             Some(activation) => {
                 let before = ResourceTotals::of(Some(activation));
-                activation.load(fact, now, &mut self.rng, &mut self.scratch);
+                activation.load(input, now, &mut self.rng, &mut self.scratch);
                 self.totals
                     .replace(before, ResourceTotals::of(Some(activation)));
                 self.collect(&name);
@@ -217,22 +217,22 @@ impl Instances {
     }
 
     /// Applies an input event to one component, and returns follow-up steps for the others.
-    fn apply(&mut self, name: ComponentName, fact: ActivationInput, now: Now) -> Vec<WorkItem> {
+    fn apply(&mut self, name: ComponentName, input: ActivationInput, now: Now) -> Vec<WorkItem> {
         let Some(activation) = self.activations.get_mut(&name) else {
-            self.reject_unknown(name, fact);
+            self.reject_unknown(name, input);
             return Vec::new();
         };
         // Evict or reject only on new demand, a new definition, a tick or a new memory shortage.
         // Otherwise the component just waits for memory to be freed.
         let is_new = matches!(
-            fact,
+            input,
             ActivationInput::Wait(_)
                 | ActivationInput::SetTarget(_)
                 | ActivationInput::Define(..)
                 | ActivationInput::Tick
         ) || !self.short_of_memory.contains(&name);
-        let ends = matches!(
-            fact,
+        let has_exited = matches!(
+            input,
             ActivationInput::Stopped(..)
                 | ActivationInput::Exited { .. }
                 | ActivationInput::StartFailed { .. }
@@ -244,27 +244,27 @@ impl Instances {
         | ActivationInput::StartFailed { id, .. }
         | ActivationInput::NoRuntime(id, ..)
         | ActivationInput::Exited { id, .. }
-        | ActivationInput::Stopped(id, _) = &fact
+        | ActivationInput::Stopped(id, _) = &input
             && self.starting.remove(id).is_some()
         {
             next.push(WorkItem::OfferStart);
         }
         self.starting
             .retain(|_, since| now.mono.since(*since) < START_SLOT_DURATION);
-        let room = Headroom {
+        let headroom = Headroom {
             unused: self.capacity.saturating_sub(self.totals.used),
             memory: self.capacity.saturating_sub(self.totals.reserved),
             starts: self.starts_max.saturating_sub(self.starting.len()),
         };
         let before = ResourceTotals::of(Some(activation));
-        activation.handle(fact, now, room, &mut self.rng, &mut self.scratch);
+        activation.handle(input, now, headroom, &mut self.rng, &mut self.scratch);
         let (after, short) = (
             ResourceTotals::of(Some(activation)),
             activation.missing_memory(),
         );
         self.totals.replace(before, after);
         self.record(&name, now);
-        if after.reserved < before.reserved || ends {
+        if after.reserved < before.reserved || has_exited {
             // Memory was freed. Retry this component too, because its last attempt did not account
             // for that memory. Retry the other waiting components even if a replacement instance
             // has already taken it.
@@ -310,8 +310,8 @@ impl Instances {
     }
 
     /// Rejects an event for a removed component, so that every ticket is resolved exactly once.
-    fn reject_unknown(&mut self, name: ComponentName, fact: ActivationInput) {
-        if let ActivationInput::Wait(waiter) = fact {
+    fn reject_unknown(&mut self, name: ComponentName, input: ActivationInput) {
+        if let ActivationInput::Wait(waiter) = input {
             let failure = crate::model::failure::Failure::NoComponent(name.clone());
             self.effects
                 .push_back((name, Effect::Reject(waiter.ticket, failure)));
@@ -349,12 +349,12 @@ mod tests {
             Arc::new(Component::parse(&"api".parse().expect("a name"), &doc).expect("a component"))
         };
         let name: ComponentName = "api".parse().expect("a name");
-        let mut node = Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default()));
+        let mut node = InstanceManager::new(Rng::from_seed(1), Arc::new(EndpointSets::default()));
         let now = Now {
             mono: Mono(0),
             wall: crate::base::time::Wall(0),
         };
-        let walked = |node: &Instances| {
+        let walked = |node: &InstanceManager| {
             let totals = node
                 .iter()
                 .map(|activation| ResourceTotals::of(Some(activation)));
@@ -399,10 +399,10 @@ mod tests {
 
     /// Three 64 MiB components on a node with capacity for two instances. The first two have one
     /// instance each.
-    fn full() -> (Instances, [ComponentName; 3], Now) {
+    fn full() -> (InstanceManager, [ComponentName; 3], Now) {
         let names: [ComponentName; 3] =
             ["one", "three", "two"].map(|name| name.parse().expect("a name"));
-        let mut node = Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default()))
+        let mut node = InstanceManager::new(Rng::from_seed(1), Arc::new(EndpointSets::default()))
             .with_capacity(150 << 20);
         let mut now = Now {
             mono: Mono(0),
@@ -433,7 +433,7 @@ mod tests {
         (node, names, now)
     }
 
-    fn wait(node: &mut Instances, name: &ComponentName, now: Now) {
+    fn wait(node: &mut InstanceManager, name: &ComponentName, now: Now) {
         let deadline = now.mono.after(std::time::Duration::from_secs(60));
         let waiter = crate::activation::queue::Waiter {
             ticket: now.mono.0,
@@ -449,7 +449,7 @@ mod tests {
         node.handle(name.clone(), ActivationInput::Wait(waiter), now);
     }
 
-    fn starts(node: &mut Instances) -> Vec<InstanceId> {
+    fn starts(node: &mut InstanceManager) -> Vec<InstanceId> {
         let effects = std::iter::from_fn(|| node.poll_effect());
         effects
             .filter_map(|(_, effect)| {
@@ -462,8 +462,8 @@ mod tests {
             .collect()
     }
 
-    fn effects(node: &mut Instances) -> (Vec<InstanceId>, usize) {
-        let (mut stops, mut refusals) = (Vec::new(), 0);
+    fn effects(node: &mut InstanceManager) -> (Vec<InstanceId>, usize) {
+        let (mut stops, mut rejections) = (Vec::new(), 0);
         while let Some((_, effect)) = node.poll_effect() {
             match effect {
                 Effect::Stop(id, _) => stops.push(id),
@@ -472,13 +472,13 @@ mod tests {
                         matches!(failure, crate::model::failure::Failure::NoRoom { .. }),
                         "{failure}"
                     );
-                    refusals += 1;
+                    rejections += 1;
                 }
                 Effect::Start(id, ..) => panic!("{id} was started without room"),
                 _ => {}
             }
         }
-        (stops, refusals)
+        (stops, rejections)
     }
 
     #[test]
@@ -492,11 +492,11 @@ mod tests {
             endpoint.release(now.mono.after(std::time::Duration::from_millis(1)))
         });
         wait(&mut node, &three, now);
-        let (stops, refusals) = effects(&mut node);
+        let (stops, rejections) = effects(&mut node);
         assert_eq!(
             (
                 stops.iter().map(InstanceId::component).collect::<Vec<_>>(),
-                refusals
+                rejections
             ),
             (vec![one.clone()], 0)
         );
@@ -547,9 +547,9 @@ mod tests {
     fn busy_instances_are_never_evicted_and_the_event_is_rejected() {
         let (mut node, [.., three], now) = full();
         wait(&mut node, &three, now);
-        let (stops, refusals) = effects(&mut node);
+        let (stops, rejections) = effects(&mut node);
         assert_eq!(
-            (stops.len(), refusals),
+            (stops.len(), rejections),
             (0, 1),
             "both have the event that started them"
         );
@@ -557,7 +557,7 @@ mod tests {
 
     #[test]
     fn evicted_component_does_not_reclaim_its_memory() {
-        let mut node = Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default()))
+        let mut node = InstanceManager::new(Rng::from_seed(1), Arc::new(EndpointSets::default()))
             .with_capacity(150 << 20);
         let now = Now {
             mono: Mono(0),
@@ -624,8 +624,8 @@ mod tests {
 
     #[test]
     fn concurrent_starts_are_limited_to_the_cpu_count() {
-        let mut node =
-            Instances::new(Rng::from_seed(1), Arc::new(EndpointSets::default())).with_starts(2);
+        let mut node = InstanceManager::new(Rng::from_seed(1), Arc::new(EndpointSets::default()))
+            .with_starts(2);
         let mut now = Now {
             mono: Mono(0),
             wall: crate::base::time::Wall(0),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::NodeId;
 use crate::base::time::{Mono, Wall};
 use crate::gossip::{Member, Membership, State};
-use crate::placement::lease::VOTE;
+use crate::placement::lease::VOTE_DURATION;
 use crate::source::cron::claim::CLOCK_TOLERANCE;
 
 /// Time a node must be listed as alive to prove coexistence without a direct connection. A dead
@@ -17,7 +17,7 @@ use crate::source::cron::claim::CLOCK_TOLERANCE;
 const COEXISTENCE_MIN: Duration = Duration::from_secs(10);
 
 /// Cap on remembered nodes, including removed ones. Covers years of churn.
-const MET_MAX: usize = 4096;
+const COEXISTING_NODES_MAX: usize = 4096;
 
 /// The nodes that belong to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl KnownNodes {
         let mut next = None;
         self.voters.insert(membership.me().node);
         for member in membership.members() {
-            let (node, expires) = (member.peer.node, member.since.after(VOTE));
+            let (node, expires) = (member.peer.node, member.since.after(VOTE_DURATION));
             if member.state != State::Left {
                 self.others.insert(node);
                 self.voters.insert(node);
@@ -85,7 +85,7 @@ impl KnownNodes {
         let is_sure = |member: &&Member| member.since.after(COEXISTENCE_MIN) < now;
         let live = membership.live_members().filter(is_sure);
         met.extend(live.map(|member| member.peer.node));
-        if met.len() > MET_MAX {
+        if met.len() > COEXISTING_NODES_MAX {
             met.retain(|node| self.others.contains(node));
         }
     }
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_was_met_if_it_was_alive_for_a_while_at_the_same_time() {
+    fn coexistence_is_recorded_after_a_peer_stays_alive() {
         let late = Mono(2).after(COEXISTENCE_MIN);
         let states = membership(&[(2, State::Alive), (3, State::Down)]);
         let met_by = |connected: &[u64], now| {

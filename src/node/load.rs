@@ -91,7 +91,7 @@ impl Node {
         let Some(LoadSample {
             mut load,
             events,
-            trial,
+            trial: bake_report,
         }) = sample
         else {
             if self.reported.contains_key(name) {
@@ -106,9 +106,9 @@ impl Node {
         let known = status.load(name, self.me);
         let has_new_events = known.is_none_or(|known| known.differs(&load))
             || events_differ(status.events(name, self.me), events, load.permits);
-        let has_new_trial = match (status.bake_report(name, self.me), &trial) {
-            (Some(known), Some(trial)) => known.differs(trial),
-            (known, trial) => known != trial.as_ref(),
+        let has_new_bake_report = match (status.bake_report(name, self.me), &bake_report) {
+            (Some(known), Some(bake_report)) => known.differs(bake_report),
+            (known, bake_report) => known != bake_report.as_ref(),
         };
         let is_broadcast = {
             let reported = self.reported.entry(name.clone()).or_default();
@@ -124,10 +124,10 @@ impl Node {
             }
         };
         drop(status);
-        if has_new_events || has_new_trial {
+        if has_new_events || has_new_bake_report {
             self.view
                 .status_mut()
-                .set_counters(name, self.me, events, trial);
+                .set_counters(name, self.me, events, bake_report);
             self.changes.components.insert(name.clone());
         }
         if is_broadcast {
@@ -173,17 +173,19 @@ impl Node {
         if events > 0 {
             counts.extend(owners.iter().map(|owner| (*owner, events)));
         }
-        let trial = status.bake_report(name, self.me);
-        let trials = owners
+        let bake_report = status.bake_report(name, self.me);
+        let bake_reports = owners
             .iter()
-            .filter_map(|owner| Some((*owner, trial?.clone())))
+            .filter_map(|owner| Some((*owner, bake_report?.clone())))
             .collect();
 
         let sync = &mut self.status_sync;
         reported
             .events
             .update(sync, (Kind::DEMAND, name), counts, now);
-        reported.trial.update(sync, (Kind::BAKE, name), trials, now);
+        reported
+            .trial
+            .update(sync, (Kind::BAKE, name), bake_reports, now);
     }
 }
 

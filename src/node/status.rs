@@ -19,7 +19,7 @@ use crate::model::Component;
 use crate::model::alert::LocalProblem;
 use crate::model::bake::{BakeReport, BakeStage};
 use crate::model::component::{Kind as ComponentKind, Workload};
-use crate::model::constraint::{NODE, NODE_ID};
+use crate::model::constraint::{NODE_ID_LABEL, NODE_LABEL};
 use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 use crate::model::instance::InstanceState;
@@ -38,7 +38,7 @@ pub const FORMAT: u16 = 1;
 
 /// Maximum instances listed individually in a load report, to fit a 64 KiB row. The counts include
 /// all instances.
-const LISTED_MAX: usize = 128;
+const LISTED_INSTANCES_MAX: usize = 128;
 
 /// A node's self-reported capabilities and state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -170,7 +170,7 @@ pub struct StartFailure {
 
 /// A component's counters on one node, served to peers on request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
+pub struct ComponentCounters {
     /// Events in flight and waiting.
     pub events: u32,
     /// The current revision's bake report, available after its first response.
@@ -190,14 +190,14 @@ impl LoadSample {
     /// nothing to report.
     pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
-        let trial = activation.bake_report();
+        let bake_report = activation.bake_report();
         // A failed job instance is removed immediately, so report a job's bake failures even when
         // it has no instances.
         let is_job = activation.component().kind == ComponentKind::Job;
         let has_failures = is_job
-            && trial
-                .as_ref()
-                .is_some_and(|trial| trial.tally.failed > 0 && trial.stage != BakeStage::Over);
+            && bake_report.as_ref().is_some_and(|bake_report| {
+                bake_report.tally.failed > 0 && bake_report.stage != BakeStage::Over
+            });
         let is_quiet = activation.problem().is_none() && waits_for.is_none() && !has_failures;
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
             return None;
@@ -206,10 +206,10 @@ impl LoadSample {
         let mut load = ComponentLoad {
             used_memory: activation.used_memory(),
             waits_for,
-            has_trial: trial.is_some(),
+            has_trial: bake_report.is_some(),
             awaits_verdict: activation
                 .bake_age(now)
-                .is_some_and(|age| BakeAnalysis::of(trial.iter()).awaits_verdict(age)),
+                .is_some_and(|age| BakeAnalysis::of(bake_report.iter()).awaits_verdict(age)),
             ..ComponentLoad::default()
         };
         for instance in activation.instances() {
@@ -225,7 +225,7 @@ impl LoadSample {
                 InstanceState::Draining | InstanceState::Stopping => {}
             }
             events = events.saturating_add(instance.in_flight);
-            if load.instances.len() < LISTED_MAX {
+            if load.instances.len() < LISTED_INSTANCES_MAX {
                 load.instances.push(InstanceStatus {
                     id: instance.id.to_string(),
                     state: instance.state,
@@ -246,7 +246,7 @@ impl LoadSample {
         Some(Self {
             load,
             events,
-            trial,
+            trial: bake_report,
         })
     }
 }
@@ -302,7 +302,7 @@ pub struct StatusView {
     /// In-flight and queued event counts per component and node, measured locally or unicast by
     /// peers.
     demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
-    trials: BTreeMap<ComponentName, BTreeMap<NodeId, BakeReport>>,
+    bake_reports: BTreeMap<ComponentName, BTreeMap<NodeId, BakeReport>>,
     /// Peer load estimates learned from forwarded requests.
     pub routes: PeerLoadEstimates,
     /// Planned concurrent events per node for each job.
@@ -338,7 +338,12 @@ impl StatusView {
             }
             Kind::BAKE => {
                 if let Some(component) = component_of(key) {
-                    put(&mut self.trials, &component, owner, value(row, &mut result));
+                    put(
+                        &mut self.bake_reports,
+                        &component,
+                        owner,
+                        value(row, &mut result),
+                    );
                 }
             }
             Kind::DESIRED_COUNT => {
@@ -366,7 +371,7 @@ impl StatusView {
         component: &ComponentName,
         of: NodeId,
         events: u32,
-        trial: Option<BakeReport>,
+        bake_report: Option<BakeReport>,
     ) {
         put(
             &mut self.demand,
@@ -374,7 +379,7 @@ impl StatusView {
             of,
             (events > 0).then_some(events),
         );
-        put(&mut self.trials, component, of, trial);
+        put(&mut self.bake_reports, component, of, bake_report);
     }
 
     pub fn set_job_targets(&mut self, component: &ComponentName, targets: Targets) {
@@ -430,12 +435,12 @@ impl StatusView {
         component: &ComponentName,
         node: NodeId,
     ) -> Option<&BakeReport> {
-        self.trials.get(component)?.get(&node)
+        self.bake_reports.get(component)?.get(&node)
     }
 
     /// Returns a node's counters as known locally.
-    pub fn counters(&self, component: &ComponentName, node: NodeId) -> Counters {
-        Counters {
+    pub fn counters(&self, component: &ComponentName, node: NodeId) -> ComponentCounters {
+        ComponentCounters {
             events: self.events(component, node),
             trial: self.bake_report(component, node).cloned(),
         }
@@ -688,12 +693,12 @@ impl StatusView {
     /// that a new owner does not evaluate partial data.
     pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> BakeAnalysis {
         let loads = self.loads.get(name).into_iter().flatten();
-        let on_trial = loads.filter(|(_, load)| load.has_trial);
-        let trials: Option<Vec<_>> = on_trial
+        let baking = loads.filter(|(_, load)| load.has_trial);
+        let bake_reports: Option<Vec<_>> = baking
             .map(|(node, _)| self.bake_report(name, *node))
             .collect();
-        let trials = trials.into_iter().flatten();
-        BakeAnalysis::of(trials.filter(|trial| trial.version == fingerprint))
+        let bake_reports = bake_reports.into_iter().flatten();
+        BakeAnalysis::of(bake_reports.filter(|bake_report| bake_report.version == fingerprint))
     }
 
     /// Whether any node reports [`ComponentLoad::awaits_verdict`].
@@ -832,8 +837,8 @@ fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
             .clone()
             .into_iter()
             .chain([
-                (NODE.to_owned(), node_info.name.clone()),
-                (NODE_ID.to_owned(), id.to_string()),
+                (NODE_LABEL.to_owned(), node_info.name.clone()),
+                (NODE_ID_LABEL.to_owned(), id.to_string()),
             ])
             .collect(),
         engines: (!node_info.is_runtime_lost)

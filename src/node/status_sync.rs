@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::timers::Timers;
+use super::timers::TimerQueue;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
 use crate::base::time::{Backoff, Mono};
@@ -22,7 +22,7 @@ use crate::gossip::Peer;
 const BATCH_TIME: Duration = Duration::from_millis(10);
 
 /// Backoff after failed requests.
-const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// The replicated status of all nodes, with per-peer replication progress.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ pub(super) struct StatusSync {
     stale: BTreeSet<NodeId>,
     /// Whether a row for all peers has changed since the last poll.
     has_broadcast: bool,
-    deltas: Timers<NodeId>,
-    refreshes: Timers<NodeId>,
+    deltas: TimerQueue<NodeId>,
+    refreshes: TimerQueue<NodeId>,
     rng: Rng,
 }
 
@@ -59,7 +59,7 @@ struct PeerState {
 
 impl PeerState {
     /// Schedules a delta, without shortening a backoff.
-    fn notify(&mut self, deltas: &mut Timers<NodeId>, now: Mono) {
+    fn notify(&mut self, deltas: &mut TimerQueue<NodeId>, now: Mono) {
         if self.pending.is_some() {
             self.is_dirty = true;
         } else if !deltas.contains(&self.peer.node) {
@@ -83,8 +83,8 @@ impl StatusSync {
             suspended: BTreeMap::new(),
             stale: BTreeSet::new(),
             has_broadcast: false,
-            deltas: Timers::default(),
-            refreshes: Timers::default(),
+            deltas: TimerQueue::default(),
+            refreshes: TimerQueue::default(),
             rng,
         }
     }
@@ -241,8 +241,8 @@ impl StatusSync {
             // Deltas are idempotent, so the cursor stays valid.
             Some(DeltaAck::NeedSnapshot) | None => {
                 state.failures = state.failures.saturating_add(1);
-                let pause = RETRY.pause(state.failures, self.rng.next_u64());
-                self.deltas.set(&node, Some(now.after(pause)));
+                let delay = RETRY_BACKOFF.pause(state.failures, self.rng.next_u64());
+                self.deltas.set(&node, Some(now.after(delay)));
             }
         }
     }
@@ -263,14 +263,14 @@ impl StatusSync {
             && !is_granted
         {
             state.refresh_failures = state.refresh_failures.saturating_add(1);
-            let pause = RETRY.pause(state.refresh_failures, self.rng.next_u64());
-            self.refreshes.set(&node, Some(now.after(pause)));
+            let delay = RETRY_BACKOFF.pause(state.refresh_failures, self.rng.next_u64());
+            self.refreshes.set(&node, Some(now.after(delay)));
         }
     }
 
     /// Returns the next deadline for [`Self::poll_request`].
     pub(super) fn poll_timeout(&self) -> Option<Mono> {
-        let next = [&self.deltas, &self.refreshes].map(Timers::first);
+        let next = [&self.deltas, &self.refreshes].map(TimerQueue::first);
         next.into_iter().flatten().map(|(due, _)| *due).min()
     }
 }

@@ -47,7 +47,7 @@ impl Node {
         self.detect_stall(now);
         self.handle_timeouts(now);
         for _ in 0..ROUNDS_MAX {
-            let has_worked = [
+            let made_progress = [
                 self.run_membership(now),
                 self.run_instances(now),
                 self.run_scheduler(now),
@@ -55,7 +55,7 @@ impl Node {
                 self.run_leases(now),
                 self.drain_bound_instances(),
             ];
-            if has_worked == [false; 6] {
+            if made_progress == [false; 6] {
                 return self.run_status_sync(now);
             }
         }
@@ -70,7 +70,7 @@ impl Node {
     /// Returns the next deadline for [`Self::settle`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         let assignments = self.assignments.as_ref().filter(|_| self.has_planned);
-        let cores = [
+        let deadlines = [
             self.membership.poll_timeout(),
             self.instances.poll_timeout(),
             self.scheduler.poll_timeout(),
@@ -82,18 +82,18 @@ impl Node {
             self.last_tick.map(|last| last.mono.after(TICK_INTERVAL)),
             (!self.has_planned).then(|| self.plans_at()),
         ];
-        cores.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// Detects a stall, during which peers may have taken over this node's event sources. The node
     /// then resynchronizes as at startup, and source workers fire nothing until it has.
     fn detect_stall(&mut self, now: Now) {
-        let paused = self.last_tick.replace(now).map(|last| now.since(last));
+        let gap = self.last_tick.replace(now).map(|last| now.since(last));
         if let Some(assignments) = &mut self.assignments
-            && let Some(paused) = paused.filter(|paused| *paused > STALL_THRESHOLD)
+            && let Some(gap) = gap.filter(|gap| *gap > STALL_THRESHOLD)
         {
             assignments.listen(now.mono);
-            self.outputs.push_back(Output::Stalled(paused));
+            self.outputs.push_back(Output::Stalled(gap));
         }
         // It is safe to mark the view as up to date here: the previous tick's outputs have been
         // executed, so workers of lost partitions were already told to stop.
@@ -139,15 +139,15 @@ impl Node {
     }
 
     fn run_membership(&mut self, now: Now) -> bool {
-        let mut has_worked = false;
+        let mut made_progress = false;
         while let Some(output) = self.membership.poll_output() {
-            has_worked = true;
+            made_progress = true;
             match output {
                 Gossip::Send { to, bytes } => self.outputs.push_back(Output::Packet { to, bytes }),
                 Gossip::Event(event) => self.handle_event(event, now),
             }
         }
-        has_worked
+        made_progress
     }
 
     fn handle_event(&mut self, event: Event, now: Now) {
@@ -216,9 +216,9 @@ impl Node {
     // ---- Instances ----
 
     fn run_instances(&mut self, now: Now) -> bool {
-        let mut has_worked = false;
+        let mut made_progress = false;
         while let Some((name, effect)) = self.instances.poll_effect() {
-            has_worked = true;
+            made_progress = true;
             if let Effect::RequestLease(is_claimed) = effect {
                 self.leases.handle_claim(&name, is_claimed, now.mono);
                 continue;
@@ -232,7 +232,7 @@ impl Node {
         for name in self.instances.take_changed() {
             self.publish_load(&name, now.mono);
         }
-        has_worked
+        made_progress
     }
 
     // ---- Placement ----
@@ -373,9 +373,9 @@ impl Node {
             assignments.handle_claims(&self.view.status().partitions);
         }
         assignments.settle(now.mono);
-        let mut has_worked = false;
+        let mut made_progress = false;
         while let Some(output) = self.assignments.as_mut().and_then(Assignments::poll_output) {
-            has_worked = true;
+            made_progress = true;
             match output {
                 Assignment::Ready => {
                     self.readiness.0 = true;
@@ -393,14 +393,14 @@ impl Node {
                 | Assignment::PartitionCount(..)) => self.outputs.push_back(Output::Source(output)),
             }
         }
-        has_worked
+        made_progress
     }
 
     // ---- Singleton leases ----
 
     fn run_leases(&mut self, now: Now) -> bool {
         let request = self.leases.poll_request(now.mono);
-        let mut has_worked = request.is_some();
+        let mut made_progress = request.is_some();
         if let Some(request) = request {
             let members = self.membership.members();
             let members = members.filter(|member| member.state != State::Left);
@@ -414,12 +414,12 @@ impl Node {
             }
         }
         while let Some((name, until)) = self.leases.poll_lease() {
-            has_worked = true;
+            made_progress = true;
             self.outputs
                 .push_back(Output::LeaseExtended(name.clone(), until));
             self.handle_input(&name, ActivationInput::LeaseExtended(until), now);
         }
-        has_worked
+        made_progress
     }
 
     // ---- Status replication ----

@@ -6,12 +6,12 @@ use crate::base::time::Mono;
 
 /// At most one timer for each key.
 #[derive(Debug)]
-pub(super) struct Timers<K> {
+pub(super) struct TimerQueue<K> {
     by_time: BTreeSet<(Mono, K)>,
     by_key: BTreeMap<K, Mono>,
 }
 
-impl<K> Default for Timers<K> {
+impl<K> Default for TimerQueue<K> {
     fn default() -> Self {
         Self {
             by_time: BTreeSet::new(),
@@ -20,15 +20,15 @@ impl<K> Default for Timers<K> {
     }
 }
 
-impl<K: Ord + Clone> Timers<K> {
+impl<K: Ord + Clone> TimerQueue<K> {
     /// Replaces the timer of a key; `None` removes it.
-    pub(super) fn set(&mut self, key: &K, moment: Option<Mono>) {
+    pub(super) fn set(&mut self, key: &K, deadline: Option<Mono>) {
         if let Some(before) = self.by_key.remove(key) {
             self.by_time.remove(&(before, key.clone()));
         }
-        if let Some(moment) = moment {
-            self.by_key.insert(key.clone(), moment);
-            self.by_time.insert((moment, key.clone()));
+        if let Some(deadline) = deadline {
+            self.by_key.insert(key.clone(), deadline);
+            self.by_time.insert((deadline, key.clone()));
         }
     }
 

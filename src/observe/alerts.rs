@@ -16,22 +16,22 @@ mod notification_log;
 #[cfg(test)]
 mod tests;
 
-pub use message::Message;
+pub use message::AlertMessage;
 pub use notification_log::{NotificationEntry, NotificationLog, Problem};
 
 /// Timeout for delivering one notification.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Backoff after failed deliveries and failed notification log writes.
-const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
 /// Interval for heartbeats and for resending open problems to Alertmanager, which expires them
 /// after five minutes.
-const REPEAT: Duration = Duration::from_secs(60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time beyond [`Alert::wait`] that a new owner waits for the previous owner's entries. By default
 /// the total exceeds both a delivery and the anti-entropy interval.
-const TAKEOVER: Duration = Duration::from_secs(5);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 
 /// Gap between ticks above which this node counts as stalled. Another node may have owned the alert
 /// in the meantime.
@@ -80,7 +80,7 @@ struct ObservedProblem {
     first: Mono,
     last: Now,
     /// Whether the notification log records this problem as open.
-    is_marked: bool,
+    is_logged: bool,
 }
 
 /// Retry state with exponential backoff.
@@ -93,7 +93,11 @@ struct RetryState {
 impl RetryState {
     fn fail(&mut self, at_least: Duration, now: Mono, rng: &mut Rng) {
         self.failures = self.failures.saturating_add(1);
-        self.not_before = now.after(RETRY.pause(self.failures, rng.next_u64()).max(at_least));
+        self.not_before = now.after(
+            RETRY_BACKOFF
+                .pause(self.failures, rng.next_u64())
+                .max(at_least),
+        );
     }
 }
 
@@ -105,7 +109,7 @@ pub struct Notifier {
     id: u64,
     rng: Rng,
     observations: BTreeMap<String, ObservedProblem>,
-    is_all_well: bool,
+    has_no_problems: bool,
     last_tick: Mono,
     owner_since: Option<Mono>,
     /// Working copy of the log, including unsaved changes. Authoritative if this node cannot write.
@@ -130,7 +134,7 @@ impl Notifier {
             id: rng.next_u64().max(1),
             rng,
             observations: BTreeMap::new(),
-            is_all_well: false,
+            has_no_problems: false,
             last_tick: Mono(0),
             owner_since: None,
             log: NotificationLog::default(),
@@ -165,7 +169,7 @@ impl Notifier {
         self.owner_since = is_owner.then(|| self.owner_since.unwrap_or(now.mono));
         self.merge_stored(stored);
         open.retain(|problem| self.alert.on.contains(&problem.kind));
-        self.is_all_well = open.is_empty();
+        self.has_no_problems = open.is_empty();
         if self.alert.format == AlertFormat::Heartbeat {
             open.clear();
         }
@@ -174,7 +178,7 @@ impl Notifier {
             this.begin(now);
             this.end(now);
         });
-        let has_unsent = self.log.marks.values().any(|mark| !mark.is_told);
+        let has_unsent = self.log.marks.values().any(|entry| !entry.is_told);
         self.unsent_since = has_unsent.then(|| self.unsent_since.unwrap_or(now.mono));
     }
 
@@ -202,7 +206,7 @@ impl Notifier {
 
     /// Returns the next notification, which is empty for a heartbeat. Pass its result to
     /// [`Self::handle_sent`].
-    pub fn poll_send(&mut self, now: Mono) -> Option<Message> {
+    pub fn poll_send(&mut self, now: Mono) -> Option<AlertMessage> {
         let is_saved = self
             .unsaved_since
             .is_none_or(|since| now.since(since) >= SAVE_TIMEOUT);
@@ -212,34 +216,38 @@ impl Notifier {
         let is_collected = self
             .unsent_since
             .is_some_and(|since| now.since(since) >= self.alert.wait);
-        let is_end = |mark: &NotificationEntry| !mark.is_open() && !mark.is_told;
-        let has_news = is_collected || self.log.marks.values().any(is_end);
-        let is_repeated = |mark: &NotificationEntry| {
-            self.alert.format == AlertFormat::Alertmanager && mark.is_open()
+        let is_unsent_resolution = |entry: &NotificationEntry| !entry.is_open() && !entry.is_told;
+        let has_updates = is_collected || self.log.marks.values().any(is_unsent_resolution);
+        let is_repeated = |entry: &NotificationEntry| {
+            self.alert.format == AlertFormat::Alertmanager && entry.is_open()
         };
-        let marks = self.log.marks.values();
-        let marks = marks.filter(|mark| !mark.is_told || is_repeated(mark));
+        let entries = self.log.marks.values();
+        let entries = entries.filter(|entry| !entry.is_told || is_repeated(entry));
         let is_due = match self.alert.format {
-            AlertFormat::Heartbeat => self.is_all_well && now >= self.next_repeat,
+            AlertFormat::Heartbeat => self.has_no_problems && now >= self.next_repeat,
             AlertFormat::Alertmanager => {
-                has_news || (now >= self.next_repeat && marks.clone().any(|mark| mark.is_told))
+                has_updates
+                    || (now >= self.next_repeat && entries.clone().any(|entry| entry.is_told))
             }
             AlertFormat::Slack | AlertFormat::Ntfy | AlertFormat::Webhook | AlertFormat::Mail => {
-                has_news
+                has_updates
             }
         };
         if !is_due {
             return None;
         }
-        let marks: Vec<NotificationEntry> = marks.cloned().collect();
-        self.sending = Some(marks.clone());
-        self.next_repeat = now.after(REPEAT);
+        let entries: Vec<NotificationEntry> = entries.cloned().collect();
+        self.sending = Some(entries.clone());
+        self.next_repeat = now.after(REPEAT_INTERVAL);
         let more = self
             .observations
             .values()
-            .filter(|one| !one.is_marked)
+            .filter(|one| !one.is_logged)
             .count();
-        Some(Message { marks, more })
+        Some(AlertMessage {
+            marks: entries,
+            more,
+        })
     }
 
     pub fn handle_sent(&mut self, result: Result<(), NotificationError>, now: Now) {
@@ -257,8 +265,8 @@ impl Notifier {
             }) => {
                 self.log.failed = Some((now.wall, reason));
                 self.next_repeat = now.mono;
-                let asked = retry_after.unwrap_or_default().min(HOUR);
-                self.sends.fail(asked, now.mono, &mut self.rng);
+                let requested_delay = retry_after.unwrap_or_default().min(HOUR);
+                self.sends.fail(requested_delay, now.mono, &mut self.rng);
                 if self.alert.format == AlertFormat::Heartbeat {
                     // Cap the backoff, because a long heartbeat gap would raise a false alarm.
                     self.sends.failures = self.sends.failures.min(3);
@@ -268,7 +276,7 @@ impl Notifier {
     }
 
     fn takeover(&self) -> Duration {
-        self.alert.wait + TAKEOVER
+        self.alert.wait + TAKEOVER_DELAY
     }
 
     fn acts(&self, now: Mono) -> bool {
@@ -297,10 +305,10 @@ impl Notifier {
     }
 
     fn observe(&mut self, open: Vec<Problem>, now: Now) {
-        let marks = &self.log.marks;
+        let entries = &self.log.marks;
         self.observations.retain(|key, observation| {
-            if observation.is_marked {
-                marks.get(key).is_some_and(NotificationEntry::is_open)
+            if observation.is_logged {
+                entries.get(key).is_some_and(NotificationEntry::is_open)
             } else {
                 now.mono.since(observation.last.mono) < HOUR
             }
@@ -309,7 +317,7 @@ impl Notifier {
             problem: problem.clone(),
             first: now.mono,
             last: now,
-            is_marked: false,
+            is_logged: false,
         };
         for problem in open {
             let observation = self.observations.entry(problem.key.clone());
@@ -318,9 +326,9 @@ impl Notifier {
         }
         // Also track open problems that only other nodes observed. Their resolution delay starts
         // now.
-        for (key, mark) in marks.iter().filter(|(_, mark)| mark.is_open()) {
+        for (key, entry) in entries.iter().filter(|(_, entry)| entry.is_open()) {
             let observation = self.observations.entry(key.clone());
-            observation.or_insert_with(|| new(&mark.problem)).is_marked = true;
+            observation.or_insert_with(|| new(&entry.problem)).is_logged = true;
         }
     }
 
@@ -328,9 +336,9 @@ impl Notifier {
     /// nodes add those that the owner missed, e.g. while restarting.
     fn begin(&mut self, now: Now) {
         let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
-        for observation in self.observations.values_mut().filter(|one| !one.is_marked) {
+        for observation in self.observations.values_mut().filter(|one| !one.is_logged) {
             if acts || now.mono.since(observation.first) >= missed_after {
-                observation.is_marked = self.log.open(&observation.problem, now.wall);
+                observation.is_logged = self.log.open(&observation.problem, now.wall);
             }
         }
     }
@@ -341,16 +349,18 @@ impl Notifier {
             return;
         }
         let alert = &self.alert;
-        self.log.marks.retain(|_, mark| {
-            let is_old =
-                mark.is_told && mark.until.is_some_and(|until| now.wall.since(until) > HOUR);
+        self.log.marks.retain(|_, entry| {
+            let is_old = entry.is_told
+                && entry
+                    .until
+                    .is_some_and(|until| now.wall.since(until) > HOUR);
             !is_old
                 && alert.format != AlertFormat::Heartbeat
-                && alert.on.contains(&mark.problem.kind)
+                && alert.on.contains(&entry.problem.kind)
         });
-        let ending = self.log.marks.iter_mut().filter_map(|(key, mark)| {
+        let resolving = self.log.marks.iter_mut().filter_map(|(key, entry)| {
             let last = self.observations.get(key)?.last;
-            let factor = if mark.is_flapping() {
+            let factor = if entry.is_flapping() {
                 FLAPPING_FACTOR
             } else {
                 1
@@ -359,14 +369,18 @@ impl Notifier {
                 .mono
                 .since(last.mono)
                 .checked_sub(alert.quiet * factor)?;
-            (mark.is_open() && mark.is_told).then_some((mark, last.wall, overdue))
+            (entry.is_open() && entry.is_told).then_some((entry, last.wall, overdue))
         });
-        let ending = Vec::from_iter(ending);
+        let resolving = Vec::from_iter(resolving);
         // Batch resolutions before recording them, then send immediately. Otherwise a problem that
         // recurred in between would be notified twice.
-        if self.sending.is_none() && ending.iter().any(|(_, _, overdue)| *overdue >= alert.wait) {
-            for (mark, until, _) in ending {
-                (mark.until, mark.is_told) = (Some(until), false);
+        if self.sending.is_none()
+            && resolving
+                .iter()
+                .any(|(_, _, overdue)| *overdue >= alert.wait)
+        {
+            for (entry, until, _) in resolving {
+                (entry.until, entry.is_told) = (Some(until), false);
             }
         }
     }

@@ -12,7 +12,7 @@ mod merged;
 mod ring;
 
 pub use merged::{EventRecord, Filter, MergedEventLog};
-pub use ring::{BLOCKS, Block, ENTRIES_PER_NODE, EventRing};
+pub use ring::{BLOCKS_PER_NODE, ENTRIES_PER_NODE, EventBlock, EventRing};
 
 /// Maximum text length in bytes; longer texts are truncated. Fits two wide terminal lines: a reason
 /// and an instance's last output line.

@@ -18,7 +18,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Backoff after failures that do not count against CA rate limits, such as DNS not resolving yet.
-const RETRY: Backoff = Backoff::new(Duration::from_secs(2), MINUTE.saturating_mul(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), MINUTE.saturating_mul(5));
 
 /// Backoff after a CA rejection. Stays within Let's Encrypt's limit of five failed validations per
 /// name and hour.
@@ -83,7 +83,7 @@ pub enum AcmeAction {
 
 /// The result of an [`AcmeAction`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AcmeOutcome {
     Ordered(String),
     Issued(Certificate),
     Abandoned,
@@ -165,19 +165,19 @@ impl CertificateRecord {
             return None;
         }
         if !is_wanted {
-            let is_over = self
+            let is_expired = self
                 .certificate
                 .as_ref()
                 .is_none_or(|one| one.not_after <= now);
-            return (is_over || self.order.is_some() || self.failures.is_some())
+            return (is_expired || self.order.is_some() || self.failures.is_some())
                 .then_some(AcmeAction::Abandon);
         }
         // Ignore delays above the maximum backoff, which come from a wrong clock.
-        let pause = self
+        let delay = self
             .failures
             .as_ref()
             .map_or(Duration::ZERO, |all| all.next_try.since(now));
-        if !pause.is_zero() && pause <= REJECTED_BACKOFF.most {
+        if !delay.is_zero() && delay <= REJECTED_BACKOFF.most {
             return None;
         }
         match &self.order {
@@ -191,33 +191,33 @@ impl CertificateRecord {
     /// Applies a step's outcome, returning `None` if the record should be deleted. An unused
     /// certificate is kept until expiry, so that re-adding its name needs no order. `random`
     /// supplies backoff jitter.
-    pub fn after(mut self, outcome: Outcome, now: Wall, random: u64) -> Option<Self> {
+    pub fn after(mut self, outcome: AcmeOutcome, now: Wall, random: u64) -> Option<Self> {
         match outcome {
-            Outcome::Ordered(order) => self.order = Some(order),
-            Outcome::Issued(certificate) => return Some(certificate.into()),
-            Outcome::Abandoned => {
+            AcmeOutcome::Ordered(order) => self.order = Some(order),
+            AcmeOutcome::Issued(certificate) => return Some(certificate.into()),
+            AcmeOutcome::Abandoned => {
                 return self
                     .certificate
                     .filter(|one| one.not_after > now)
                     .map(Self::from);
             }
-            Outcome::Failed(fault, reason) => {
+            AcmeOutcome::Failed(fault, reason) => {
                 let earlier = self.failures.as_ref();
                 let count = earlier.map_or(0, |all| all.count).saturating_add(1);
-                let refusals = earlier.map_or(0, |all| all.refusals)
+                let rejections = earlier.map_or(0, |all| all.refusals)
                     + u32::from(fault == OrderErrorKind::Rejected);
-                let pause = match fault {
-                    OrderErrorKind::Rejected => REJECTED_BACKOFF.pause(refusals, random),
+                let delay = match fault {
+                    OrderErrorKind::Rejected => REJECTED_BACKOFF.pause(rejections, random),
                     OrderErrorKind::Transient | OrderErrorKind::OrderLost => {
-                        RETRY.pause(count, random)
+                        RETRY_BACKOFF.pause(count, random)
                     }
                 };
                 self.failures = Some(OrderFailures {
                     since: earlier.map_or(now, |all| all.since),
-                    next_try: now.after(pause),
+                    next_try: now.after(delay),
                     reason,
                     count,
-                    refusals,
+                    refusals: rejections,
                 });
                 if fault != OrderErrorKind::Transient {
                     self.order = None;
@@ -344,7 +344,7 @@ mod tests {
             [89, 90].map(|at| record.step(false, day(at))),
             [None, Some(AcmeAction::Abandon)]
         );
-        assert_eq!(record.after(Outcome::Abandoned, day(90), 0), None);
+        assert_eq!(record.after(AcmeOutcome::Abandoned, day(90), 0), None);
         let own = certificate(0, true);
         assert_eq!(own.step(true, day(100)), None);
         assert_eq!(
@@ -364,7 +364,7 @@ mod tests {
     fn rejected_name_is_validated_at_most_five_times_per_hour() {
         let (mut record, mut now) = (CertificateRecord::default(), Wall(0));
         for _ in 0..5 {
-            let refused = Outcome::Failed(OrderErrorKind::Rejected, "no".to_owned());
+            let refused = AcmeOutcome::Failed(OrderErrorKind::Rejected, "no".to_owned());
             record = record.after(refused, now, 0).expect("a record");
             assert_eq!(record.step(true, now), None);
             now = record.failures.as_ref().expect("failures").next_try;

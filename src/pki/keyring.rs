@@ -26,7 +26,7 @@ const EXPIRED_SECRETS_MAX: usize = 8;
 
 /// One secret of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Generation {
+pub struct SecretGeneration {
     /// Rotation counter. Concurrent rotations share a number.
     pub number: u32,
     pub secret: [u8; 32],
@@ -37,14 +37,14 @@ pub struct Generation {
     pub is_complete: bool,
 }
 
-impl Generation {
+impl SecretGeneration {
     /// Returns an identifier that reveals nothing about the secret.
     pub fn id(&self) -> String {
         format!("{}-{:x}", self.number, self.created.0)
     }
 }
 
-impl fmt::Debug for Generation {
+impl fmt::Debug for SecretGeneration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -57,13 +57,13 @@ impl fmt::Debug for Generation {
 
 /// The secrets that one node knows. Invariant: there is at least one, and the oldest comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Keyring(Vec<Generation>);
+pub struct Keyring(Vec<SecretGeneration>);
 
 impl Keyring {
     /// Builds a keyring from the generations in all siblings of its registry row. `own`, the secret
     /// that this node joined with, is appended if missing, which happens if the row predates the
     /// join or there has been no rotation.
-    pub fn new(own: [u8; 32], stored: impl IntoIterator<Item = Generation>) -> Self {
+    pub fn new(own: [u8; 32], stored: impl IntoIterator<Item = SecretGeneration>) -> Self {
         let mut all = Vec::from_iter(stored);
         // Among duplicates of a secret, sort the completed, highest-numbered generation first,
         // because `dedup` keeps the first.
@@ -71,7 +71,7 @@ impl Keyring {
         all.dedup_by_key(|one| one.secret);
         all.sort_by_key(|one| (one.number, one.secret));
         if all.iter().all(|one| one.secret != own) {
-            all.push(Generation {
+            all.push(SecretGeneration {
                 number: all.last().map_or(0, |last| last.number.saturating_add(1)),
                 secret: own,
                 created: Wall(0),
@@ -83,26 +83,26 @@ impl Keyring {
     }
 
     /// All secrets, the oldest first.
-    pub fn all(&self) -> &[Generation] {
+    pub fn all(&self) -> &[SecretGeneration] {
         &self.0
     }
 
     /// Returns the secrets valid for authentication, oldest first. Never empty. Every member has
     /// the first one.
-    pub fn live(&self) -> &[Generation] {
+    pub fn live(&self) -> &[SecretGeneration] {
         let first = self.0.iter().rposition(|one| one.is_complete);
         &self.0[first.unwrap_or(0)..]
     }
 
     /// Returns the most recently expired secrets. They grant no access, but let an outdated node
     /// authenticate a rejection, so an attacker cannot fake a missed rotation.
-    pub fn ended(&self) -> &[Generation] {
+    pub fn ended(&self) -> &[SecretGeneration] {
         let count = self.0.len() - self.live().len();
         &self.0[count.saturating_sub(EXPIRED_SECRETS_MAX)..count]
     }
 
     /// The secret that signs the certificates of nodes, and join tokens.
-    pub fn newest(&self) -> &Generation {
+    pub fn newest(&self) -> &SecretGeneration {
         &self.0[self.0.len() - 1]
     }
 
@@ -114,7 +114,7 @@ impl Keyring {
     /// Begins a rotation to `secret`.
     #[must_use]
     pub fn rotated(mut self, secret: [u8; 32], now: Wall, grace: Duration) -> Self {
-        self.0.push(Generation {
+        self.0.push(SecretGeneration {
             number: self.newest().number.saturating_add(1),
             secret,
             created: now,
@@ -125,7 +125,7 @@ impl Keyring {
     }
 
     /// Returns the keyring with earlier secrets expired, if that is due. `holders` has one item per
-    /// cluster node: the [`Generation::id`] of its newest secret, or `None` if it is offline.
+    /// cluster node: the [`SecretGeneration::id`] of its newest secret, or `None` if it is offline.
     pub fn completed(&self, holders: &[Option<String>], now: Wall) -> Option<Self> {
         let newest = self.newest().id();
         let has_it = |holder: &Option<String>| holder.as_ref() == Some(&newest);

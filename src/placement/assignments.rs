@@ -26,7 +26,7 @@ mod tests;
 /// Time a node only observes peers' claims, after startup or a stall, before taking partitions.
 /// Claims arrive with the first status delta, milliseconds after connecting, but a lost first
 /// packet delays joining by a second.
-pub const LISTEN: Duration = Duration::from_secs(2);
+pub const OBSERVATION_PERIOD: Duration = Duration::from_secs(2);
 
 /// Delay before a starting node announces that it is eligible, 250 ms before it takes partitions.
 /// Until peers receive this they may claim its partitions, and those claims must arrive first.
@@ -35,12 +35,12 @@ const ANNOUNCED_AFTER: Duration = Duration::from_millis(1750);
 
 /// Delay before claiming partitions after an uncordon or disk recovery, so that nodes that become
 /// eligible together see each other first.
-const LISTEN_AGAIN: Duration = Duration::from_millis(250);
+const REJOIN_OBSERVATION_PERIOD: Duration = Duration::from_millis(250);
 
 /// Timeout for draining a partition, enforced by the caller. The claim is then withdrawn
 /// regardless, and the next node starts concurrently. Longer than most handlers take, yet an
 /// acceptable gap in queue processing.
-pub const HANDOVER: Duration = Duration::from_secs(30);
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay before restarting a partition whose worker exited unexpectedly. Limits the error log to
 /// one message per second.
@@ -87,7 +87,7 @@ pub enum Output {
 
 /// The state of one partition on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LocalState {
+enum LocalPartitionState {
     Held,
     Leaving,
     /// The worker exited unexpectedly and is not restarted before this time.
@@ -100,7 +100,7 @@ struct SourceState {
     is_wanted: bool,
     /// The claims of other nodes.
     claims: BTreeMap<NodeId, PartitionClaim>,
-    local: BTreeMap<u32, LocalState>,
+    local: BTreeMap<u32, LocalPartitionState>,
     /// The partition count that this node measured while it held partition 0.
     measured: Option<u32>,
     announced: Option<PartitionClaim>,
@@ -118,13 +118,13 @@ impl SourceState {
     /// Starts releasing the partitions that other nodes also claim, and returns them.
     fn release_contested(&mut self) -> Vec<u32> {
         let held = self.local.iter();
-        let held = held.filter(|(_, local)| **local == LocalState::Held);
+        let held = held.filter(|(_, local)| **local == LocalPartitionState::Held);
         let taken = held.map(|(partition, _)| *partition);
         let taken: Vec<u32> = taken
             .filter(|partition| self.is_taken(*partition))
             .collect();
         for partition in &taken {
-            self.local.insert(*partition, LocalState::Leaving);
+            self.local.insert(*partition, LocalPartitionState::Leaving);
         }
         taken
     }
@@ -136,10 +136,10 @@ pub struct Assignments {
     me: NodeId,
     /// Time at which to announce eligibility; `None` once announced.
     announces_at: Option<Mono>,
-    /// End of the [`LISTEN`] period; `None` once it has passed.
+    /// End of the [`OBSERVATION_PERIOD`] period; `None` once it has passed.
     listens_until: Option<Mono>,
     /// Whether this node has just become eligible again.
-    is_back: bool,
+    became_eligible: bool,
     nodes: BTreeMap<NodeId, Node>,
     sources: BTreeMap<SourceName, SourceState>,
     /// Sources to reconcile in the next [`Self::settle`].
@@ -154,8 +154,8 @@ impl Assignments {
         Self {
             me,
             announces_at: Some(now.after(ANNOUNCED_AFTER)),
-            listens_until: Some(now.after(LISTEN)),
-            is_back: false,
+            listens_until: Some(now.after(OBSERVATION_PERIOD)),
+            became_eligible: false,
             nodes: BTreeMap::new(),
             sources: BTreeMap::new(),
             dirty: BTreeSet::new(),
@@ -169,7 +169,7 @@ impl Assignments {
     pub fn handle_nodes(&mut self, nodes: BTreeMap<NodeId, Node>) {
         let mode = |nodes: &BTreeMap<NodeId, Node>| nodes.get(&self.me).map(|node| node.mode);
         let was_out = mode(&self.nodes).is_some_and(|mode| mode != NodeMode::Active);
-        self.is_back |= was_out && mode(&nodes) == Some(NodeMode::Active);
+        self.became_eligible |= was_out && mode(&nodes) == Some(NodeMode::Active);
         self.nodes = nodes;
         self.dirty.extend(self.sources.keys().cloned());
     }
@@ -242,13 +242,12 @@ impl Assignments {
             return;
         };
         match source.local.get(&partition) {
-            Some(LocalState::Held) => drop(
-                source
-                    .local
-                    .insert(partition, LocalState::Paused(now.after(RESTART_DELAY))),
-            ),
-            Some(LocalState::Leaving) => drop(source.local.remove(&partition)),
-            Some(LocalState::Paused(_)) | None => {}
+            Some(LocalPartitionState::Held) => drop(source.local.insert(
+                partition,
+                LocalPartitionState::Paused(now.after(RESTART_DELAY)),
+            )),
+            Some(LocalPartitionState::Leaving) => drop(source.local.remove(&partition)),
+            Some(LocalPartitionState::Paused(_)) | None => {}
         }
         self.dirty.insert(name.clone());
     }
@@ -256,7 +255,7 @@ impl Assignments {
     /// Restarts the observation period after a stall, since peers may have taken over partitions.
     /// Those claimed by a peer when it ends are released.
     pub fn listen(&mut self, now: Mono) {
-        self.listens_until = Some(now.after(LISTEN));
+        self.listens_until = Some(now.after(OBSERVATION_PERIOD));
         if let Some(at) = &mut self.announces_at {
             *at = now.after(ANNOUNCED_AFTER);
         }
@@ -273,7 +272,7 @@ impl Assignments {
             .sources
             .values()
             .flat_map(|source| source.local.values())
-            .any(|local| !matches!(local, LocalState::Paused(_)))
+            .any(|local| !matches!(local, LocalPartitionState::Paused(_)))
     }
 
     /// Returns the next deadline for [`Assignments::settle`].
@@ -297,8 +296,8 @@ impl Assignments {
         if self.announces_at.take_if(|at| *at <= now).is_some() {
             self.outputs.push_back(Output::Ready);
         }
-        if std::mem::take(&mut self.is_back) && self.listens_until.is_none() {
-            self.listens_until = Some(now.after(LISTEN_AGAIN));
+        if std::mem::take(&mut self.became_eligible) && self.listens_until.is_none() {
+            self.listens_until = Some(now.after(REJOIN_OBSERVATION_PERIOD));
         }
         if self.listens_until.take_if(|until| *until <= now).is_some() {
             for (name, source) in &mut self.sources {
@@ -325,7 +324,7 @@ impl Assignments {
     }
 
     fn settle_source(&mut self, name: &SourceName, source: &mut SourceState, now: Mono) {
-        let holds_first = source.local.get(&0) == Some(&LocalState::Held);
+        let holds_first = source.local.get(&0) == Some(&LocalPartitionState::Held);
         if !holds_first {
             source.measured = None;
         }
@@ -360,7 +359,7 @@ impl Assignments {
                 && elect::poller(name, partition, &self.nodes) == Some(self.me);
             self.settle_partition(name, source, partition, is_assigned, now);
         }
-        let of = |wanted: LocalState| {
+        let of = |wanted: LocalPartitionState| {
             source
                 .local
                 .iter()
@@ -368,8 +367,8 @@ impl Assignments {
                 .map(|(partition, _)| *partition)
         };
         let (held, leaving): (BTreeSet<u32>, _) = (
-            of(LocalState::Held).collect(),
-            of(LocalState::Leaving).collect(),
+            of(LocalPartitionState::Held).collect(),
+            of(LocalPartitionState::Leaving).collect(),
         );
         let partition_count = held.contains(&0).then_some(source.measured).flatten();
         let claim = Some(PartitionClaim {
@@ -394,24 +393,24 @@ impl Assignments {
         now: Mono,
     ) {
         match source.local.get(&partition) {
-            Some(LocalState::Held) if is_assigned => return,
-            Some(LocalState::Held) => {
-                source.local.insert(partition, LocalState::Leaving);
+            Some(LocalPartitionState::Held) if is_assigned => return,
+            Some(LocalPartitionState::Held) => {
+                source.local.insert(partition, LocalPartitionState::Leaving);
                 self.outputs
                     .push_back(Output::Stop(name.clone(), partition));
                 return;
             }
-            Some(LocalState::Leaving) => return,
-            Some(LocalState::Paused(until)) if is_assigned && *until > now => {
+            Some(LocalPartitionState::Leaving) => return,
+            Some(LocalPartitionState::Paused(until)) if is_assigned && *until > now => {
                 self.timers.insert((*until, name.clone()));
                 return;
             }
-            Some(LocalState::Paused(_)) | None => drop(source.local.remove(&partition)),
+            Some(LocalPartitionState::Paused(_)) | None => drop(source.local.remove(&partition)),
         }
         if !is_assigned || self.is_listening() || source.is_taken(partition) {
             return;
         }
-        source.local.insert(partition, LocalState::Held);
+        source.local.insert(partition, LocalPartitionState::Held);
         self.outputs
             .push_back(Output::Start(name.clone(), partition));
     }

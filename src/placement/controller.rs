@@ -106,11 +106,11 @@ impl ElectionView {
 #[derive(Debug)]
 pub struct WorkQueue<K, S = ()> {
     backoff: Backoff,
-    entries: BTreeMap<K, Entry<S>>,
+    entries: BTreeMap<K, WorkQueueEntry<S>>,
 }
 
 #[derive(Debug, Default)]
-struct Entry<S> {
+struct WorkQueueEntry<S> {
     state: S,
     failures: u32,
     retry_at: Option<Mono>,

@@ -31,7 +31,7 @@ const MESH_CALL_BACKOFF: Backoff =
 const NEXT_START_MAX: Duration = Duration::from_secs(2);
 
 /// Queue locally, allowing admission to forward the request later.
-const WAITS: DispatchAction = DispatchAction::Wait {
+const QUEUE_LOCALLY: DispatchAction = DispatchAction::Wait {
     must_not_forward: false,
     waits_for_memory: false,
 };
@@ -99,7 +99,7 @@ pub enum DispatchScope {
 
 /// Dispatch state of one request on one node. The default is a request without affinity.
 #[derive(Debug, Clone)]
-pub struct Dispatch {
+pub struct DispatchState {
     scope: DispatchScope,
     /// The client's sticky instance, until it has been tried.
     instance: Option<InstanceId>,
@@ -113,7 +113,7 @@ pub struct Dispatch {
     peer_unreachable: bool,
     /// A peer redirected the request, so the component is running somewhere.
     runs_elsewhere: bool,
-    must_pause: bool,
+    must_back_off: bool,
     waits_for_memory: bool,
     /// Remaining retry rounds.
     rounds_left: u8,
@@ -123,7 +123,7 @@ pub struct Dispatch {
     call: Option<MeshCallState>,
 }
 
-impl Default for Dispatch {
+impl Default for DispatchState {
     fn default() -> Self {
         Self {
             scope: DispatchScope::Cluster,
@@ -133,7 +133,7 @@ impl Default for Dispatch {
             is_redirected: false,
             peer_unreachable: false,
             runs_elsewhere: false,
-            must_pause: false,
+            must_back_off: false,
             waits_for_memory: false,
             rounds_left: ROUNDS_MAX,
             failure: None,
@@ -142,7 +142,7 @@ impl Default for Dispatch {
     }
 }
 
-impl Dispatch {
+impl DispatchState {
     /// Creates the dispatch state. `instance` is the client's sticky instance, if any.
     pub fn new(scope: DispatchScope, instance: Option<InstanceId>) -> Self {
         Self {
@@ -155,9 +155,12 @@ impl Dispatch {
     /// Creates the state for a mesh call or TCP connection. It waits while the callee has no node,
     /// until [`Self::stop_waiting`].
     pub fn call(callee: &Component) -> Self {
-        let home = callee.home.as_ref().map(|home| home.node);
+        let bound_node = callee.home.as_ref().map(|bound_node| bound_node.node);
         Self {
-            call: Some(MeshCallState { home, rounds: 0 }),
+            call: Some(MeshCallState {
+                home: bound_node,
+                rounds: 0,
+            }),
             ..Self::default()
         }
     }
@@ -215,7 +218,7 @@ impl Dispatch {
         host: Option<NodeId>,
     ) -> Option<DispatchAction> {
         if self.scope == DispatchScope::Node || (host.is_some() && host == me) {
-            return Some(WAITS);
+            return Some(QUEUE_LOCALLY);
         }
         self.instance.take_if(|_| host.is_none());
         host.map(DispatchAction::Forward)
@@ -235,7 +238,7 @@ impl Dispatch {
                 waits_for_memory: false,
             };
         }
-        if std::mem::take(&mut self.must_pause) {
+        if std::mem::take(&mut self.must_back_off) {
             return DispatchAction::Backoff;
         }
         // If the local instance never became ready, try only peers that already run the component.
@@ -248,9 +251,10 @@ impl Dispatch {
         };
         // Fall back to the callee's bound node. Normal routing skips that node while it drains for
         // an upgrade, but its in-flight requests may depend on this call.
-        let home = self.call.and_then(|call| call.home);
-        let home = home.filter(|home| self.failure.is_some() && !self.tried.contains(home));
-        if let Some(node) = node.or(home).filter(|_| self.peers_left > 0) {
+        let bound_node = self.call.and_then(|call| call.home);
+        let bound_node = bound_node
+            .filter(|bound_node| self.failure.is_some() && !self.tried.contains(bound_node));
+        if let Some(node) = node.or(bound_node).filter(|_| self.peers_left > 0) {
             self.peers_left -= 1;
             self.tried.push(node);
             return DispatchAction::Forward(node);
@@ -269,11 +273,11 @@ impl Dispatch {
             Some(_) if self.runs_elsewhere && self.rounds_left > 0 => {
                 self.rounds_left -= 1;
                 self.restart();
-                self.must_pause = false;
+                self.must_back_off = false;
                 return DispatchAction::Backoff;
             }
             Some(failure) if self.retry_mesh_call(&failure) => {
-                self.must_pause = false;
+                self.must_back_off = false;
                 return DispatchAction::Backoff;
             }
             Some(failure) => return DispatchAction::Fail(failure),
@@ -290,14 +294,14 @@ impl Dispatch {
     }
 
     /// Records that the peer did not accept the request.
-    pub fn peer_failed(&mut self, why: PeerRejection) {
+    pub fn peer_failed(&mut self, rejection: PeerRejection) {
         if self.instance.take().is_some() {
             return;
         }
         self.is_redirected = false;
-        self.peer_unreachable |= why == PeerRejection::Unreachable;
-        self.runs_elsewhere |= why == PeerRejection::Redirected;
-        self.call.take_if(|_| why == PeerRejection::Failing);
+        self.peer_unreachable |= rejection == PeerRejection::Unreachable;
+        self.runs_elsewhere |= rejection == PeerRejection::Redirected;
+        self.call.take_if(|_| rejection == PeerRejection::Failing);
     }
 
     /// Records that admission redirected the queued request, because a peer has capacity or no
@@ -317,7 +321,7 @@ impl Dispatch {
     fn restart(&mut self) {
         *self = Self {
             peer_unreachable: self.peer_unreachable,
-            must_pause: true,
+            must_back_off: true,
             call: self.call,
             rounds_left: self.rounds_left,
             ..Self::default()
@@ -345,14 +349,14 @@ impl Dispatch {
         );
         // Give up on a request that has already waited for memory: it has run out of time, or needs
         // more memory than any node has.
-        let was_in_vain = self.waits_for_memory
+        let has_waited_unsuccessfully = self.waits_for_memory
             && (matches!(failure, Failure::NoRoom { .. }) || self.rounds_left == 0);
         let is_bound = self.scope == DispatchScope::Node || self.instance.is_some();
-        if !may_fit_elsewhere || was_in_vain || is_bound {
+        if !may_fit_elsewhere || has_waited_unsuccessfully || is_bound {
             return self.retry_mesh_call(&failure).then_some(()).ok_or(failure);
         }
-        let were_peers_asked = self.peers_left < PEERS_MAX;
-        let is_nowhere = were_peers_asked && matches!(failure, Failure::Nowhere { .. });
+        let were_peers_tried = self.peers_left < PEERS_MAX;
+        let is_nowhere = were_peers_tried && matches!(failure, Failure::Nowhere { .. });
         // Start another round: peers that were full may have capacity by now.
         if (is_nowhere || self.waits_for_memory) && self.rounds_left > 0 {
             self.rounds_left -= 1;
@@ -425,7 +429,7 @@ mod tests {
     };
 
     /// Returns the next step, given candidate nodes in order of preference.
-    fn next(dispatch: &mut Dispatch, nodes: &[u64]) -> DispatchAction {
+    fn next(dispatch: &mut DispatchState, nodes: &[u64]) -> DispatchAction {
         dispatch.next(|tried, _| {
             let nodes = nodes.iter().map(|&node| NodeId(node));
             let node = nodes.into_iter().find(|node| !tried.contains(node));
@@ -445,14 +449,14 @@ mod tests {
 
     const ME: Option<NodeId> = Some(NodeId(1));
 
-    fn returning(scope: DispatchScope) -> Dispatch {
+    fn returning(scope: DispatchScope) -> DispatchState {
         let instance = InstanceId::new(&"api".parse().expect("a name"), 7);
-        Dispatch::new(scope, Some(instance))
+        DispatchState::new(scope, Some(instance))
     }
 
     #[test]
     fn a_forwarded_request_is_not_forwarded_again_after_an_instance_has_died_with_it() {
-        let mut dispatch = Dispatch::new(DispatchScope::Node, None);
+        let mut dispatch = DispatchState::new(DispatchScope::Node, None);
         dispatch.instance_failed(true);
         let step = dispatch.next(|_, _| Destination::Node(NodeId(2)));
         assert!(matches!(
@@ -470,15 +474,15 @@ mod tests {
     fn mesh_call_retries_the_bound_node_until_starts_keep_failing() {
         let name = "db".parse().expect("a name");
         let mut db = Component::parse(&name, &serde_json::json!({"image": "db"})).expect("valid");
-        let home = serde_json::json!({"node": NodeId(7), "name": "n7"});
-        db.home = Some(serde_json::from_value(home).expect("a home"));
+        let bound_node = serde_json::json!({"node": NodeId(7), "name": "n7"});
+        db.home = Some(serde_json::from_value(bound_node).expect("a home"));
         let nowhere = Failure::Nowhere {
             component: name,
             reason: String::new(),
         };
-        let mut dispatch = Dispatch::call(&db);
+        let mut dispatch = DispatchState::call(&db);
         let mut round = |why| {
-            assert_eq!(dispatch.next(|_, _| Destination::Local), WAITS);
+            assert_eq!(dispatch.next(|_, _| Destination::Local), QUEUE_LOCALLY);
             let refused = dispatch.handle_rejection(Some(NodeId(1)), nowhere.clone());
             assert_eq!(refused, Ok(()));
             let step = dispatch.next(|_, _| Destination::Local);
@@ -498,7 +502,7 @@ mod tests {
     #[test]
     fn sticky_instance_is_tried_first_unless_it_is_gone() {
         for (host, expected) in [
-            (ME, Some(WAITS)),
+            (ME, Some(QUEUE_LOCALLY)),
             (Some(NodeId(2)), Some(DispatchAction::Forward(NodeId(2)))),
             (None, None),
         ] {
@@ -510,10 +514,10 @@ mod tests {
 
     #[test]
     fn failed_sticky_attempt_falls_back_unless_pinned() {
-        let setbacks: [fn(&mut Dispatch); 3] = [
+        let setbacks: [fn(&mut DispatchState); 3] = [
             |dispatch| dispatch.peer_failed(PeerRejection::Unreachable),
             |dispatch| dispatch.instance_failed(true),
-            Dispatch::redirected,
+            DispatchState::redirected,
         ];
         for setback in setbacks {
             let (mut any, mut only) = (
@@ -522,7 +526,7 @@ mod tests {
             );
             setback(&mut any);
             assert_eq!((any.instance(), any.is_exhausted()), (None, false));
-            assert_eq!(next(&mut any, &[]), WAITS);
+            assert_eq!(next(&mut any, &[]), QUEUE_LOCALLY);
             assert!(!only.is_exhausted());
             setback(&mut only);
             assert!(only.is_exhausted());
@@ -532,9 +536,12 @@ mod tests {
     #[test]
     fn a_request_that_a_peer_forwarded_is_not_forwarded_again() {
         let mut dispatch = returning(DispatchScope::Node);
-        assert_eq!(dispatch.next_return(ME, Some(NodeId(2))), Some(WAITS));
+        assert_eq!(
+            dispatch.next_return(ME, Some(NodeId(2))),
+            Some(QUEUE_LOCALLY)
+        );
         dispatch.instance_failed(false);
-        assert_eq!(next(&mut dispatch, &[2]), WAITS);
+        assert_eq!(next(&mut dispatch, &[2]), QUEUE_LOCALLY);
         let failure = not_started(Phase::Start);
         assert_eq!(dispatch.handle_rejection(ME, failure.clone()), Err(failure));
         assert!(!dispatch.is_exhausted());
@@ -552,7 +559,7 @@ mod tests {
                 DispatchAction::Fail(failure.clone()),
             ),
         ] {
-            let mut dispatch = Dispatch::default();
+            let mut dispatch = DispatchState::default();
             assert_eq!(dispatch.handle_rejection(ME, failure.clone()), Ok(()));
             assert_eq!(
                 next(&mut dispatch, &[2]),
@@ -565,7 +572,7 @@ mod tests {
 
     #[test]
     fn at_most_three_peers_are_tried_before_queueing_locally() {
-        let mut dispatch = Dispatch::default();
+        let mut dispatch = DispatchState::default();
         for node in 2..5 {
             assert_eq!(
                 next(&mut dispatch, &[2, 3, 4, 5]),
@@ -578,8 +585,8 @@ mod tests {
 
     #[test]
     fn redirect_is_allowed_after_rejection_but_not_to_an_unreachable_peer() {
-        for (is_refused, expected) in [(true, WAITS), (false, WAITS_HERE)] {
-            let mut dispatch = Dispatch::default();
+        for (is_refused, expected) in [(true, QUEUE_LOCALLY), (false, WAITS_HERE)] {
+            let mut dispatch = DispatchState::default();
             assert_eq!(
                 next(&mut dispatch, &[2]),
                 DispatchAction::Forward(NodeId(2))
@@ -595,8 +602,8 @@ mod tests {
 
     #[test]
     fn a_redirected_request_waits_until_it_is_served_if_no_peer_is_left() {
-        let mut dispatch = Dispatch::default();
-        assert_eq!(next(&mut dispatch, &[]), WAITS);
+        let mut dispatch = DispatchState::default();
+        assert_eq!(next(&mut dispatch, &[]), QUEUE_LOCALLY);
         dispatch.redirected();
         let step = dispatch.next(|_, is_redirected| {
             assert!(is_redirected);
@@ -607,7 +614,7 @@ mod tests {
 
     #[test]
     fn unqueueable_request_retries_all_peers_after_backoff() {
-        let mut dispatch = Dispatch::default();
+        let mut dispatch = DispatchState::default();
         assert_eq!(
             next(&mut dispatch, &[2]),
             DispatchAction::Forward(NodeId(2))
@@ -625,7 +632,7 @@ mod tests {
     #[test]
     fn peers_are_asked_if_they_may_have_what_this_node_lacks_and_then_the_reason_is_reported() {
         let (me, failure) = (Some(NodeId(1)), not_started(Phase::Start));
-        let mut dispatch = Dispatch::default();
+        let mut dispatch = DispatchState::default();
         assert_eq!(dispatch.handle_rejection(me, failure.clone()), Ok(()));
         assert_eq!(
             next(&mut dispatch, &[1, 2]),
@@ -650,7 +657,7 @@ mod tests {
                 DispatchAction::Fail(failure.clone()),
             ),
         ] {
-            let mut dispatch = Dispatch::default();
+            let mut dispatch = DispatchState::default();
             assert_eq!(
                 dispatch.handle_rejection(Some(NodeId(1)), failure.clone()),
                 Ok(())
@@ -661,7 +668,7 @@ mod tests {
 
     #[test]
     fn node_that_cannot_run_the_component_retries_rejecting_peers() {
-        let mut dispatch = Dispatch::default();
+        let mut dispatch = DispatchState::default();
         let nowhere = Failure::Nowhere {
             component: "api".parse().expect("a name"),
             reason: "no Docker".to_owned(),
@@ -672,12 +679,12 @@ mod tests {
                 DispatchAction::Forward(NodeId(2))
             );
             dispatch.peer_failed(PeerRejection::Rejected);
-            assert_eq!(next(&mut dispatch, &[2]), WAITS);
+            assert_eq!(next(&mut dispatch, &[2]), QUEUE_LOCALLY);
             assert_eq!(
                 dispatch.handle_rejection(Some(NodeId(1)), nowhere.clone()),
                 Ok(())
             );
-            if dispatch.must_pause {
+            if dispatch.must_back_off {
                 assert_eq!(next(&mut dispatch, &[2]), DispatchAction::Backoff);
             }
         }
@@ -686,7 +693,7 @@ mod tests {
 
     #[test]
     fn a_request_with_which_an_instance_failed_stays_here_unless_no_instance_may_start() {
-        let mut dispatch = Dispatch::default();
+        let mut dispatch = DispatchState::default();
         dispatch.instance_failed(true);
         assert_eq!(next(&mut dispatch, &[2]), WAITS_HERE);
         dispatch.redirected();
@@ -699,7 +706,7 @@ mod tests {
 
     #[test]
     fn a_request_that_no_instance_got_goes_to_another_node() {
-        let mut dispatch = Dispatch::default();
+        let mut dispatch = DispatchState::default();
         dispatch.instance_failed(false);
         assert_eq!(
             next(&mut dispatch, &[2]),
@@ -715,8 +722,8 @@ mod tests {
             left: String::new(),
             capacity: String::new(),
         };
-        let mut dispatch = Dispatch::default();
-        assert_eq!(next(&mut dispatch, &[]), WAITS);
+        let mut dispatch = DispatchState::default();
+        assert_eq!(next(&mut dispatch, &[]), QUEUE_LOCALLY);
         assert_eq!(
             dispatch.handle_rejection(Some(NodeId(1)), no_room()),
             Ok(())

@@ -25,16 +25,16 @@ use crate::base::mutants::{self, Mutant};
 use crate::base::time::Mono;
 
 /// How long a lease vote binds the voter. This bounds a singleton's downtime after a node loss, so
-/// it is as short as `TERM` and `HOLD` allow.
-pub const VOTE: Duration = Duration::from_secs(10);
+/// it is as short as `LEASE_DURATION` and `RENEW_DEADLINE` allow.
+pub const VOTE_DURATION: Duration = Duration::from_secs(10);
 
-/// Lease duration, measured from the holder's request. The rest of [`VOTE`] is a margin for clock
+/// Lease duration, measured from the holder's request. The rest of [`VOTE_DURATION`] is a margin for clock
 /// drift: 10 % is a thousand times that of quartz clocks.
-pub const TERM: Duration = Duration::from_secs(9);
+pub const LEASE_DURATION: Duration = Duration::from_secs(9);
 
 /// Time without a majority after which the holder begins to stop. Tolerates four lost renewals or a
-/// brief slowdown, and leaves four seconds of [`TERM`] for stopping.
-pub const HOLD: Duration = Duration::from_secs(5);
+/// brief slowdown, and leaves four seconds of [`LEASE_DURATION`] for stopping.
+pub const RENEW_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Lease renewal interval.
 const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ pub struct LeaseResponse {
 
 /// The votes that this node has collected for one lease.
 #[derive(Debug, Default)]
-struct Candidacy {
+struct LeaseClaim {
     /// Sequence number of the first vote request that included this claim. Responses to earlier
     /// requests are ignored.
     from: u64,
@@ -111,7 +111,7 @@ pub struct SingletonLeases {
     known: BTreeSet<NodeId>,
     /// Cluster size according to each voter.
     known_by_voter: BTreeMap<NodeId, u32>,
-    claims: BTreeMap<ComponentName, Candidacy>,
+    claims: BTreeMap<ComponentName, LeaseClaim>,
     votes: BTreeMap<ComponentName, Vote>,
     last_requests: BTreeMap<NodeId, (u64, u64)>,
     /// Peers' responses while this node is joining; `None` once it is a voter.
@@ -149,7 +149,11 @@ impl SingletonLeases {
             join_acks: None,
             has_left: false,
             is_only_one_away: false,
-            no_votes_before: if has_voted { now.after(VOTE) } else { now },
+            no_votes_before: if has_voted {
+                now.after(VOTE_DURATION)
+            } else {
+                now
+            },
             changed: BTreeSet::new(),
         }
     }
@@ -192,9 +196,9 @@ impl SingletonLeases {
     pub fn handle_claim(&mut self, component: &ComponentName, is_claimed: bool, now: Mono) {
         let is_new = match (is_claimed, self.claims.contains_key(component)) {
             (true, false) => {
-                let claim = Candidacy {
+                let claim = LeaseClaim {
                     from: self.last_number + 1,
-                    ..Candidacy::default()
+                    ..LeaseClaim::default()
                 };
                 self.claims.insert(component.clone(), claim);
                 true
@@ -223,14 +227,14 @@ impl SingletonLeases {
         };
         let own = self.handle_request(self.me, &request, now);
         self.handle_response(self.me, self.last_number, &own, now);
-        let is_missing = |claim: &Candidacy| self.term(claim).is_none_or(|end| end <= now);
-        let pause = if self.is_joining() || self.claims.values().any(is_missing) {
+        let is_missing = |claim: &LeaseClaim| self.term(claim).is_none_or(|end| end <= now);
+        let interval = if self.is_joining() || self.claims.values().any(is_missing) {
             ACQUIRE_EVERY
         } else {
             RENEW_EVERY
         };
         let has_more = self.is_joining() || !self.claims.is_empty();
-        self.next_request = has_more.then(|| now.after(pause));
+        self.next_request = has_more.then(|| now.after(interval));
         Some(request)
     }
 
@@ -285,7 +289,7 @@ impl SingletonLeases {
                     component.clone(),
                     Vote {
                         to: from,
-                        until: now.after(VOTE),
+                        until: now.after(VOTE_DURATION),
                     },
                 );
                 response.granted.push(component.clone());
@@ -304,14 +308,14 @@ impl SingletonLeases {
     ) {
         self.meet(from, response, now);
         let back = usize::try_from(self.last_number.saturating_sub(number)).unwrap_or(usize::MAX);
-        let asked = self
+        let requested_at = self
             .request_times
             .len()
             .checked_sub(back + 1)
             .and_then(|index| self.request_times.get(index))
             .copied();
-        let Some(asked) =
-            asked.filter(|_| number <= self.last_number && self.known.contains(&from))
+        let Some(requested_at) =
+            requested_at.filter(|_| number <= self.last_number && self.known.contains(&from))
         else {
             return;
         };
@@ -321,10 +325,13 @@ impl SingletonLeases {
             .iter_mut()
             .filter(|(_, claim)| claim.from <= number)
         {
-            let is_older = claim.votes.get(&from).is_none_or(|before| *before < asked);
+            let is_older = claim
+                .votes
+                .get(&from)
+                .is_none_or(|before| *before < requested_at);
             let is_valid = !response.only_renews || claim.reported.is_some_and(|end| end > now);
             if is_older && is_valid && response.granted.contains(component) {
-                claim.votes.insert(from, asked);
+                claim.votes.insert(from, requested_at);
             } else if is_older && response.taken.contains(component) {
                 // Revoke the vote: the voter reassigned it before it expired locally, so one of the
                 // two clocks must have stalled.
@@ -350,27 +357,27 @@ impl SingletonLeases {
         for (component, holder) in &response.votes {
             let vote = Vote {
                 to: *holder,
-                until: now.after(VOTE),
+                until: now.after(VOTE_DURATION),
             };
             self.votes.insert(component.clone(), vote);
         }
         // Nodes that have not responded must be assumed to be established voters.
         let others = self.known.iter().filter(|node| **node != self.me);
         let others = others.map(|node| join_acks.get(node));
-        let residents: Vec<_> = others
+        let established: Vec<_> = others
             .filter(|one| !one.is_some_and(|one| one.is_newcomer))
             .collect();
-        let counted = residents.iter().flatten().filter(|one| one.is_counted);
-        let needed = if self.has_left && residents.is_empty() {
+        let counted = established.iter().flatten().filter(|one| one.is_counted);
+        let needed = if self.has_left && established.is_empty() {
             // No acknowledgment is needed if all nodes had left, because none can have continued
             // with a smaller quorum.
             0
         } else if self.has_left && self.is_only_one_away {
             // Half of the voters suffice to readmit this node: the rest cannot form a majority, and
             // no other departed node could rejoin to give them one.
-            residents.len().div_ceil(2)
+            established.len().div_ceil(2)
         } else {
-            residents.len() / 2 + 1
+            established.len() / 2 + 1
         };
         if counted.count() >= needed {
             self.join_acks = None;
@@ -405,18 +412,20 @@ impl SingletonLeases {
     /// Returns the time at which the instance must begin stopping, given the votes collected, or
     /// `None` without a majority. The quorum is based on the largest cluster size known to this
     /// node or its voters.
-    fn term(&self, claim: &Candidacy) -> Option<Mono> {
+    fn term(&self, claim: &LeaseClaim) -> Option<Mono> {
         let votes = claim
             .votes
             .iter()
             .filter(|(node, _)| self.known.contains(node));
-        let mut votes: Vec<(Mono, NodeId)> = votes.map(|(node, asked)| (*asked, *node)).collect();
+        let mut votes: Vec<(Mono, NodeId)> = votes
+            .map(|(node, requested_at)| (*requested_at, *node))
+            .collect();
         votes.sort_unstable_by(|one, other| other.cmp(one));
         if mutants::is(Mutant::MajorityOfVoters) {
-            return Some(votes.get(votes.len() / 2)?.0.after(HOLD));
+            return Some(votes.get(votes.len() / 2)?.0.after(RENEW_DEADLINE));
         }
         if mutants::is(Mutant::TermTooLong) {
-            return Some(votes.get(self.known.len() / 2)?.0.after(VOTE));
+            return Some(votes.get(self.known.len() / 2)?.0.after(VOTE_DURATION));
         }
         let mut known = self.known.len();
         loop {
@@ -426,11 +435,15 @@ impl SingletonLeases {
                 .filter_map(|(_, node)| self.known_by_voter.get(node));
             match known_by_voter
                 .max()
-                .map(|most| *most as usize)
-                .filter(|most| *most > known)
+                .map(|largest| *largest as usize)
+                .filter(|largest| *largest > known)
             {
-                Some(most) => known = most,
-                None => return majority.last().map(|(asked, _)| asked.after(HOLD)),
+                Some(largest) => known = largest,
+                None => {
+                    return majority
+                        .last()
+                        .map(|(requested_at, _)| requested_at.after(RENEW_DEADLINE));
+                }
             }
         }
     }
@@ -507,8 +520,8 @@ mod tests {
                         };
                         let response = voter.handle_request(id, &request, now);
                         let (number, now) = (request.number.1, self.clock(id));
-                        let asker = self.nodes.get_mut(&id).expect("there");
-                        asker.handle_response(other, number, &response, now);
+                        let requester = self.nodes.get_mut(&id).expect("there");
+                        requester.handle_response(other, number, &response, now);
                     }
                 }
                 for (id, node) in &mut self.nodes {
@@ -517,7 +530,8 @@ mod tests {
                     }
                 }
                 let may = |(id, until): &(&NodeId, &Mono)| {
-                    **until > Mono(0) && until.after(TERM - HOLD) > self.clock(**id)
+                    **until > Mono(0)
+                        && until.after(LEASE_DURATION - RENEW_DEADLINE) > self.clock(**id)
                 };
                 assert!(
                     self.terms.iter().filter(may).count() <= 1,
@@ -544,7 +558,7 @@ mod tests {
         cluster.pass(MS * 50, &[1, 2, 3]);
         assert_eq!(cluster.holders(), [1]);
         cluster.claim(2, true);
-        cluster.pass(VOTE * 3, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION * 3, &[1, 2, 3]);
         assert_eq!(
             cluster.holders(),
             [1],
@@ -560,17 +574,17 @@ mod tests {
     fn partitioned_holder_stops_before_another_acquires() {
         let mut cluster = Cluster::new(3);
         cluster.claim(1, true);
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         cluster.claim(2, true);
-        cluster.pass(HOLD + RENEW_EVERY, &[2, 3]);
+        cluster.pass(RENEW_DEADLINE + RENEW_EVERY, &[2, 3]);
         assert_eq!(
             cluster.holders(),
             Vec::<u64>::new(),
             "it has to stop, and nobody else may run it yet"
         );
-        cluster.pass(VOTE, &[2, 3]);
+        cluster.pass(VOTE_DURATION, &[2, 3]);
         assert_eq!(cluster.holders(), [2]);
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         assert_eq!(
             cluster.holders(),
             [2],
@@ -582,7 +596,7 @@ mod tests {
     fn half_of_the_largest_known_cluster_is_not_a_majority() {
         let mut cluster = Cluster::new(4);
         cluster.claim(1, true);
-        cluster.pass(VOTE * 2, &[1, 2]);
+        cluster.pass(VOTE_DURATION * 2, &[1, 2]);
         assert_eq!(cluster.holders(), Vec::<u64>::new());
         // Node 1 has forgotten half of the nodes, but its voter has not.
         cluster
@@ -590,9 +604,9 @@ mod tests {
             .get_mut(&NodeId(1))
             .expect("there")
             .handle_known([NodeId(1), NodeId(2)].into());
-        cluster.pass(VOTE * 2, &[1, 2]);
+        cluster.pass(VOTE_DURATION * 2, &[1, 2]);
         assert_eq!(cluster.holders(), Vec::<u64>::new());
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         assert_eq!(
             cluster.holders(),
             Vec::<u64>::new(),
@@ -603,7 +617,7 @@ mod tests {
             .get_mut(&NodeId(1))
             .expect("there")
             .handle_known((1..=4).map(NodeId).collect());
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         assert_eq!(cluster.holders(), [1]);
     }
 
@@ -611,14 +625,14 @@ mod tests {
     fn restarted_voter_abstains_until_its_votes_expire() {
         let mut cluster = Cluster::new(3);
         cluster.claim(1, true);
-        cluster.pass(VOTE * 2, &[1, 3]);
+        cluster.pass(VOTE_DURATION * 2, &[1, 3]);
         assert_eq!(cluster.holders(), [1]);
         // The lease holder is partitioned, and its voter restarts and loses its vote.
         let mut again = SingletonLeases::new(NodeId(3), 2, true, cluster.now);
         again.handle_known((1..=3).map(NodeId).collect());
         cluster.nodes.insert(NodeId(3), again);
         cluster.claim(2, true);
-        cluster.pass(VOTE * 2, &[2, 3]);
+        cluster.pass(VOTE_DURATION * 2, &[2, 3]);
         assert_eq!(cluster.holders(), [2]);
     }
 
@@ -688,7 +702,7 @@ mod tests {
     fn joining_a_single_node_keeps_its_lease_and_soon_votes() {
         let mut cluster = Cluster::new(1);
         cluster.claim(1, true);
-        cluster.pass(VOTE, &[1]);
+        cluster.pass(VOTE_DURATION, &[1]);
         join(&mut cluster, 1, |_| true);
         for _ in 0..100 {
             cluster.pass(MS * 100, &[1, 2]);
@@ -706,10 +720,10 @@ mod tests {
         for is_counted in [false, true] {
             let mut cluster = Cluster::new(1);
             cluster.claim(1, true);
-            cluster.pass(VOTE, &[1]);
+            cluster.pass(VOTE_DURATION, &[1]);
             join(&mut cluster, 3, |_| is_counted);
             cluster.claim(2, true);
-            cluster.pass(VOTE * 3, &[2, 3, 4]);
+            cluster.pass(VOTE_DURATION * 3, &[2, 3, 4]);
             let holders: &[u64] = if is_counted { &[] } else { &[1] };
             assert_eq!(cluster.holders(), holders);
         }
@@ -729,13 +743,13 @@ mod tests {
     fn a_node_that_returns_begins_no_lease_while_its_vote_for_the_holder_is_valid() {
         let mut cluster = Cluster::new(5);
         cluster.claim(1, true);
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         cluster.claim(4, true);
         cluster.pass(MS * 500, &[4, 5]);
         return_to(&mut cluster, 3, true);
-        cluster.pass(VOTE / 2, &[3, 4, 5]);
+        cluster.pass(VOTE_DURATION / 2, &[3, 4, 5]);
         assert_eq!(cluster.holders(), [0; 0]);
-        cluster.pass(VOTE, &[3, 4, 5]);
+        cluster.pass(VOTE_DURATION, &[3, 4, 5]);
         assert_eq!(cluster.holders(), [4]);
     }
 
@@ -743,7 +757,7 @@ mod tests {
     fn a_node_that_returns_renews_the_lease_of_the_holder_at_once() {
         let mut cluster = Cluster::new(3);
         cluster.claim(1, true);
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         return_to(&mut cluster, 3, true);
         for _ in 0..100 {
             cluster.pass(MS * 100, &[1, 3]);
@@ -759,9 +773,9 @@ mod tests {
         // The first three nodes are a majority of their five known nodes. The other four are a
         // majority of their seven.
         cluster.claim(4, true);
-        cluster.pass(VOTE * 3, &[4, 5, 6, 7]);
+        cluster.pass(VOTE_DURATION * 3, &[4, 5, 6, 7]);
         assert_eq!(cluster.holders(), [0; 0]);
-        cluster.pass(VOTE, &[3, 4, 5, 6, 7]);
+        cluster.pass(VOTE_DURATION, &[3, 4, 5, 6, 7]);
         assert_eq!(cluster.holders(), [4]);
     }
 
@@ -771,7 +785,7 @@ mod tests {
             let mut cluster = Cluster::new(3);
             return_to(&mut cluster, 3, is_only_one_away);
             cluster.claim(1, true);
-            cluster.pass(VOTE * 2, &[1, 3]);
+            cluster.pass(VOTE_DURATION * 2, &[1, 3]);
             let holders: &[u64] = if is_only_one_away { &[1] } else { &[] };
             assert_eq!(cluster.holders(), holders);
         }
@@ -782,13 +796,13 @@ mod tests {
         let mut cluster = Cluster::new(3);
         (1..=3).for_each(|node| return_to(&mut cluster, node, false));
         cluster.claim(1, true);
-        cluster.pass(VOTE * 2, &[1, 2]);
+        cluster.pass(VOTE_DURATION * 2, &[1, 2]);
         assert_eq!(
             cluster.holders(),
             [0; 0],
             "the third may have gone on alone"
         );
-        cluster.pass(VOTE, &[1, 2, 3]);
+        cluster.pass(VOTE_DURATION, &[1, 2, 3]);
         assert_eq!(cluster.holders(), [1]);
     }
 
@@ -827,7 +841,10 @@ mod tests {
         let mut alone = SingletonLeases::new(NodeId(1), 2, false, Mono(1));
         alone.handle_claim(&name(), true, Mono(1));
         assert!(alone.poll_request(Mono(1)).is_some());
-        assert_eq!(alone.poll_lease(), Some((name(), Mono(1).after(HOLD))));
+        assert_eq!(
+            alone.poll_lease(),
+            Some((name(), Mono(1).after(RENEW_DEADLINE)))
+        );
     }
 
     #[test]

@@ -16,13 +16,13 @@
 //! and labels, large enough, and below `max_per_node`) and have enough free memory. Unless the edge
 //! is hard, its load must also be below its bound.
 //!
-//! The bound is [`FACTOR`] times the node's fair share (total required bytes, divided among the
+//! The bound is [`LOAD_BOUND_FACTOR`] times the node's fair share (total required bytes, divided among the
 //! schedulable nodes by weight), or half its memory if that is more. The last instance may cross
 //! the bound. A node exceeds it further only if no node within its bound could take the instance.
 //!
 //! Components try their preferred nodes first, and nodes favor the components that prefer them, so
 //! no instance is displaced by another component's second choice. The result depends only on the
-//! nodes, the components and [`View::majority`]. It ignores where instances currently run, because
+//! nodes, the components and [`PlannerInput::majority`]. It ignores where instances currently run, because
 //! nodes with different views of that would disagree. Rendezvous hashing keeps placements stable.
 //!
 //! # Incremental updates
@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use crate::base::id::{ComponentName, NodeId};
 
 use super::rendezvous::{InverseWeight, Key};
-use super::view::{Node, NodeLiveness, NodeMode, PlacementRequest, Singleton, View};
+use super::view::{Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton};
 use allocations::Allocations;
 use rank::NodeRanking;
 use walk::{NO_HOST, START};
@@ -55,7 +55,7 @@ pub use explain::{Explanation, NodeRequirements, NodeVerdict, UnschedulableReaso
 /// Load bound as a multiple of a node's fair share: 1.25. With a hundred typical instances per
 /// node, only 2 % of nodes reach it by chance, so few instances spill over, and a node at its bound
 /// has a fifth less headroom than average. HAProxy and Envoy recommend 1.25 to 1.5.
-pub const FACTOR: (u64, u64) = (5, 4);
+pub const LOAD_BOUND_FACTOR: (u64, u64) = (5, 4);
 
 /// A node's minimum load bound is its memory divided by this value. Without a minimum, the fair
 /// share in a lightly loaded cluster is below one instance, and each new instance would displace
@@ -77,7 +77,7 @@ pub type Targets = BTreeMap<NodeId, u32>;
 /// Sort key of an edge (a candidate placement of one instance on one node), without the final
 /// tie-break on the component name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct EdgeKey {
+struct PlacementPriority {
     /// The number of instances that the component already has on the node, plus
     /// [`allocations::HARD`] if this placement may exceed the node's load bound.
     level: u32,
@@ -87,8 +87,8 @@ struct EdgeKey {
 
 /// A candidate placement (edge) queued for evaluation. Field order defines the sort order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct PendingEdge {
-    at: EdgeKey,
+struct PlacementCandidate {
+    at: PlacementPriority,
     name: ComponentName,
     entry: u32,
     host: u32,
@@ -97,13 +97,13 @@ struct PendingEdge {
 /// An instance that was placed.
 #[derive(Debug, Clone, Copy)]
 struct Placement {
-    at: EdgeKey,
+    at: PlacementPriority,
     host: u32,
 }
 
 /// A node and its allocations.
 #[derive(Debug)]
-struct Host {
+struct NodePlan {
     id: NodeId,
     node: Node,
     inverse_weight: InverseWeight,
@@ -111,10 +111,10 @@ struct Host {
     limit: u64,
     /// Whether the node may have rejected a candidate placement because of its memory or load
     /// bound. False positives are allowed, false negatives are not.
-    may_have_refused: bool,
+    may_have_rejected: bool,
 }
 
-impl Host {
+impl NodePlan {
     fn is_open(&self) -> bool {
         self.node.presence.keeps_instances() && self.node.mode == NodeMode::Active
     }
@@ -122,7 +122,7 @@ impl Host {
 
 /// A component and its placed instances, in placement priority order.
 #[derive(Debug)]
-struct Entry {
+struct ComponentPlan {
     name: ComponentName,
     key: Key,
     want: PlacementRequest,
@@ -130,19 +130,19 @@ struct Entry {
     placements: Vec<Placement>,
     /// The key of the last element of `placements`, which must be kept in sync. Saves one cache
     /// miss per component when a node change scans all components.
-    last: Option<EdgeKey>,
+    last: Option<PlacementPriority>,
     /// The component's highest-priority candidate placement that still awaits evaluation.
-    pending: Option<EdgeKey>,
+    pending: Option<PlacementPriority>,
 }
 
 /// Incrementally maintains the placement plan for the current nodes and components. The [module
 /// documentation](self) describes the algorithm.
 #[derive(Debug, Default)]
 pub struct Planner {
-    hosts: Vec<Host>,
+    hosts: Vec<NodePlan>,
     host_of: BTreeMap<NodeId, u32>,
     free_hosts: Vec<u32>,
-    entries: Vec<Entry>,
+    entries: Vec<ComponentPlan>,
     entry_of: BTreeMap<ComponentName, u32>,
     free_entries: Vec<u32>,
     majority: bool,
@@ -152,7 +152,7 @@ pub struct Planner {
     total: u128,
     /// A superset of the components that some node has rejected.
     spilled: BTreeSet<u32>,
-    tasks: BinaryHeap<Reverse<PendingEdge>>,
+    tasks: BinaryHeap<Reverse<PlacementCandidate>>,
     /// For components touched since the last [`Self::settle`]: their targets at that time.
     before: BTreeMap<ComponentName, Targets>,
 }
@@ -160,7 +160,7 @@ pub struct Planner {
 impl Planner {
     /// Computes a plan for the whole view from scratch.
     #[must_use]
-    pub fn of(view: &View) -> Self {
+    pub fn of(view: &PlannerInput) -> Self {
         let mut planner = Self::default();
         planner.handle_majority(view.majority);
         view.nodes
@@ -298,13 +298,13 @@ impl Planner {
 
     fn add_host(&mut self, id: NodeId, node: Node) {
         let inverse_weight = InverseWeight::of(node.weight);
-        let new = Host {
+        let new = NodePlan {
             id,
             node,
             inverse_weight,
             allocations: Allocations::default(),
             limit: 0,
-            may_have_refused: false,
+            may_have_rejected: false,
         };
         let open = if new.is_open() {
             u64::from(new.node.weight.get())
@@ -354,7 +354,7 @@ impl Planner {
             .map(|allocation| {
                 (
                     allocation.entry,
-                    EdgeKey {
+                    PlacementPriority {
                         level: allocation.level,
                         cost: allocation.cost,
                         node: id,
@@ -372,7 +372,7 @@ impl Planner {
     fn add_entry(&mut self, name: &ComponentName, want: PlacementRequest) {
         self.total += demand(&want);
         let key = want.key(name);
-        let new = Entry {
+        let new = ComponentPlan {
             name: name.clone(),
             key,
             want,
@@ -441,9 +441,9 @@ impl Planner {
         for host in 0..u32::try_from(self.hosts.len()).unwrap_or(u32::MAX) {
             let this = &self.hosts[host as usize];
             let limit = if this.is_open() {
-                let weight = u128::from(this.node.weight.get()) * u128::from(FACTOR.0);
+                let weight = u128::from(this.node.weight.get()) * u128::from(LOAD_BOUND_FACTOR.0);
                 let fair_share = self.total.saturating_mul(weight)
-                    / (u128::from(self.weights) * u128::from(FACTOR.1));
+                    / (u128::from(self.weights) * u128::from(LOAD_BOUND_FACTOR.1));
                 u64::try_from(fair_share)
                     .unwrap_or(u64::MAX)
                     .max(this.node.capacity / BOUND_DIVISOR)
@@ -462,7 +462,7 @@ impl Planner {
         self.spilled.clear();
         for host in &mut self.hosts {
             host.allocations.clear();
-            host.may_have_refused = false;
+            host.may_have_rejected = false;
         }
         for entry in self.entry_of.values().copied().collect::<Vec<_>>() {
             if !self.entries[entry as usize].placements.is_empty() {
@@ -479,7 +479,7 @@ impl Planner {
     }
 }
 
-impl Entry {
+impl ComponentPlan {
     fn targets(&self) -> Targets {
         let mut targets = Targets::new();
         for placement in &self.placements {

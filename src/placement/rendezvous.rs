@@ -13,24 +13,24 @@ use crate::base::id::{ComponentName, NodeId, SourceName};
 
 /// Intervals in the logarithm table. The interpolation error is at most 1 in 2,000,
 /// indistinguishable from noise with 1,000 nodes.
-const STEPS: usize = 1024;
+const LOG_TABLE_STEPS: usize = 1024;
 
 /// Number of fractional bits in a fixed-point logarithm. Leaves space for an integer part of up to
 /// 64, plus headroom for computing the cost.
-const POINT: u32 = 56;
+const FRACTION_BITS: u32 = 56;
 
 /// Lookup table of `1 - log2(1 + i / STEPS)` in fixed point, decreasing from 1 to 0.
-static LOG: [u64; STEPS + 1] = logarithms();
+static LOG: [u64; LOG_TABLE_STEPS + 1] = logarithms();
 
-const fn logarithms() -> [u64; STEPS + 1] {
-    let mut table = [0; STEPS + 1];
+const fn logarithms() -> [u64; LOG_TABLE_STEPS + 1] {
+    let mut table = [0; LOG_TABLE_STEPS + 1];
     let mut step = 0;
-    while step < STEPS {
+    while step < LOG_TABLE_STEPS {
         // Squaring a number doubles its logarithm: whenever the square exceeds 2, the next bit is
         // 1.
-        let mut x = (1_u128 << 63) + ((step as u128) << 63) / STEPS as u128;
+        let mut x = (1_u128 << 63) + ((step as u128) << 63) / LOG_TABLE_STEPS as u128;
         let mut log = 0_u64;
-        let mut bit = POINT;
+        let mut bit = FRACTION_BITS;
         while bit > 0 {
             bit -= 1;
             x = (x * x) >> 63;
@@ -39,21 +39,21 @@ const fn logarithms() -> [u64; STEPS + 1] {
                 log |= 1 << bit;
             }
         }
-        table[step] = (1 << POINT) - log;
+        table[step] = (1 << FRACTION_BITS) - log;
         step += 1;
     }
     table
 }
 
-/// `-log2(hash / 2^64)` with [`POINT`] fractional bits. Never increases with the hash.
+/// `-log2(hash / 2^64)` with [`FRACTION_BITS`] fractional bits. Never increases with the hash.
 fn minus_log2(hash: u64) -> u64 {
     let hash = hash.max(1);
     let zeros = hash.leading_zeros();
     let digits = (hash << zeros) << 1;
-    let step = (digits >> (64 - STEPS.ilog2())) as usize;
-    let part = u128::from(digits << STEPS.ilog2());
+    let step = (digits >> (64 - LOG_TABLE_STEPS.ilog2())) as usize;
+    let part = u128::from(digits << LOG_TABLE_STEPS.ilog2());
     let fall = (u128::from(LOG[step] - LOG[step + 1]) * part) >> 64;
-    (u64::from(zeros) << POINT) + LOG[step] - u64::try_from(fall).unwrap_or(0)
+    (u64::from(zeros) << FRACTION_BITS) + LOG[step] - u64::try_from(fall).unwrap_or(0)
 }
 
 /// A rendezvous hashing key for a component or partition.
@@ -76,7 +76,7 @@ pub struct Key {
     hash: Hash64,
     /// Number of bits by which each cost is shifted right, to give this key priority over other
     /// keys.
-    lowered: u32,
+    cost_shift: u32,
 }
 
 impl Key {
@@ -85,14 +85,17 @@ impl Key {
     pub fn component(name: &ComponentName) -> Self {
         let mut hash = Hash64::default();
         hash.bytes(name.as_str().as_bytes());
-        Self { hash, lowered: 0 }
+        Self {
+            hash,
+            cost_shift: 0,
+        }
     }
 
     /// Returns a key with the same node order, but costs below those of all other keys.
     #[must_use]
     pub(super) fn first(self) -> Self {
         Self {
-            lowered: 32,
+            cost_shift: 32,
             ..self
         }
     }
@@ -105,7 +108,10 @@ impl Key {
         // Hashing the partition also separates this key from that of a component with the same
         // name.
         hash.word(u64::from(partition));
-        Self { hash, lowered: 0 }
+        Self {
+            hash,
+            cost_shift: 0,
+        }
     }
 
     /// The key that elects the leader for one object of a controller.
@@ -114,7 +120,10 @@ impl Key {
         let mut hash = Hash64::default();
         hash.bytes(controller.as_bytes());
         hash.bytes(object.as_bytes());
-        Self { hash, lowered: 0 }
+        Self {
+            hash,
+            cost_shift: 0,
+        }
     }
 
     /// Returns the weighted rendezvous cost of a node for this key. Lower is better, and the result
@@ -122,9 +131,9 @@ impl Key {
     pub(super) fn cost(&self, node: NodeId, inverse_weight: InverseWeight) -> u64 {
         let mut hash = self.hash.clone();
         hash.word(node.0);
-        let cost =
-            (u128::from(minus_log2(hash.finish())) * u128::from(inverse_weight.0)) >> (POINT + 6);
-        (u64::try_from(cost).unwrap_or(u64::MAX) >> self.lowered).max(1)
+        let cost = (u128::from(minus_log2(hash.finish())) * u128::from(inverse_weight.0))
+            >> (FRACTION_BITS + 6);
+        (u64::try_from(cost).unwrap_or(u64::MAX) >> self.cost_shift).max(1)
     }
 }
 
@@ -188,7 +197,7 @@ mod tests {
                 assert!(power < 13 || log <= last, "{hash}");
                 last = log;
                 let right = 64.0 - (hash as f64).log2();
-                let error = (log as f64 / (1_u64 << POINT) as f64 - right).abs();
+                let error = (log as f64 / (1_u64 << FRACTION_BITS) as f64 - right).abs();
                 assert!(error <= right / 2000.0 + 1e-9, "{hash}: {error} of {right}");
             }
         }

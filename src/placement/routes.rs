@@ -20,16 +20,16 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The components and peers to which requests were forwarded recently.
 #[derive(Debug, Default)]
-pub struct PeerLoadEstimates(Mutex<Table>);
+pub struct PeerLoadEstimates(Mutex<EstimateTable>);
 
 #[derive(Debug, Default)]
-struct Table {
-    routes: BTreeMap<ComponentName, BTreeMap<NodeId, Arc<Route>>>,
+struct EstimateTable {
+    routes: BTreeMap<ComponentName, BTreeMap<NodeId, Arc<PeerLoadEstimate>>>,
     next_expiry: Mono,
 }
 
 #[derive(Debug, Default)]
-struct Route {
+struct PeerLoadEstimate {
     /// The number of this node's outstanding requests to the peer.
     outstanding: AtomicU32,
     /// The last piggybacked load, minus this node's own requests.
@@ -40,7 +40,7 @@ struct Route {
 
 /// Counts a forwarded request as load of its peer, until dropped.
 #[derive(Debug)]
-pub struct OutstandingRequest(Arc<Route>);
+pub struct OutstandingRequest(Arc<PeerLoadEstimate>);
 
 impl PeerLoadEstimates {
     /// Starts tracking a request forwarded to `node`.

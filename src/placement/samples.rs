@@ -4,11 +4,11 @@ use std::num::NonZeroU32;
 
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::rng::Rng;
-use crate::model::constraint::NODE;
+use crate::model::constraint::NODE_LABEL;
 
 use super::scale::ScaleReason;
 use super::view::{
-    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton, View,
+    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton,
 };
 
 pub(super) const MIB: u64 = 1 << 20;
@@ -30,7 +30,7 @@ pub(super) fn node(index: u64, mib: u32) -> Node {
                 "zone".to_owned(),
                 if index.is_multiple_of(2) { "a" } else { "b" }.to_owned(),
             ),
-            (NODE.to_owned(), format!("node-{index}")),
+            (NODE_LABEL.to_owned(), format!("node-{index}")),
         ]
         .into(),
         keeps_bound: false,
@@ -42,7 +42,7 @@ pub(super) fn node(index: u64, mib: u32) -> Node {
 /// The constraint that only one node meets.
 pub(super) fn only_on(index: u64) -> Constraint {
     Constraint {
-        key: NODE.to_owned(),
+        key: NODE_LABEL.to_owned(),
         value: format!("node-{index}"),
         equal: true,
     }
@@ -63,9 +63,9 @@ pub(super) fn want(wanted: u32, mib: u64) -> PlacementRequest {
 
 /// Builds a cluster of nodes with `mib` MiB each, and typically sized components that need one to
 /// three instances.
-pub(super) fn cluster(nodes: u64, mib: u32, components: u64, rng: &mut Rng) -> View {
+pub(super) fn cluster(nodes: u64, mib: u32, components: u64, rng: &mut Rng) -> PlannerInput {
     let sizes = [64, 128, 128, 256, 512];
-    View {
+    PlannerInput {
         nodes: (0..nodes)
             .map(|n| (NodeId(rng.next_u64()), node(n, mib)))
             .collect(),

@@ -37,14 +37,14 @@ const TIME_CONSTANT: Duration = Duration::from_secs(1);
 /// forwarded event is counted twice for up to one 100 ms load check plus about 15 ms of
 /// propagation. With 50 ms, a load step that needed 20 instances started up to 23
 /// (`./scripts/bench scale`).
-const BURST: Duration = Duration::from_millis(150);
+const BURST_WINDOW: Duration = Duration::from_millis(150);
 
-/// Final part of the [`BURST`] period, whose minimum demand determines how far to scale up. Bursts
+/// Final part of the [`BURST_WINDOW`] period, whose minimum demand determines how far to scale up. Bursts
 /// ramp up over tens of milliseconds, so earlier samples underestimate them. Must exceed the usual
 /// reporting delay of a forwarded event.
 const BURST_END: Duration = Duration::from_millis(100);
 
-/// Maximum demand samples kept: one per 2 ms of [`BURST`]. The oldest are dropped first.
+/// Maximum demand samples kept: one per 2 ms of [`BURST_WINDOW`]. The oldest are dropped first.
 const RECENT_MAX: usize = 75;
 
 /// After this many time constants the average equals constant demand to one part in 10^8.
@@ -55,7 +55,7 @@ const UPDATE_EVERY: Duration = Duration::from_millis(100);
 
 /// Headroom, in percent of demand, that must remain after scaling down. 10 keeps overprovisioning
 /// within the goal (one instance or 10 %), and absorbs fluctuations of 4 % around a threshold.
-const MARGIN: u64 = 10;
+const SCALE_DOWN_MARGIN_PERCENT: u64 = 10;
 
 const MILLI: u64 = 1000;
 
@@ -181,10 +181,10 @@ pub struct Autoscaler {
     updated: Mono,
     /// The peak average in each bucket of the sliding window, newest first, in thousandths.
     peaks: [u64; WINDOW_STEPS + 1],
-    part_since: Mono,
+    bucket_start: Mono,
     /// The last time at which demand was not zero.
     last_event: Mono,
-    /// Timestamped demand samples covering [`BURST`], oldest first.
+    /// Timestamped demand samples covering [`BURST_WINDOW`], oldest first.
     recent: VecDeque<(Mono, u32)>,
 }
 
@@ -192,9 +192,10 @@ impl Autoscaler {
     /// Resumes from an existing count as if demand had required it until now, so that a change of
     /// owner does not cause a premature scale-down.
     #[must_use]
-    pub fn resume(rule: &ScalingPolicy, count: u32, now: Mono) -> Self {
-        let count = count.clamp(rule.min, rule.max);
-        let level = u64::from(count) * u64::from(rule.target.get()) * MILLI * 100 / (100 + MARGIN);
+    pub fn resume(policy: &ScalingPolicy, count: u32, now: Mono) -> Self {
+        let count = count.clamp(policy.min, policy.max);
+        let level = u64::from(count) * u64::from(policy.target.get()) * MILLI * 100
+            / (100 + SCALE_DOWN_MARGIN_PERCENT);
         let mut peaks = [0; WINDOW_STEPS + 1];
         peaks[0] = level;
         Self {
@@ -204,7 +205,7 @@ impl Autoscaler {
             average: level,
             updated: now,
             peaks,
-            part_since: now,
+            bucket_start: now,
             last_event: now,
             recent: VecDeque::from([(now, 0)]),
         }
@@ -216,16 +217,16 @@ impl Autoscaler {
     }
 
     /// Processes the current demand of the whole cluster and returns the desired count.
-    pub fn handle(&mut self, rule: &ScalingPolicy, demand: u32, now: Mono) -> u32 {
+    pub fn handle(&mut self, policy: &ScalingPolicy, demand: u32, now: Mono) -> u32 {
         self.smooth(demand, now);
-        self.slide(rule, now);
+        self.slide(policy, now);
         if demand > 0 {
             self.last_event = now;
-        } else if now.since(self.last_event) >= rule.window {
+        } else if now.since(self.last_event) >= policy.window {
             // Scale to zero after a whole window without events, regardless of the average.
             (self.average, self.peaks) = (0, [0; WINDOW_STEPS + 1]);
         }
-        let capacity = self.count.saturating_mul(rule.limit.get());
+        let capacity = self.count.saturating_mul(policy.limit.get());
         let steady = self.steady(demand, capacity, now);
         // The first event needs an instance at once.
         let steady = if demand > capacity {
@@ -242,21 +243,22 @@ impl Autoscaler {
         self.peaks[0] = self.peaks[0].max(level);
         let peak = self.peaks.iter().copied().max().unwrap_or(0);
         // The moving average may lag, but there must be enough permits for current events.
-        let now_needed = instances(level, rule).max(steady.div_ceil(rule.limit.get()));
+        let now_needed = instances(level, policy).max(steady.div_ceil(policy.limit.get()));
         // Cap the scale-down margin, so that rounding up to whole instances does not enlarge it.
-        let recent = instances(peak, rule);
-        let most = recent + (recent * MARGIN as u32 / 100).max(1);
-        let kept = instances(peak * (100 + MARGIN) / 100, rule).min(most);
+        let recent = instances(peak, policy);
+        let upper_bound = recent + (recent * SCALE_DOWN_MARGIN_PERCENT as u32 / 100).max(1);
+        let kept =
+            instances(peak * (100 + SCALE_DOWN_MARGIN_PERCENT) / 100, policy).min(upper_bound);
         let raw = if now_needed > self.count {
             now_needed
         } else {
             self.count.min(kept).max(now_needed)
         };
-        self.count = raw.clamp(rule.min, rule.max);
+        self.count = raw.clamp(policy.min, policy.max);
         self.because = self.reason(
-            rule,
+            policy,
             (now_needed, level),
-            (instances(peak, rule), peak),
+            (instances(peak, policy), peak),
             burst,
         );
         self.count
@@ -264,22 +266,25 @@ impl Autoscaler {
 
     /// Returns the next deadline for [`Self::handle`], or `None` if only new input can change the
     /// count.
-    pub fn poll_timeout(&self, rule: &ScalingPolicy) -> Option<Mono> {
-        if self.demand > self.count.saturating_mul(rule.limit.get()) && self.count < rule.max {
-            // Wake when the oldest sample leaves the [`BURST`] period.
-            let due = self.recent.get(1).map(|(since, _)| since.after(BURST));
+    pub fn poll_timeout(&self, policy: &ScalingPolicy) -> Option<Mono> {
+        if self.demand > self.count.saturating_mul(policy.limit.get()) && self.count < policy.max {
+            // Wake when the oldest sample leaves the [`BURST_WINDOW`] period.
+            let due = self
+                .recent
+                .get(1)
+                .map(|(since, _)| since.after(BURST_WINDOW));
             return Some(
                 due.filter(|due| *due > self.updated)
                     .unwrap_or_else(|| self.updated.after(UPDATE_EVERY)),
             );
         }
-        let soft = u64::from(self.count) * u64::from(rule.target.get());
-        if u64::from(self.demand) > soft && self.count < rule.max {
+        let soft = u64::from(self.count) * u64::from(policy.target.get());
+        if u64::from(self.demand) > soft && self.count < policy.max {
             return Some(self.updated.after(UPDATE_EVERY));
         }
-        let settled = self.count == rule.min && self.peaks.iter().all(|peak| *peak == 0);
-        let part = self.part_since.after(rule.window / WINDOW_STEPS as u32);
-        let unused = Some(self.last_event.after(rule.window))
+        let settled = self.count == policy.min && self.peaks.iter().all(|peak| *peak == 0);
+        let part = self.bucket_start.after(policy.window / WINDOW_STEPS as u32);
+        let unused = Some(self.last_event.after(policy.window))
             .filter(|due| self.demand == 0 && *due > self.updated);
         (!settled).then(|| unused.map_or(part, |unused| unused.min(part)))
     }
@@ -288,10 +293,10 @@ impl Autoscaler {
         // Demand is assumed to be constant between two calls. Small steps make the result
         // independent of how often this is called.
         let held = i128::from(self.demand) * i128::from(MILLI);
-        let mut passed = now.since(self.updated).min(TIME_CONSTANT * SETTLED_AFTER);
-        while !passed.is_zero() {
-            let step = passed.min(UPDATE_EVERY);
-            passed -= step;
+        let mut elapsed = now.since(self.updated).min(TIME_CONSTANT * SETTLED_AFTER);
+        while !elapsed.is_zero() {
+            let step = elapsed.min(UPDATE_EVERY);
+            elapsed -= step;
             let part = (held - i128::from(self.average)) * step.as_nanos() as i128;
             let whole = (TIME_CONSTANT + step).as_nanos() as i128;
             self.average = u64::try_from(i128::from(self.average) + part / whole).unwrap_or(0);
@@ -300,14 +305,14 @@ impl Autoscaler {
         self.updated = self.updated.max(now);
     }
 
-    /// Records a sample and returns the sustained demand: the minimum over the last [`BURST`], or
+    /// Records a sample and returns the sustained demand: the minimum over the last [`BURST_WINDOW`], or
     /// over the last `BURST_END` if demand exceeded `capacity` throughout.
     fn steady(&mut self, demand: u32, capacity: u32, now: Mono) -> u32 {
         self.recent.push_back((now, demand));
         while self
             .recent
             .get(1)
-            .is_some_and(|(next, _)| now.since(*next) >= BURST)
+            .is_some_and(|(next, _)| now.since(*next) >= BURST_WINDOW)
             || self.recent.len() > RECENT_MAX
         {
             self.recent.pop_front();
@@ -325,33 +330,33 @@ impl Autoscaler {
         demands.min().unwrap_or(lowest)
     }
 
-    fn slide(&mut self, rule: &ScalingPolicy, now: Mono) {
-        let part = rule.window / WINDOW_STEPS as u32;
+    fn slide(&mut self, policy: &ScalingPolicy, now: Mono) {
+        let part = policy.window / WINDOW_STEPS as u32;
         for _ in 0..=WINDOW_STEPS {
-            if now.since(self.part_since) < part {
+            if now.since(self.bucket_start) < part {
                 return;
             }
             self.peaks.rotate_right(1);
             self.peaks[0] = 0;
-            self.part_since = self.part_since.after(part);
+            self.bucket_start = self.bucket_start.after(part);
         }
         // More than a window has elapsed: all buckets are empty, and a new one starts now.
-        self.part_since = self.part_since.max(now);
+        self.bucket_start = self.bucket_start.max(now);
     }
 
     fn reason(
         &self,
-        rule: &ScalingPolicy,
+        policy: &ScalingPolicy,
         now: (u32, u64),
         recent: (u32, u64),
         burst: bool,
     ) -> ScaleReason {
-        let target = rule.target.get();
+        let target = policy.target.get();
         let events = |level: u64| u32::try_from(level.div_ceil(MILLI)).unwrap_or(u32::MAX);
         match self.count {
             0 => ScaleReason::Unused,
             count if now.0 > count => ScaleReason::Maximum { need: now.0 },
-            count if count == rule.min && recent.0 <= count => ScaleReason::Minimum,
+            count if count == policy.min && recent.0 <= count => ScaleReason::Minimum,
             _ if burst => ScaleReason::Burst {
                 events: events(now.1),
                 target,
@@ -368,8 +373,8 @@ impl Autoscaler {
     }
 }
 
-fn instances(level: u64, rule: &ScalingPolicy) -> u32 {
-    u32::try_from(level.div_ceil(u64::from(rule.target.get()) * MILLI)).unwrap_or(u32::MAX)
+fn instances(level: u64, policy: &ScalingPolicy) -> u32 {
+    u32::try_from(level.div_ceil(u64::from(policy.target.get()) * MILLI)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ impl SchedulingSpec {
         }
     }
 
-    fn want(&self, wanted: u32, because: ScaleReason) -> PlacementRequest {
+    fn want(&self, wanted: u32, reason: ScaleReason) -> PlacementRequest {
         let Self {
             reserve,
             max_per_node,
@@ -114,7 +114,7 @@ impl SchedulingSpec {
         } = *self;
         PlacementRequest {
             wanted,
-            because,
+            because: reason,
             reserve,
             max_per_node,
             engine,
@@ -142,12 +142,12 @@ fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
     if mutants::is(Mutant::NamesDecide) {
         return Cow::Borrowed(&component.constraints);
     }
-    let Some(home) = &component.home else {
+    let Some(binding) = &component.home else {
         return Cow::Borrowed(&component.constraints);
     };
     let others = component.constraints.iter();
     let others = others.filter(|one| !one.names_node()).cloned();
-    others.chain([Constraint::on(home.node)]).collect()
+    others.chain([Constraint::on(binding.node)]).collect()
 }
 
 /// A node's reported instances and load for one component.
@@ -209,7 +209,7 @@ pub enum Output {
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct ScheduledComponent {
     observed: ObservedComponent,
     owner: Option<NodeId>,
     /// Autoscaler state, present only while this node is the owner.
@@ -242,7 +242,7 @@ pub struct Scheduler {
     me: NodeId,
     nodes: BTreeMap<NodeId, Node>,
     planner: Planner,
-    entries: BTreeMap<ComponentName, Entry>,
+    entries: BTreeMap<ComponentName, ScheduledComponent>,
     timers: BTreeSet<(Mono, ComponentName)>,
     touched: BTreeSet<ComponentName>,
     outputs: VecDeque<Output>,
@@ -306,7 +306,9 @@ impl Scheduler {
             .collect();
         let elections: Vec<NodeId> = moved.into_iter().filter(|id| !same(id)).collect();
         self.nodes = nodes;
-        let is_global = |entry: &Entry| (entry.observed.definition.iter()).any(|one| one.is_global);
+        let is_global = |entry: &ScheduledComponent| {
+            (entry.observed.definition.iter()).any(|one| one.is_global)
+        };
         let global = self.entries.iter().filter(|(_, entry)| is_global(entry));
         self.touched.extend(global.map(|(name, _)| name.clone()));
         if !elections.is_empty() {
@@ -320,10 +322,13 @@ impl Scheduler {
     /// Sets the current state of a component.
     pub fn handle_component(&mut self, name: &ComponentName, observed: ObservedComponent) {
         let nodes = &self.nodes;
-        let entry = self.entries.entry(name.clone()).or_insert_with(|| Entry {
-            owner: super::owner(name, nodes),
-            ..Entry::default()
-        });
+        let entry = self
+            .entries
+            .entry(name.clone())
+            .or_insert_with(|| ScheduledComponent {
+                owner: super::owner(name, nodes),
+                ..ScheduledComponent::default()
+            });
         if entry.observed != observed {
             entry.observed = observed;
             self.touched.insert(name.clone());
@@ -441,7 +446,7 @@ impl Scheduler {
         let published_counts = &entry.observed.wanted;
         let rule = definition.rule(&self.nodes, &entry.observed.running);
         if entry.owner == Some(self.me) {
-            let most = published_counts
+            let max_count = published_counts
                 .values()
                 .map(|wanted| wanted.count)
                 .max()
@@ -449,15 +454,18 @@ impl Scheduler {
                 .max(entry.wanted.count);
             let scale = entry
                 .scale
-                .get_or_insert_with(|| Autoscaler::resume(&rule, most, now));
+                .get_or_insert_with(|| Autoscaler::resume(&rule, max_count, now));
             let demand = entry
                 .observed
                 .running
                 .values()
                 .fold(0_u32, |sum, node| sum.saturating_add(node.events));
             scale.handle(&rule, demand, now);
-            let (count, because) = scale.wanted();
-            entry.wanted = DesiredCount { count, because };
+            let (count, reason) = scale.wanted();
+            entry.wanted = DesiredCount {
+                count,
+                because: reason,
+            };
             entry.due = scale.poll_timeout(&rule);
         } else {
             entry.scale = None;
@@ -576,7 +584,12 @@ impl Scheduler {
     }
 
     /// Derives this node's target from the cluster-wide `targets`.
-    fn own_target(&self, name: &ComponentName, entry: &Entry, targets: &Targets) -> NodeTarget {
+    fn own_target(
+        &self,
+        name: &ComponentName,
+        entry: &ScheduledComponent,
+        targets: &Targets,
+    ) -> NodeTarget {
         let here = entry
             .observed
             .running
@@ -612,7 +625,7 @@ impl Scheduler {
             let events = (entry.observed.running.get(id)).map_or(0, |node| node.events);
             **id != self.me && takes_work(id) && events <= permits(id)
         };
-        let room = self.nodes.keys().filter(is_open).map(permits);
+        let peer_permits = self.nodes.keys().filter(is_open).map(permits);
         let (count, held_elsewhere) = self.count_here(targets, &entry.observed.running);
         let mode = self
             .nodes
@@ -636,8 +649,8 @@ impl Scheduler {
         let placed = targets
             .values()
             .fold(0_u32, |sum, count| sum.saturating_add(*count));
-        let is_keeper = self.nodes.get(&self.me).is_some_and(|me| me.keeps_bound);
-        let kept_last = is_keeper.then(|| self.last_resort_node(name)).flatten();
+        let keeps_bound = self.nodes.get(&self.me).is_some_and(|me| me.keeps_bound);
+        let kept_last = keeps_bound.then(|| self.last_resort_node(name)).flatten();
         let last = kept_last.map_or(0, |(id, count)| if id == self.me { count } else { 0 });
         let definition = entry.observed.definition.as_ref();
         let (min, max) = definition.map_or((0, 0), |definition| {
@@ -661,7 +674,7 @@ impl Scheduler {
                 .max()
                 .unwrap_or(0),
             permits_elsewhere: if here.events > here.permits {
-                room.fold(0_u32, u32::saturating_add)
+                peer_permits.fold(0_u32, u32::saturating_add)
             } else {
                 0
             },
@@ -714,11 +727,11 @@ impl Scheduler {
         let gone = entry.observed.definition.is_none();
         // Keep the entry while `lacks_majority` is set, or the node would not be notified when it
         // clears.
-        let forgotten = !entry.target.lacks_majority
+        let is_unused = !entry.target.lacks_majority
             && entry.wanted.count == 0
             && entry.observed.running.is_empty()
             && entry.observed.wanted.is_empty();
-        if gone || (forgotten && entry.published.is_none() && entry.due.is_none()) {
+        if gone || (is_unused && entry.published.is_none() && entry.due.is_none()) {
             self.planner.handle_want(name, None);
             self.entries.remove(name);
         }
@@ -742,16 +755,21 @@ impl Scheduler {
             let here = entry.observed.running.get(id).copied().unwrap_or_default();
             here.ready + here.starting > 0
         };
-        let keepers = self.nodes.iter().filter(|(_, node)| {
+        let candidates = self.nodes.iter().filter(|(_, node)| {
             node.keeps_bound && node.presence.can_act() && needs.unmet_requirement(node).is_none()
         });
-        let (_, first) = keepers.map(|(id, _)| (!has_some(id), *id)).min()?;
+        let (_, first) = candidates.map(|(id, _)| (!has_some(id), *id)).min()?;
         Some((first, wanted.min(definition.max_per_node.get())))
     }
 
     /// Whether this node must keep its outdated instances for now, because another node replaces
     /// its own first. The nodes take turns in the order of their ids.
-    fn must_wait(&self, entry: &Entry, definition: &SchedulingSpec, targets: &Targets) -> bool {
+    fn must_wait(
+        &self,
+        entry: &ScheduledComponent,
+        definition: &SchedulingSpec,
+        targets: &Targets,
+    ) -> bool {
         let running = &entry.observed.running;
         let mut before = running.iter().filter(|(id, _)| **id < self.me);
         match definition.order {

@@ -10,7 +10,7 @@ use super::view::{Node, NodeMode};
 use crate::base::id::{ComponentName, NodeId};
 
 /// Maximum nodes listed in an error message.
-const NODES_NAMED: usize = 3;
+const LISTED_NODES_MAX: usize = 3;
 
 /// All nodes and the load that is planned on them.
 #[derive(Debug, Clone, Default)]
@@ -55,7 +55,7 @@ impl PlacementSnapshot {
         has_image: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let key = Key::component(component);
-        let can = |id: &NodeId, planned: &PlannedNode| {
+        let is_eligible = |id: &NodeId, planned: &PlannedNode| {
             planned.node.presence.can_act()
                 && self.unschedulable_reason(needs, planned).is_none()
                 && !avoid.contains(id)
@@ -70,8 +70,11 @@ impl PlacementSnapshot {
                 *id,
             )
         };
-        let able = self.0.iter().filter(|(id, planned)| can(id, planned));
-        able.map(order).min().map(|(.., id)| id)
+        let eligible = self
+            .0
+            .iter()
+            .filter(|(id, planned)| is_eligible(id, planned));
+        eligible.map(order).min().map(|(.., id)| id)
     }
 
     /// Returns the reason a node is ineligible even when empty. A draining node stays eligible for
@@ -81,14 +84,14 @@ impl PlacementSnapshot {
         needs: &NodeRequirements<'_>,
         planned: &PlannedNode,
     ) -> Option<UnschedulableReason> {
-        let refusal = needs.unschedulable_reason(&planned.node)?;
+        let rejection = needs.unschedulable_reason(&planned.node)?;
         let fits = |one: &PlannedNode| {
             one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
         };
         if planned.node.keeps_bound && !self.0.values().any(fits) {
             return needs.unmet_requirement(&planned.node);
         }
-        Some(refusal)
+        Some(rejection)
     }
 
     /// Whether a node is draining but keeps components that no other node can run.
@@ -136,23 +139,23 @@ impl PlacementSnapshot {
 
     /// Explains in a sentence why no node can run the component.
     pub fn explain_no_fit(&self, needs: &NodeRequirements<'_>) -> String {
-        let misfits = self
+        let live_nodes = self
             .0
             .values()
             .filter(|planned| planned.node.presence.can_act());
         let name = |node: NodeId| self.0.get(&node).map(|planned| &planned.node.name);
-        let mut words: Vec<String> = misfits
+        let mut reasons: Vec<String> = live_nodes
             .filter_map(|PlannedNode { node, .. }| {
-                let refusal = needs.unschedulable_reason(node)?.named(&node.name, name);
-                Some(format!("node {} {refusal}", node.name))
+                let rejection = needs.unschedulable_reason(node)?.named(&node.name, name);
+                Some(format!("node {} {rejection}", node.name))
             })
             .collect();
-        let more = words.len().saturating_sub(NODES_NAMED);
-        words.truncate(NODES_NAMED);
+        let more = reasons.len().saturating_sub(LISTED_NODES_MAX);
+        reasons.truncate(LISTED_NODES_MAX);
         if more > 0 {
-            words.push(format!("and so on for {more} more"));
+            reasons.push(format!("and so on for {more} more"));
         }
-        words.join(", ")
+        reasons.join(", ")
     }
 
     /// The live nodes.

@@ -17,7 +17,7 @@ pub use crate::model::node_mode::NodeMode;
 /// A complete planner input, for simulations and tests. The daemon updates a [`super::Planner`]
 /// incrementally instead.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub struct PlannerInput {
     /// All known nodes, including those that are gone.
     pub nodes: BTreeMap<NodeId, Node>,
     /// All components, including those that need no instance.

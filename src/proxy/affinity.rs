@@ -9,7 +9,7 @@ use crate::model::Component;
 use crate::model::component::{Affinity, Kind};
 
 /// Prefix of the affinity cookie's name, followed by the component name.
-const COOKIE: &[u8] = b"maelstrom-instance-";
+const COOKIE_PREFIX: &[u8] = b"maelstrom-instance-";
 
 /// Session affinity state of one request.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl StickySession {
         let Some((component, suffix)) = instance.as_str().rsplit_once('-') else {
             return;
         };
-        let name = String::from_utf8_lossy(COOKIE);
+        let name = String::from_utf8_lossy(COOKIE_PREFIX);
         // `SameSite=None` keeps affinity working in cross-site iframes.
         let others = if self.is_https {
             "; Secure; SameSite=None"
@@ -81,7 +81,12 @@ fn is_private<B>(response: &Response<B>) -> bool {
 fn take(headers: &mut HeaderMap, component: &ComponentName) -> Option<InstanceId> {
     join_cookies(headers);
     let cookies = headers.get(header::COOKIE)?.as_bytes();
-    let ours = |cookie: &[u8]| cookie.trim_ascii().strip_prefix(COOKIE).map(<[u8]>::to_vec);
+    let ours = |cookie: &[u8]| {
+        cookie
+            .trim_ascii()
+            .strip_prefix(COOKIE_PREFIX)
+            .map(<[u8]>::to_vec)
+    };
     let parts = || cookies.split(|byte| *byte == b';');
     let found: Vec<_> = parts().filter_map(ours).collect();
     if found.is_empty() {
@@ -131,14 +136,14 @@ mod tests {
             request = request.header(*name, *value);
         }
         let mut parts = request.body(()).expect("a request").into_parts().0;
-        let visitor = StickySession::of(&mut parts, component);
+        let session = StickySession::of(&mut parts, component);
         let cookie = parts.headers.get(header::COOKIE);
         let cookie = cookie.map(|cookie| cookie.to_str().expect("text").to_owned());
-        (visitor, cookie)
+        (session, cookie)
     }
 
     /// Returns the affinity cookie set on a response with this header.
-    fn response_cookie(visitor: &StickySession, header: (&'static str, &str)) -> Option<String> {
+    fn response_cookie(session: &StickySession, header: (&'static str, &str)) -> Option<String> {
         let mut response = Response::builder()
             .header(header.0, header.1)
             .body(())
@@ -148,7 +153,7 @@ mod tests {
             .get_all(header::SET_COOKIE)
             .iter()
             .count();
-        visitor.mark(&mut response, &"shop-abcdefgh".parse().expect("an id"));
+        session.mark(&mut response, &"shop-abcdefgh".parse().expect("an id"));
         let mut cookies = response
             .headers()
             .get_all(header::SET_COOKIE)
@@ -182,9 +187,9 @@ mod tests {
             ),
         ] {
             let sent_as: Vec<_> = sent.split('|').map(|one| ("cookie", one)).collect();
-            let (visitor, cookie) = parts(&shop, Method::GET, &sent_as);
+            let (session, cookie) = parts(&shop, Method::GET, &sent_as);
             assert_eq!(cookie.as_deref(), seen, "{sent}");
-            let found = visitor.instance.as_ref().map(InstanceId::as_str);
+            let found = session.instance.as_ref().map(InstanceId::as_str);
             assert_eq!(found, instance, "{sent}");
         }
     }

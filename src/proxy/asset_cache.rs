@@ -24,7 +24,7 @@ use crate::base::hash::Hash64;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Wall;
-use crate::proxy::router::Target;
+use crate::proxy::router::RouteTarget;
 
 /// Cache TTL. Pages rarely stay open longer without a reload.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -33,16 +33,16 @@ const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOTAL_MAX: u64 = 256 << 20;
 
 /// Bytes written between eviction passes.
-const COUNT_EVERY: u64 = 16 << 20;
+const EVICTION_INTERVAL_BYTES: u64 = 16 << 20;
 
 /// Disk block size, to which file sizes are rounded up.
-const BLOCK: u64 = 4096;
+const DISK_BLOCK_SIZE: u64 = 4096;
 
 /// Maximum asset size. Assets are buffered in memory until complete.
 const FILE_MAX: usize = 8 << 20;
 
 /// Maximum concurrently buffered assets.
-const COPIES_MAX: usize = 4;
+const CONCURRENT_WRITES_MAX: usize = 4;
 
 /// Supported content encodings, best compression first. The empty string is identity.
 const CODINGS: [&str; 5] = ["br", "zstd", "gzip", "deflate", ""];
@@ -56,7 +56,7 @@ pub struct AssetCache {
     names: Mutex<BTreeMap<String, u64>>,
     /// Bytes written since the last eviction pass.
     written: AtomicU64,
-    copies: Arc<Semaphore>,
+    write_permits: Arc<Semaphore>,
 }
 
 /// Metadata stored as the first line of a cache file.
@@ -101,7 +101,7 @@ impl AssetRequest {
 
     /// Adds the stripped route prefix to the key. Otherwise the URL could collide with a source
     /// that has a different access policy or port.
-    pub(super) fn through(mut self, target: &Target) -> Self {
+    pub(super) fn through(mut self, target: &RouteTarget) -> Self {
         if let Some(prefix) = &target.strip {
             self.url = format!("{prefix} {}", self.url);
         }
@@ -165,7 +165,9 @@ impl AssetWriter {
         atomic_file::write(&path, &bytes, Durability::Buffered)?;
         self.files.names.lock().insert(self.name, self.head.at);
         let length = bytes.len() as u64;
-        if self.files.written.fetch_add(length, Ordering::Relaxed) + length > COUNT_EVERY {
+        if self.files.written.fetch_add(length, Ordering::Relaxed) + length
+            > EVICTION_INTERVAL_BYTES
+        {
             self.files.clean();
         }
         Ok(())
@@ -180,7 +182,7 @@ impl AssetCache {
             wall,
             names: Mutex::default(),
             written: AtomicU64::new(0),
-            copies: Arc::new(Semaphore::new(COPIES_MAX)),
+            write_permits: Arc::new(Semaphore::new(CONCURRENT_WRITES_MAX)),
         };
         files.clean();
         Arc::new(files)
@@ -191,17 +193,17 @@ impl AssetCache {
         self.written.store(0, Ordering::Relaxed);
         let now = Duration::from_millis((self.wall)().0);
         let file = |entry: fs::DirEntry| {
-            let about = entry.metadata().ok()?;
-            let age = about.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+            let metadata = entry.metadata().ok()?;
+            let age = metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
             let name = entry.file_name().into_string().ok()?;
-            Some((now.saturating_sub(age), about.len(), name))
+            Some((now.saturating_sub(age), metadata.len(), name))
         };
         let found = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut found: Vec<_> = found.filter_map(file).collect();
         found.sort();
         let mut total = 0;
         let (kept, removed): (Vec<_>, Vec<_>) = found.into_iter().partition(|(age, length, _)| {
-            total += length.next_multiple_of(BLOCK);
+            total += length.next_multiple_of(DISK_BLOCK_SIZE);
             *age < AGE_MAX && total <= TOTAL_MAX
         });
         for (_, _, name) in removed {
@@ -249,14 +251,14 @@ impl AssetCache {
         if self.names.lock().get(&name).is_some_and(is_new) {
             return response;
         }
-        let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned() else {
             return response;
         };
         let text = |(name, value): (&HeaderName, &HeaderValue)| {
             let is_kept = *name != REQUEST_ID;
             is_kept.then(|| Some((name.to_string(), value.to_str().ok()?.to_owned())))?
         };
-        let copy = AssetWriter {
+        let writer = AssetWriter {
             files: Arc::clone(self),
             name,
             head: AssetMetadata {
@@ -268,7 +270,7 @@ impl AssetCache {
             length: 0,
             _permit: permit,
         };
-        response.map(|body| body.copied(copy))
+        response.map(|body| body.copied(writer))
     }
 
     /// Looks up the cached response for a request.
@@ -361,8 +363,10 @@ mod tests {
             .collect()
             .await;
         assert_eq!(passed.expect("whole").to_bytes(), "text");
-        let all = COPIES_MAX as u32;
-        let written = Arc::clone(&files.copies).acquire_many_owned(all).await;
+        let all = CONCURRENT_WRITES_MAX as u32;
+        let written = Arc::clone(&files.write_permits)
+            .acquire_many_owned(all)
+            .await;
         drop(written.expect("open"));
     }
 

@@ -26,7 +26,7 @@ use crate::proxy::asset_cache::AssetWriter;
 use crate::proxy::headers;
 use crate::proxy::hop::body::PeerBody;
 use crate::proxy::long_lived::LongLivedGuard;
-use crate::proxy::upstream::BodyConnection;
+use crate::proxy::upstream::UpstreamHandle;
 
 /// An error that ended a body early.
 #[derive(Debug, thiserror::Error)]
@@ -93,20 +93,21 @@ impl BodySource {
                 .poll_frame(cx)
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             Self::Upload(upload) => upload.poll_frame(cx),
-            Self::Chunks { pieces, left } => {
-                Poll::Ready(match std::task::ready!(pieces.poll_recv(cx)) {
-                    Some(BodyChunk::Frame(frame)) => {
-                        let length = frame.data_ref().map_or(0, |data| data.len() as u64);
-                        *left = left.map(|left| left.saturating_sub(length));
-                        Some(Ok(frame))
-                    }
-                    Some(BodyChunk::End) => {
-                        *self = Self::Empty;
-                        None
-                    }
-                    None => Some(Err(BodyError::Lost)),
-                })
-            }
+            Self::Chunks {
+                pieces: chunks,
+                left,
+            } => Poll::Ready(match std::task::ready!(chunks.poll_recv(cx)) {
+                Some(BodyChunk::Frame(frame)) => {
+                    let length = frame.data_ref().map_or(0, |data| data.len() as u64);
+                    *left = left.map(|left| left.saturating_sub(length));
+                    Some(Ok(frame))
+                }
+                Some(BodyChunk::End) => {
+                    *self = Self::Empty;
+                    None
+                }
+                None => Some(Err(BodyError::Lost)),
+            }),
             Self::Peer(body) => body.poll_frame(cx),
             Self::Other(body) => Pin::new(body).poll_frame(cx),
         }
@@ -301,10 +302,10 @@ impl Payload {
     }
 
     /// Creates a channel-fed body. `length` is its size in bytes, if known.
-    pub(crate) fn pieces(pieces: mpsc::Receiver<BodyChunk>, length: Option<u64>) -> Self {
+    pub(crate) fn pieces(chunks: mpsc::Receiver<BodyChunk>, length: Option<u64>) -> Self {
         Self {
             source: BodySource::Chunks {
-                pieces,
+                pieces: chunks,
                 left: length,
             },
             left: None,
@@ -396,18 +397,18 @@ impl HttpBody for Payload {
 #[derive(Default)]
 pub struct Body {
     source: BodySource,
-    hold: Option<(BodyConnection, Permit)>,
+    hold: Option<(UpstreamHandle, Permit)>,
     /// Ends an event stream whose instance is stopping.
     watch: Option<Box<ShutdownWatch>>,
     /// Captures the body for the asset cache.
     copy: Option<Box<AssetWriter>>,
     /// Counts the request as active until the body is dropped.
     guard: Option<ActiveRequest>,
-    count: Option<Box<dyn ByteCount>>,
+    count: Option<Box<dyn ByteCounter>>,
 }
 
 /// Counts the bytes of a [`Body`], and is dropped together with it.
-pub trait ByteCount: Send {
+pub trait ByteCounter: Send {
     fn sent(&mut self, bytes: usize);
 }
 
@@ -446,7 +447,7 @@ impl Body {
         self
     }
 
-    pub fn count_bytes(&mut self, count: Box<dyn ByteCount>) {
+    pub fn count_bytes(&mut self, count: Box<dyn ByteCounter>) {
         self.count = Some(count);
     }
 
@@ -467,9 +468,12 @@ impl Body {
     }
 
     /// Creates a channel-fed body. `left` is its size in bytes, if known.
-    pub(crate) fn pieces(pieces: mpsc::Receiver<BodyChunk>, left: Option<u64>) -> Self {
+    pub(crate) fn pieces(chunks: mpsc::Receiver<BodyChunk>, left: Option<u64>) -> Self {
         Self {
-            source: BodySource::Chunks { pieces, left },
+            source: BodySource::Chunks {
+                pieces: chunks,
+                left,
+            },
             ..Self::default()
         }
     }
@@ -482,10 +486,10 @@ impl Body {
         }
     }
 
-    pub(crate) fn streamed(body: Incoming, link: BodyConnection, permit: Permit) -> Self {
+    pub(crate) fn streamed(body: Incoming, connection: UpstreamHandle, permit: Permit) -> Self {
         let mut this = Self {
             source: BodySource::Incoming(body),
-            hold: Some((link, permit)),
+            hold: Some((connection, permit)),
             ..Self::default()
         };
         if this.is_end_stream() {
@@ -498,14 +502,14 @@ impl Body {
     /// canceled.
     pub(crate) fn events(
         body: Incoming,
-        link: BodyConnection,
+        connection: UpstreamHandle,
         permit: Permit,
         registered: LongLivedGuard,
     ) -> Self {
         let end = Box::pin(registered.end.clone().cancelled_owned());
         Self {
             watch: Some(Box::new(ShutdownWatch { registered, end })),
-            ..Self::streamed(body, link, permit)
+            ..Self::streamed(body, connection, permit)
         }
     }
 
@@ -514,8 +518,8 @@ impl Body {
         if let Some(copy) = self.copy.take() {
             copy.save();
         }
-        if let Some((link, permit)) = self.hold.take() {
-            link.end();
+        if let Some((connection, permit)) = self.hold.take() {
+            connection.end();
             drop(permit);
         }
     }
@@ -531,7 +535,7 @@ impl HttpBody for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let polled = match (&mut this.source, &mut this.hold) {
-            (BodySource::Incoming(body), Some((link, _))) => link
+            (BodySource::Incoming(body), Some((connection, _))) => connection
                 .poll_body(body, cx)
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             (source, _) => source.poll(cx),

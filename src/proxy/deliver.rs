@@ -1,5 +1,5 @@
 //! Protocol-independent delivery loop: acquires a permit, tries an instance or peer, and retries.
-//! [`Dispatch`] decides each step.
+//! [`DispatchState`] decides each step.
 //!
 //! A [`ProtocolSender`] sends the event and decides whether a retry is safe.
 
@@ -14,7 +14,7 @@ use crate::base::id::{InstanceId, NodeId};
 use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::failure::{Failure, Phase};
-use crate::placement::dispatch::{Dispatch, DispatchAction, PeerRejection};
+use crate::placement::dispatch::{DispatchAction, DispatchState, PeerRejection};
 use crate::proxy::admission::{Admission, AdmissionOutcome, ForwardGuard, Permit, PermitRequest};
 
 /// Grace period after the deadline for admission's own rejection, which carries the specific
@@ -24,7 +24,7 @@ const REJECTION_GRACE: Duration = Duration::from_millis(100);
 /// Sends one kind of event, such as an HTTP request. Returning an error ends the delivery.
 pub(super) trait ProtocolSender {
     type Event;
-    type Answer;
+    type Response;
 
     /// Sends the event to the local instance that issued the permit.
     async fn try_instance(
@@ -32,7 +32,7 @@ pub(super) trait ProtocolSender {
         delivery: &Delivery<'_>,
         permit: Permit,
         event: Self::Event,
-    ) -> Result<Attempt<Self>, Failure>;
+    ) -> Result<AttemptOutcome<Self>, Failure>;
 
     /// Forwards the event to a peer. `instance` is the client's sticky instance, if any.
     async fn try_peer(
@@ -41,12 +41,12 @@ pub(super) trait ProtocolSender {
         node: NodeId,
         instance: Option<InstanceId>,
         event: Self::Event,
-    ) -> Result<Attempt<Self>, Failure>;
+    ) -> Result<AttemptOutcome<Self>, Failure>;
 }
 
 /// The result of one attempt. The event is returned if another attempt is allowed.
-pub(super) enum Attempt<C: ProtocolSender + ?Sized> {
-    Responded(C::Answer),
+pub(super) enum AttemptOutcome<C: ProtocolSender + ?Sized> {
+    Responded(C::Response),
     /// The peer did not accept the event, or was lost while handling it.
     NotAccepted(C::Event, PeerRejection),
     /// The instance did not accept the event.
@@ -56,9 +56,9 @@ pub(super) enum Attempt<C: ProtocolSender + ?Sized> {
 }
 
 /// The non-error result of a delivery.
-pub(super) enum Outcome<A> {
+pub(super) enum DeliveryOutcome<A> {
     Responded(A),
-    /// No instance in the [`Dispatch`]'s scope accepted the event. Carries a guard if admission
+    /// No instance in the [`DispatchState`]'s scope accepted the event. Carries a guard if admission
     /// redirected it.
     Redirect(Option<ForwardGuard>),
 }
@@ -83,7 +83,7 @@ pub(super) struct Delivery<'a> {
     pub(super) client: Option<IpAddr>,
     /// Lock held while queued for a permit, so that TCP connections queue one at a time. A thousand
     /// connections need only one instance, but a thousand queued events would start many.
-    pub(super) turn: Option<Arc<Mutex<()>>>,
+    pub(super) queue_lock: Option<Arc<Mutex<()>>>,
     /// Instances on which an attempt failed.
     pub(super) failed: Vec<InstanceId>,
     /// The last peer's rejection message.
@@ -110,7 +110,7 @@ impl<'a> Delivery<'a> {
             is_connection: false,
             is_internal: false,
             client: None,
-            turn: None,
+            queue_lock: None,
             failed: Vec::new(),
             not_taken: None,
             waited: Duration::ZERO,
@@ -120,10 +120,10 @@ impl<'a> Delivery<'a> {
     /// Delivers the event, retrying as far as the sender and `dispatch` allow.
     pub(super) async fn run<C: ProtocolSender>(
         &mut self,
-        carrier: &mut C,
-        dispatch: &mut Dispatch,
+        sender: &mut C,
+        dispatch: &mut DispatchState,
         mut event: C::Event,
-    ) -> Result<Outcome<C::Answer>, Failure> {
+    ) -> Result<DeliveryOutcome<C::Response>, Failure> {
         // Counts the event as forwarded, from its redirect until it is queued again or the response
         // begins. After that, the peer's permits limit the load.
         let mut forwarding = None;
@@ -133,15 +133,17 @@ impl<'a> Delivery<'a> {
                 match self.next_step(dispatch) {
                     Some(DispatchAction::Forward(node)) => {
                         let instance = dispatch.instance().cloned();
-                        let attempt = carrier.try_peer(self, node, instance, event).await?;
-                        let why;
-                        (event, why) = match attempt {
-                            Attempt::Responded(answer) => return Ok(Outcome::Responded(answer)),
-                            Attempt::NotAccepted(event, why) => (event, why),
-                            Attempt::Rejected(event) => (event, PeerRejection::Rejected),
-                            Attempt::Failed(event) => (event, PeerRejection::Unreachable),
+                        let attempt = sender.try_peer(self, node, instance, event).await?;
+                        let rejection;
+                        (event, rejection) = match attempt {
+                            AttemptOutcome::Responded(answer) => {
+                                return Ok(DeliveryOutcome::Responded(answer));
+                            }
+                            AttemptOutcome::NotAccepted(event, rejection) => (event, rejection),
+                            AttemptOutcome::Rejected(event) => (event, PeerRejection::Rejected),
+                            AttemptOutcome::Failed(event) => (event, PeerRejection::Unreachable),
                         };
-                        dispatch.peer_failed(why);
+                        dispatch.peer_failed(rejection);
                     }
                     Some(DispatchAction::Wait {
                         must_not_forward,
@@ -162,12 +164,12 @@ impl<'a> Delivery<'a> {
                         }
                     }
                     Some(DispatchAction::Backoff) => {
-                        let pause = dispatch.long_pause(|| self.admission.random());
-                        let pause = pause.unwrap_or(self.backoff);
-                        if self.remaining() <= pause {
+                        let delay = dispatch.long_pause(|| self.admission.random());
+                        let delay = delay.unwrap_or(self.backoff);
+                        if self.remaining() <= delay {
                             dispatch.stop_waiting();
                         }
-                        tokio::time::sleep(pause).await;
+                        tokio::time::sleep(delay).await;
                     }
                     Some(DispatchAction::Fail(failure)) => return Err(self.explain(failure)),
                     None => {}
@@ -175,18 +177,18 @@ impl<'a> Delivery<'a> {
             }
             let Some(permit) = permit else { continue };
             let instance = permit.endpoint().instance.clone();
-            let attempt = carrier.try_instance(self, permit, event).await?;
-            let is_sent = matches!(attempt, Attempt::Failed(_));
+            let attempt = sender.try_instance(self, permit, event).await?;
+            let is_sent = matches!(attempt, AttemptOutcome::Failed(_));
             event = match attempt {
-                Attempt::Responded(answer) => return Ok(Outcome::Responded(answer)),
-                Attempt::NotAccepted(event, _)
-                | Attempt::Rejected(event)
-                | Attempt::Failed(event) => event,
+                AttemptOutcome::Responded(answer) => return Ok(DeliveryOutcome::Responded(answer)),
+                AttemptOutcome::NotAccepted(event, _)
+                | AttemptOutcome::Rejected(event)
+                | AttemptOutcome::Failed(event) => event,
             };
             self.failed.push(instance);
             dispatch.instance_failed(is_sent);
         }
-        Ok(Outcome::Redirect(forwarding))
+        Ok(DeliveryOutcome::Redirect(forwarding))
     }
 
     pub(super) fn try_standby(&self) -> Option<Permit> {
@@ -220,7 +222,7 @@ impl<'a> Delivery<'a> {
     }
 
     /// Returns the next step when no permit is free, or `None` to retry acquisition.
-    fn next_step(&self, dispatch: &mut Dispatch) -> Option<DispatchAction> {
+    fn next_step(&self, dispatch: &mut DispatchState) -> Option<DispatchAction> {
         let (admission, name) = (self.admission, &self.component.name);
         match dispatch.instance() {
             Some(instance) => dispatch.next_return(admission.node(), admission.host_of(instance)),
@@ -254,8 +256,8 @@ impl<'a> Delivery<'a> {
             if !self.failed.is_empty() {
                 tokio::time::sleep(self.backoff).await;
             }
-            let _turn = match &self.turn {
-                Some(turn) => Some(turn.lock().await),
+            let _queue_guard = match &self.queue_lock {
+                Some(queue_lock) => Some(queue_lock.lock().await),
                 None => None,
             };
             Permit::acquire(self.admission, request).await
@@ -294,9 +296,9 @@ mod tests {
 
     /// Fake admission that redirects every queued event to peers 2 and 3.
     #[derive(Debug)]
-    struct TwoPeers;
+    struct RedirectingAdmission;
 
-    impl Admission for TwoPeers {
+    impl Admission for RedirectingAdmission {
         fn now(&self) -> Mono {
             Mono(0)
         }
@@ -322,20 +324,20 @@ mod tests {
 
     /// Fake sender for a raw connection that only peer 3 accepts. Records each attempt.
     #[derive(Default)]
-    struct Connections(Vec<String>);
+    struct RecordingSender(Vec<String>);
 
-    impl ProtocolSender for Connections {
+    impl ProtocolSender for RecordingSender {
         type Event = DuplexStream;
-        type Answer = DuplexStream;
+        type Response = DuplexStream;
 
         async fn try_instance(
             &mut self,
             _: &Delivery<'_>,
             _: Permit,
             connection: DuplexStream,
-        ) -> Result<Attempt<Self>, Failure> {
+        ) -> Result<AttemptOutcome<Self>, Failure> {
             self.0.push("instance".to_owned());
-            Ok(Attempt::Rejected(connection))
+            Ok(AttemptOutcome::Rejected(connection))
         }
 
         async fn try_peer(
@@ -344,11 +346,11 @@ mod tests {
             node: NodeId,
             _: Option<InstanceId>,
             connection: DuplexStream,
-        ) -> Result<Attempt<Self>, Failure> {
+        ) -> Result<AttemptOutcome<Self>, Failure> {
             self.0.push(format!("peer {}", node.0));
             Ok(match node {
-                NodeId(3) => Attempt::Responded(connection),
-                _ => Attempt::Rejected(connection),
+                NodeId(3) => AttemptOutcome::Responded(connection),
+                _ => AttemptOutcome::Rejected(connection),
             })
         }
     }
@@ -357,7 +359,7 @@ mod tests {
     async fn deliver(
         scope: DispatchScope,
         connection: DuplexStream,
-    ) -> (Vec<String>, Outcome<DuplexStream>) {
+    ) -> (Vec<String>, DeliveryOutcome<DuplexStream>) {
         let name: ComponentName = "db".parse().expect("a name");
         let definition = serde_json::json!({"command": "x"});
         let component = Component::parse(&name, &definition).expect("a component");
@@ -371,13 +373,14 @@ mod tests {
         let endpoints = EndpointSet::new(name);
         endpoints.set_live(vec![Arc::clone(&endpoint)]);
         let live = (Arc::new(component), Arc::new(endpoints));
-        let admission: Arc<dyn Admission> = Arc::new(TwoPeers);
+        let admission: Arc<dyn Admission> = Arc::new(RedirectingAdmission);
         let mut delivery =
             Delivery::new(&admission, &live, Duration::from_secs(60), Duration::ZERO);
-        let (mut carrier, mut dispatch) = (Connections::default(), Dispatch::new(scope, None));
-        let outcome = delivery.run(&mut carrier, &mut dispatch, connection).await;
+        let (mut sender, mut dispatch) =
+            (RecordingSender::default(), DispatchState::new(scope, None));
+        let outcome = delivery.run(&mut sender, &mut dispatch, connection).await;
         assert_eq!(endpoint.in_flight(), 0, "the permit was released");
-        (carrier.0, outcome.expect("no failure"))
+        (sender.0, outcome.expect("no failure"))
     }
 
     #[tokio::test]
@@ -386,7 +389,7 @@ mod tests {
         client.write_u8(42).await.expect("room");
         let (asked, outcome) = deliver(DispatchScope::Cluster, connection).await;
         assert_eq!(asked, ["instance", "peer 2", "peer 3"]);
-        let Outcome::Responded(mut arrived) = outcome else {
+        let DeliveryOutcome::Responded(mut arrived) = outcome else {
             panic!("nobody took the connection");
         };
         assert_eq!(arrived.read_u8().await.expect("a byte"), 42);

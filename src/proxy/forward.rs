@@ -24,17 +24,17 @@ use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
-use crate::placement::dispatch::{Dispatch, DispatchScope};
+use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::admission::Admission;
 use crate::proxy::affinity::StickySession;
 use crate::proxy::asset_cache::{AssetCache, AssetRequest};
 use crate::proxy::body::{Body, Payload};
-use crate::proxy::deliver::Outcome;
+use crate::proxy::deliver::DeliveryOutcome;
 use crate::proxy::headers::{self, ForwardingInfo};
 use crate::proxy::hop::PeerStreamOpener;
 use crate::proxy::origin::{Origin, TrustedProxies};
 use crate::proxy::pool::Pool;
-use crate::proxy::router::{Target, pattern};
+use crate::proxy::router::{RouteTarget, pattern};
 use crate::proxy::tcp::TcpConnections;
 use crate::proxy::upgrade::Tunnels;
 pub use connect::{AcceptedConnection, UpstreamConnection};
@@ -180,7 +180,7 @@ impl Forwarder {
         while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
             self.pool.sweep();
             now = now.after(period);
-            self.tunnels.endless.sweep(now);
+            self.tunnels.long_lived.sweep(now);
         }
     }
 
@@ -192,7 +192,7 @@ impl Forwarder {
     /// the request: the connection to the instance is closed and the permit released.
     pub async fn forward(
         &self,
-        target: &Target,
+        target: &RouteTarget,
         request: Request<Payload>,
         origin: &Origin,
     ) -> Result<Response<Body>, Failure> {
@@ -210,7 +210,7 @@ impl Forwarder {
     /// As [`Forwarder::forward`].
     pub async fn call(
         &self,
-        target: &Target,
+        target: &RouteTarget,
         request: Request<Payload>,
         event_headers: HeaderMap,
         limit: Option<Duration>,
@@ -224,7 +224,7 @@ impl Forwarder {
 
     async fn run(
         &self,
-        target: &Target,
+        target: &RouteTarget,
         mut request: Request<Payload>,
         origin: &Origin,
         limit: Option<Duration>,
@@ -276,32 +276,33 @@ impl Forwarder {
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
         let dispatch = &mut if origin.is_call() {
-            Dispatch::call(component).returning_to(sticky.instance.clone())
+            DispatchState::call(component).returning_to(sticky.instance.clone())
         } else {
-            Dispatch::new(DispatchScope::Cluster, sticky.instance.clone())
+            DispatchState::new(DispatchScope::Cluster, sticky.instance.clone())
         };
-        let (mut delivery, mut carrier) =
-            self.prepare(live, target.port, limit, &request, dispatch);
+        let (mut delivery, mut sender) = self.prepare(live, target.port, limit, &request, dispatch);
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
-        let mut outcome = delivery.run(&mut carrier, dispatch, request).await;
-        if let Ok(Outcome::Responded(first)) = &mut outcome
+        let mut outcome = delivery.run(&mut sender, dispatch, request).await;
+        if let Ok(DeliveryOutcome::Responded(first)) = &mut outcome
             && is_client_request
             && first.status() == StatusCode::NOT_FOUND
         {
             // Box this rarely used future, so that it does not enlarge the future of every request,
             // which is copied several times.
-            Box::pin(self.retry_on_other_version(&mut delivery, &mut carrier, first)).await;
+            Box::pin(self.retry_on_other_version(&mut delivery, &mut sender, first)).await;
         }
-        let answered = match outcome {
-            Ok(Outcome::Responded(UpstreamResponse::Local(local))) => {
+        let result = match outcome {
+            Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)
             }
-            Ok(Outcome::Responded(UpstreamResponse::Remote(head, rest))) => {
+            Ok(DeliveryOutcome::Responded(UpstreamResponse::Remote(head, rest))) => {
                 self.peer_response(head, rest, upgrade, request_id)
             }
-            Ok(Outcome::Redirect(_)) => unreachable!("no instance is outside of the cluster"),
-            Err(failure) => Err(match (carrier.progress.as_deref(), max_body) {
+            Ok(DeliveryOutcome::Redirect(_)) => {
+                unreachable!("no instance is outside of the cluster")
+            }
+            Err(failure) => Err(match (sender.progress.as_deref(), max_body) {
                 (Some(progress), Some(limit)) if progress.is_too_large() => too_large(limit),
                 // Attribute the failure to the client, whose body never arrived.
                 (Some(progress), _) if progress.is_broken() => {
@@ -310,14 +311,14 @@ impl Forwarder {
                 _ => failure,
             }),
         };
-        let (mut response, timing) = answered.inspect_err(|failure| {
+        let (mut response, timing) = result.inspect_err(|failure| {
             // Count the failure here on the ingress node. Requests that got a response are counted
             // on the instance's node.
-            let is_clients = matches!(
+            let is_client_error = matches!(
                 failure,
                 Failure::BodyTooLarge { .. } | Failure::BrokenBody(_)
             );
-            let class = if is_clients {
+            let class = if is_client_error {
                 StatusClass::ClientError
             } else {
                 StatusClass::Unanswered
@@ -327,7 +328,7 @@ impl Forwarder {
                 .count(class, limit.saturating_sub(delivery.remaining()));
         })?;
         if is_client_request {
-            let head = carrier.retries.head();
+            let head = sender.retries.head();
             let file = || Some(AssetRequest::of(head?, &component.name)?.through(target));
             response = self.apply_asset_cache(response, file).await;
             sticky.mark(&mut response, &timing.instance);

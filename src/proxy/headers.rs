@@ -51,7 +51,7 @@ pub struct ExitCode(pub i32);
 pub const FIELDS_MAX: usize = 320;
 
 /// Maximum headers added to a request, for preallocation.
-const ADDED: usize = 10;
+const ADDED_HEADERS_MAX: usize = 10;
 
 /// Values for the headers added to a request.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         join_cookies(&mut parts.headers);
     }
     let headers = &mut parts.headers;
-    headers.reserve(ADDED);
+    headers.reserve(ADDED_HEADERS_MAX);
     if let Some(host) = &host {
         headers.insert(header::HOST, host.clone());
     }

@@ -34,9 +34,9 @@ use crate::base::id::ComponentName;
 use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::ingress::log_sink::LogSink;
-use crate::proxy::router::{Table, Target};
+use crate::proxy::router::{RouteTarget, Table};
 use crate::proxy::{Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
-use buffers::Buffers;
+use buffers::BodyBuffers;
 use error_response::ErrorFormat;
 use policy::RateLimiter;
 pub use stream::Stream;
@@ -60,7 +60,7 @@ pub struct Options {
     /// Timeout between reads of a buffered body, like nginx's `client_body_timeout`.
     pub body_timeout: Duration,
     /// Directory for buffered bodies; defaults to the system's temporary directory.
-    pub buffer_folder: Option<Arc<Path>>,
+    pub buffer_dir: Option<Arc<Path>>,
     /// Disk budget for buffered bodies, in bytes.
     pub buffer_max: u64,
     /// Connection idle timeout. Longer than a load balancer's usual 60 s, because closing first
@@ -86,7 +86,7 @@ pub struct Options {
     pub logs: Option<Arc<dyn LogSink>>,
     /// Lookup for the settings that hold event sources' credentials.
     pub settings: Option<Arc<dyn ComponentLookup>>,
-    /// TLS configuration for [`Port::Https`].
+    /// TLS configuration for [`ListenerRole::Https`].
     pub tls: Option<Arc<Tls>>,
 }
 
@@ -96,7 +96,7 @@ impl Default for Options {
             connections: 10_000,
             head_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),
-            buffer_folder: None,
+            buffer_dir: None,
             buffer_max: 4 << 30,
             idle_timeout: Duration::from_secs(75),
             head_max: 64 * 1024,
@@ -114,7 +114,7 @@ impl Default for Options {
 
 /// The role of a listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Port {
+pub enum ListenerRole {
     Http,
     Https,
     /// As `Http`, but hosts that have a certificate are redirected to https.
@@ -132,7 +132,7 @@ pub struct HttpSource {
 impl HttpSource {
     /// Serves until `shutdown`, then drains.
     pub fn serve(
-        listeners: Vec<(Port, TcpListener)>,
+        listeners: Vec<(ListenerRole, TcpListener)>,
         table: Arc<ArcSwap<Table>>,
         forwarder: Arc<Forwarder>,
         options: Options,
@@ -148,8 +148,8 @@ impl HttpSource {
         let shared = Arc::new(Server {
             routes: Routes::Table(table),
             edge: Some(ClientLimits {
-                seats: ConnectionSlots::new(options.connections),
-                buffers: Buffers::new(&options),
+                slots: ConnectionSlots::new(options.connections),
+                buffers: BodyBuffers::new(&options),
                 rates: RateLimiter::default(),
             }),
             forwarder,
@@ -162,9 +162,11 @@ impl HttpSource {
 
     /// Serves a connection that was accepted elsewhere. It ends and drains like those of the listener;
     /// the caller limits how many there are.
-    pub fn serve_stream(&self, stream: impl Stream, ends: ConnectionInfo) {
+    pub fn serve_stream(&self, stream: impl Stream, connection_info: ConnectionInfo) {
         let server = Arc::clone(&self.shared);
-        let connection = async move { connection::serve(&server, stream, ends, Port::Http).await };
+        let connection = async move {
+            connection::serve(&server, stream, connection_info, ListenerRole::Http).await
+        };
         self.shared.connections.serve(connection);
     }
 }
@@ -183,7 +185,7 @@ impl MeshRoute {
     pub async fn serve(
         self,
         stream: TcpStream,
-        ends: ConnectionInfo,
+        connection_info: ConnectionInfo,
         forwarder: Arc<Forwarder>,
         options: Options,
         connections: Arc<Connections>,
@@ -195,7 +197,7 @@ impl MeshRoute {
             options,
             connections,
         });
-        connection::serve(&server, stream, ends, Port::Http).await;
+        connection::serve(&server, stream, connection_info, ListenerRole::Http).await;
     }
 }
 
@@ -207,10 +209,10 @@ enum Routes {
 }
 
 impl Routes {
-    fn lookup(&self, host: &str, path: &str) -> Option<Arc<Target>> {
+    fn lookup(&self, host: &str, path: &str) -> Option<Arc<RouteTarget>> {
         match self {
             Self::Table(table) => table.load().lookup(host, path).map(Arc::clone),
-            Self::Mesh(call) => Some(Arc::new(Target {
+            Self::Mesh(call) => Some(Arc::new(RouteTarget {
                 component: call.callee.clone(),
                 live: call.components.live(&call.callee),
                 strip: None,
@@ -222,7 +224,7 @@ impl Routes {
     }
 
     /// Delegates to [`Table::protected_aliases`]. Service mesh routes have no aliases.
-    fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
+    fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<RouteTarget>> {
         match self {
             Self::Table(table) => table.load().protected_aliases(host, path),
             Self::Mesh(_) => Vec::new(),
@@ -244,8 +246,8 @@ struct Server {
 /// Limits that isolate external clients from each other.
 #[derive(Debug)]
 struct ClientLimits {
-    seats: Arc<ConnectionSlots>,
-    buffers: Buffers,
+    slots: Arc<ConnectionSlots>,
+    buffers: BodyBuffers,
     rates: RateLimiter,
 }
 
@@ -256,15 +258,15 @@ impl Server {
         usage: &Arc<ConnectionActivity>,
     ) -> Option<ConnectionSlot> {
         let is_proxy = self.options.trusted_proxies.contains(address);
-        let seat = self
+        let slot = self
             .edge
             .as_ref()?
-            .seats
+            .slots
             .take(address.into(), is_proxy, usage);
-        if let Some(client) = seat.displaced {
+        if let Some(client) = slot.displaced {
             self.limited(client, "has the most connections, and the node is at its limit; its idlest ones are closed");
         }
-        Some(seat)
+        Some(slot)
     }
 
     fn limited(&self, client: ClientKey, what: &'static str) {
@@ -290,7 +292,7 @@ impl Server {
     }
 }
 
-async fn run(server: Arc<Server>, listeners: Vec<(Port, TcpListener)>) {
+async fn run(server: Arc<Server>, listeners: Vec<(ListenerRole, TcpListener)>) {
     let connections = &server.connections;
     let accepting = listeners
         .into_iter()
@@ -308,7 +310,7 @@ async fn run(server: Arc<Server>, listeners: Vec<(Port, TcpListener)>) {
     }
 }
 
-async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
+async fn accept(server: &Arc<Server>, port: ListenerRole, listener: TcpListener) {
     let serve = |(stream, client)| serve_tcp(Arc::clone(server), stream, client, port);
     let connections = &server.connections;
     connections.accept(|| listener.accept(), serve).await;
@@ -321,21 +323,21 @@ async fn accept(server: &Arc<Server>, port: Port, listener: TcpListener) {
     }
 }
 
-async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, port: Port) {
+async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, port: ListenerRole) {
     if let (Ok(local), Ok(())) = (stream.local_addr(), stream.set_nodelay(true)) {
         watch(&stream);
         // Convert to plain IPv4 the IPv4-mapped addresses that a socket on `[::]` reports.
         let plain = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
-        let ends = ConnectionInfo {
+        let connection_info = ConnectionInfo {
             client: plain(client),
             local: plain(local),
-            scheme: if port == Port::Https {
+            scheme: if port == ListenerRole::Https {
                 Scheme::Https
             } else {
                 Scheme::Http
             },
         };
-        connection::serve(&server, stream, ends, port).await;
+        connection::serve(&server, stream, connection_info, port).await;
     }
 }
 

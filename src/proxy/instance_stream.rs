@@ -47,9 +47,9 @@ impl AsyncRead for InstanceStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (before, room) = (buf.filled().len(), buf.remaining());
+        let (before, remaining) = (buf.filled().len(), buf.remaining());
         let result = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
-        if room == 0 || buf.filled().len() > before {
+        if remaining == 0 || buf.filled().len() > before {
             return Poll::Ready(result);
         }
         self.ended = true;

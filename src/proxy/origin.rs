@@ -23,7 +23,7 @@ const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
 /// Headers besides `Forwarded` and `X-Forwarded-*` in which proxies name the client. Frameworks and
 /// log formats read them.
-const CLIENT_ADDRESS: [&str; 13] = [
+const CLIENT_ADDRESS_HEADERS: [&str; 13] = [
     "cf-connecting-ip",
     "client-ip",
     "fastly-client-ip",
@@ -53,7 +53,7 @@ const HTTPS_HEADERS: [(&str, &str); 6] = [
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
 /// Private networks: RFC 1918, RFC 6598 (also Tailscale), link-local, and their IPv6 counterparts.
-const PRIVATE: [&str; 7] = [
+const PRIVATE_NETWORKS: [&str; 7] = [
     "10.0.0.0/8",
     "172.16.0.0/12",
     "192.168.0.0/16",
@@ -95,17 +95,17 @@ impl FromStr for TrustedProxies {
         {
             match part {
                 "loopback" => trusted.extend(networks(&LOOPBACK)),
-                "private" => trusted.extend(networks(&LOOPBACK).chain(networks(&PRIVATE))),
+                "private" => trusted.extend(networks(&LOOPBACK).chain(networks(&PRIVATE_NETWORKS))),
                 _ => {
                     let network = part
                         .parse()
                         .or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
-                    let refuse = |_| {
+                    let reject = |_| {
                         let allowed = "networks and addresses such as 10.0.0.0/8,2001:db8::7, \
                                        private or loopback; or only none";
                         ValueError::new(format!("{part:?} is not a network"), allowed)
                     };
-                    trusted.push(network.map_err(refuse)?);
+                    trusted.push(network.map_err(reject)?);
                 }
             }
         }
@@ -170,7 +170,7 @@ pub struct Origin(OriginKind);
 
 #[derive(Debug, Clone)]
 enum OriginKind {
-    Connection(Connection),
+    Connection(ClientOrigin),
     /// A service mesh call, with the caller's name and the dialed address.
     Mesh {
         caller: HeaderValue,
@@ -182,7 +182,7 @@ enum OriginKind {
 
 /// A connection from a client or from a proxy in front of the node.
 #[derive(Debug, Clone)]
-struct Connection {
+struct ClientOrigin {
     address: HeaderValue,
     /// Our address, for clients that send no `Host`.
     host: HeaderValue,
@@ -205,20 +205,20 @@ struct HostHeaders {
 impl Origin {
     /// A client's connection. If `is_trusted`, the client is a proxy and its forwarding headers are
     /// kept.
-    pub fn connection(ends: ConnectionInfo, is_trusted: bool) -> Self {
-        let client = ends.client.ip().to_canonical();
+    pub fn connection(info: ConnectionInfo, is_trusted: bool) -> Self {
+        let client = info.client.ip().to_canonical();
         let node = match client {
             IpAddr::V4(address) => address.to_string(),
             IpAddr::V6(address) => format!("\"[{address}]\""),
         };
-        Self(OriginKind::Connection(Connection {
+        Self(OriginKind::Connection(ClientOrigin {
             // An IP address is always a valid header value.
             address: HeaderValue::try_from(client.to_string())
                 .unwrap_or(HeaderValue::from_static("unknown")),
-            host: ends.local_host(),
-            forwarded: format!("for={node};proto={};host=", ends.scheme),
+            host: info.local_host(),
+            forwarded: format!("for={node};proto={};host=", info.scheme),
             first_host: OnceLock::new(),
-            scheme: ends.scheme,
+            scheme: info.scheme,
             is_trusted,
         }))
     }
@@ -226,12 +226,12 @@ impl Origin {
     /// A service mesh connection. Forwarding headers pass through unchanged, as on a Docker
     /// network, because applications that trust one proxy treat the last `X-Forwarded-For` entry as
     /// the client.
-    pub fn call(ends: ConnectionInfo, caller: &ComponentName) -> Self {
+    pub fn call(info: ConnectionInfo, caller: &ComponentName) -> Self {
         Self(OriginKind::Mesh {
             // A component name is always a valid header value.
             caller: HeaderValue::from_str(caller.as_str())
                 .unwrap_or(HeaderValue::from_static("unknown")),
-            host: ends.local_host(),
+            host: info.local_host(),
         })
     }
 
@@ -249,7 +249,7 @@ impl Origin {
     /// Fallback host for HTTP/1.0 requests. Upstream requests use HTTP/1.1, which requires one.
     pub(super) fn host(&self) -> Option<&HeaderValue> {
         match &self.0 {
-            OriginKind::Connection(Connection { host, .. }) | OriginKind::Mesh { host, .. } => {
+            OriginKind::Connection(ClientOrigin { host, .. }) | OriginKind::Mesh { host, .. } => {
                 Some(host)
             }
             OriginKind::Internal(_) => None,
@@ -298,7 +298,7 @@ impl Origin {
     }
 }
 
-impl Connection {
+impl ClientOrigin {
     /// Sets the forwarding headers for a client that connected directly.
     fn add_for_client(&self, headers: &mut HeaderMap, host: Option<&HeaderValue>) {
         headers.insert(FORWARDED_FOR, self.address.clone());
@@ -455,7 +455,7 @@ fn is_override(name: &str) -> bool {
 fn describes_origin(name: &str) -> bool {
     name == "forwarded"
         || name.starts_with("x-forwarded")
-        || CLIENT_ADDRESS.contains(&name)
+        || CLIENT_ADDRESS_HEADERS.contains(&name)
         || HTTPS_HEADERS.iter().any(|(known, _)| *known == name)
 }
 
@@ -529,7 +529,7 @@ mod tests {
     fn marked(
         is_trusted: bool,
         host: &'static str,
-        said: &[(&'static str, &'static str)],
+        sent: &[(&'static str, &'static str)],
     ) -> HeaderMap {
         let origin = Origin::connection(
             ConnectionInfo {
@@ -540,7 +540,7 @@ mod tests {
             is_trusted,
         );
         let mut headers = HeaderMap::new();
-        for (name, value) in said {
+        for (name, value) in sent {
             headers.append(*name, HeaderValue::from_static(value));
         }
         origin.mark(&mut headers, Some(&HeaderValue::from_static(host)));

@@ -18,7 +18,7 @@ use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::proxy::body::Payload;
-use crate::proxy::upstream::{ConnectError, Destination, Upstream, dial};
+use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, dial};
 
 /// Maximum idle time for connection reuse. gunicorn closes idle connections after 2 s, Node.js and
 /// uvicorn after 5 s. A request that races with the close fails with an unknown outcome.
@@ -42,11 +42,11 @@ pub struct Pool {
 #[derive(Debug)]
 pub(crate) struct InstancePool {
     capacity: usize,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     /// How long a connection may be idle, in nanoseconds: [`IDLE_MAX`], or less if the instance
     /// closes idle connections sooner.
     idle_max: AtomicU64,
-    /// The number of live [`PoolPause`] guards. While there are any, no connection is kept idle.
+    /// The number of live [`PoolPauseGuard`] guards. While there are any, no connection is kept idle.
     guards: AtomicUsize,
     /// Whether the instance has served a connection while another one was idle.
     is_parallel: AtomicBool,
@@ -54,7 +54,7 @@ pub(crate) struct InstancePool {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PoolState {
     /// Idle connections, reused in LIFO order so that surplus ones expire.
     idle: Vec<IdleConnection>,
     /// Sweep counter, used to age idle connections without reading the clock.
@@ -123,7 +123,7 @@ impl Pool {
     /// Closes an instance's idle connections and disables pooling until the guard is dropped. On
     /// servers that handle connections serially, an idle one blocks all others.
     #[must_use]
-    pub fn pause(&self, instance: &InstanceId) -> Option<PoolPause> {
+    pub fn pause(&self, instance: &InstanceId) -> Option<PoolPauseGuard> {
         let main = (instance.clone(), None);
         self.instances.load().get(&main).map(InstancePool::pause)
     }
@@ -155,9 +155,9 @@ impl Pool {
 
 /// Guard that disables connection pooling for an instance until dropped. See [`Pool::pause`].
 #[derive(Debug)]
-pub struct PoolPause(Arc<InstancePool>);
+pub struct PoolPauseGuard(Arc<InstancePool>);
 
-impl Drop for PoolPause {
+impl Drop for PoolPauseGuard {
     fn drop(&mut self) {
         self.0.guards.fetch_sub(1, Ordering::AcqRel);
     }
@@ -192,11 +192,11 @@ impl InstancePool {
 
     /// Closes idle connections and disables pooling until the guard is dropped. See
     /// [`Pool::pause`].
-    pub(crate) fn pause(self: &Arc<Self>) -> PoolPause {
+    pub(crate) fn pause(self: &Arc<Self>) -> PoolPauseGuard {
         self.guards.fetch_add(1, Ordering::AcqRel);
         let idle = std::mem::take(&mut self.state.lock().idle);
         drop(idle);
-        PoolPause(Arc::clone(self))
+        PoolPauseGuard(Arc::clone(self))
     }
 
     /// Whether the instance may handle connections serially; assumed until disproven.
@@ -262,7 +262,7 @@ impl InstancePool {
     /// attempt.
     pub(crate) async fn shared(
         &self,
-        to: Destination,
+        to: UpstreamAddress,
         limit: Duration,
     ) -> Result<http2::SendRequest<Payload>, ConnectError> {
         let mut shared = self.shared.lock().await;
@@ -273,8 +273,8 @@ impl InstancePool {
         }
         let (stream, address) = (dial(to, limit).await?, to.address());
         let (sender, connection) = http2::Builder::new(Spawner)
-            .initial_stream_window_size(WINDOWS.0)
-            .initial_connection_window_size(WINDOWS.1)
+            .initial_stream_window_size(FLOW_CONTROL_WINDOWS.0)
+            .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| ConnectError::Handshake(address, error))?;
@@ -290,7 +290,7 @@ impl InstancePool {
 
 /// HTTP/2 flow control windows in bytes, per stream and per connection. The connection window is
 /// larger so that one stalled client cannot block other streams.
-const WINDOWS: (u32, u32) = (1 << 20, 64 << 20);
+const FLOW_CONTROL_WINDOWS: (u32, u32) = (1 << 20, 64 << 20);
 
 /// Runs the background tasks of HTTP/2 connections.
 #[derive(Debug, Clone, Copy)]

@@ -46,8 +46,8 @@ impl RetryBudget {
             .headers()
             .get(DELIVERY)
             .is_some_and(|value| value == "at-most-once");
-        let may_repeat = safe && !once && kind != Kind::Job;
-        let head = (may_repeat && request.body().is_end_stream()).then(|| copy(request));
+        let is_replayable = safe && !once && kind != Kind::Job;
+        let head = (is_replayable && request.body().is_end_stream()).then(|| copy(request));
         Self {
             left: tries.saturating_sub(1),
             head,

@@ -6,4 +6,4 @@
 pub mod pattern;
 pub mod table;
 
-pub use table::{RouteConflict, Table, Target, conflict};
+pub use table::{RouteConflict, RouteTarget, Table, conflict};

@@ -15,14 +15,14 @@ use crate::proxy::long_lived::LongLivedTracker;
 
 /// Buffer size per direction of a tunnel. WebSocket messages are small and there may be many
 /// tunnels, so this is tokio's default of 8 KiB.
-const BUFFER: usize = 8 * 1024;
+const BUFFER_SIZE: usize = 8 * 1024;
 
 /// All open tunnels. Their number is bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
 pub(crate) struct Tunnels {
     open: AtomicUsize,
     closing: CancellationToken,
-    pub(crate) endless: Arc<LongLivedTracker>,
+    pub(crate) long_lived: Arc<LongLivedTracker>,
 }
 
 impl Tunnels {
@@ -47,9 +47,13 @@ impl Tunnels {
         let copied = async {
             let mut end = TokioIo::new(end.await.map_err(TunnelError::Upgrade)?);
             let mut stream = tokio::io::join(stream.receive, stream.send);
-            let copied =
-                tokio::io::copy_bidirectional_with_sizes(&mut end, &mut stream, BUFFER, BUFFER)
-                    .await;
+            let copied = tokio::io::copy_bidirectional_with_sizes(
+                &mut end,
+                &mut stream,
+                BUFFER_SIZE,
+                BUFFER_SIZE,
+            )
+            .await;
             copied.map_err(TunnelError::Copy)
         };
         self.run_copy(copied, permit.as_ref()).await;
@@ -63,7 +67,7 @@ impl Tunnels {
     ) {
         self.open.fetch_add(1, Ordering::AcqRel);
         let _open = TunnelGuard(&self.open);
-        let registered = permit.map(|permit| self.endless.tunnel(permit.endpoint()));
+        let registered = permit.map(|permit| self.long_lived.tunnel(permit.endpoint()));
         let stopping = async {
             match &registered {
                 Some(registered) => registered.end.cancelled().await,
@@ -100,7 +104,7 @@ enum TunnelError {
 async fn copy(client: OnUpgrade, instance: OnUpgrade) -> Result<(u64, u64), TunnelError> {
     let (client, instance) = tokio::try_join!(client, instance).map_err(TunnelError::Upgrade)?;
     let (mut client, mut instance) = (TokioIo::new(client), TokioIo::new(instance));
-    tokio::io::copy_bidirectional_with_sizes(&mut client, &mut instance, BUFFER, BUFFER)
+    tokio::io::copy_bidirectional_with_sizes(&mut client, &mut instance, BUFFER_SIZE, BUFFER_SIZE)
         .await
         .map_err(TunnelError::Copy)
 }

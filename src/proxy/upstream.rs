@@ -40,13 +40,13 @@ const NOBODY: u32 = 65_534;
 
 /// A port of an instance.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Destination {
+pub(crate) struct UpstreamAddress {
     address: SocketAddr,
     /// Whether this is the main port, the only one verified to belong to the instance.
     pub(crate) is_main: bool,
 }
 
-impl Destination {
+impl UpstreamAddress {
     /// `port` overrides the port of `main`, if given.
     pub(crate) fn new(main: SocketAddr, port: Option<u16>) -> Self {
         let address = port.map_or(main, |port| (main.ip(), port).into());
@@ -76,7 +76,7 @@ impl Destination {
     }
 }
 
-pub(crate) async fn dial(to: Destination, limit: Duration) -> Result<TcpStream, ConnectError> {
+pub(crate) async fn dial(to: UpstreamAddress, limit: Duration) -> Result<TcpStream, ConnectError> {
     let address = to.address;
     match tokio::time::timeout(limit, to.connect()).await {
         Ok(Ok(stream)) => {
@@ -118,7 +118,10 @@ impl fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    pub(crate) async fn open(to: Destination, limit: Duration) -> Result<Box<Self>, ConnectError> {
+    pub(crate) async fn open(
+        to: UpstreamAddress,
+        limit: Duration,
+    ) -> Result<Box<Self>, ConnectError> {
         let stream = dial(to, limit).await?;
         // Use the same HTTP/1 settings as for client connections.
         let mut builder = http1::Builder::new();
@@ -139,7 +142,7 @@ impl Upstream {
 
     /// Opens an upgradable connection, driven by its own task as hyper requires.
     pub(crate) async fn open_to_upgrade(
-        to: Destination,
+        to: UpstreamAddress,
         limit: Duration,
     ) -> Result<Box<Self>, ConnectError> {
         let mut this = Self::open(to, limit).await?;
@@ -187,17 +190,17 @@ impl Upstream {
         mut self: Box<Self>,
         pool: Arc<InstancePool>,
         early: bool,
-    ) -> BodyConnection {
+    ) -> UpstreamHandle {
         if let Some(task) = self.task.take() {
-            return BodyConnection::Task(task);
+            return UpstreamHandle::Task(task);
         }
         match self.driver.take() {
-            Some(driver) if early => BodyConnection::Task(AbortOnDrop::spawn(async move {
+            Some(driver) if early => UpstreamHandle::Task(AbortOnDrop::spawn(async move {
                 driver.await.ok();
             })),
             driver => {
                 self.driver = driver;
-                BodyConnection::Own(self, pool)
+                UpstreamHandle::Own(self, pool)
             }
         }
     }
@@ -222,7 +225,7 @@ fn drive(driver: &mut Option<ConnectionDriver>, cx: &mut Context<'_>) {
 
 /// The upstream connection backing a response body.
 #[derive(Debug)]
-pub(crate) enum BodyConnection {
+pub(crate) enum UpstreamHandle {
     /// The reader of the body drives the connection, which returns to its pool at the end.
     Own(Box<Upstream>, Arc<InstancePool>),
     /// A background task drives the connection, because it may be upgraded or the response began
@@ -233,7 +236,7 @@ pub(crate) enum BodyConnection {
     Stream,
 }
 
-impl BodyConnection {
+impl UpstreamHandle {
     pub(crate) fn poll_body(
         &mut self,
         body: &mut Incoming,

@@ -56,7 +56,7 @@ impl CascadeDeletes {
 
     /// Returns the surviving components and the edits that restore their dependent rows.
     pub(super) fn restore(&mut self, registry: &Registry) -> Vec<(ComponentName, Edit)> {
-        let lives_on = |removed: &DeletedRow| {
+        let has_survived = |removed: &DeletedRow| {
             let key = Key::new(Kind::COMPONENT, removed.component.as_str()).ok();
             let register = key.and_then(|key| registry.register(&key));
             register.is_some_and(|register| {
@@ -65,8 +65,9 @@ impl CascadeDeletes {
                     && siblings.any(|other| other.row.is_none() && other.dot == removed.by)
             })
         };
-        let (back, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.0).into_iter().partition(lives_on);
+        let (back, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0)
+            .into_iter()
+            .partition(has_survived);
         self.0 = kept.into();
         back.into_iter()
             .map(|removed| (removed.component, removed.restores))
@@ -149,14 +150,14 @@ mod tests {
             edit(&mut one, removals);
             // The rows arrive one by one, the component before or after its sources.
             let mut removed = CascadeDeletes::default();
-            let mut back = Vec::new();
+            let mut restored = Vec::new();
             for (key, register) in rows(&one) {
                 two.merge(key.clone(), register);
                 removed.note(&two, &before, &[key]);
-                back.extend(removed.restore(&two));
+                restored.extend(removed.restore(&two));
             }
-            let back = back.into_iter().map(|(_, edit)| (600, edit));
-            let after = edit(&mut two, back.collect());
+            let restored = restored.into_iter().map(|(_, edit)| (600, edit));
+            let after = edit(&mut two, restored.collect());
             let names = after.sources.keys().map(|name| name.as_str());
             assert_eq!(names.collect::<Vec<_>>(), expected);
         }

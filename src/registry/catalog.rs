@@ -103,18 +103,19 @@ impl Catalog {
 
     /// Subscribes to durable changes of a schedule's run history.
     pub(crate) fn run_updates(&self, name: &SourceName) -> watch::Receiver<u64> {
-        let mut news = self.run_updates.lock();
-        news.entry(name.clone())
+        let mut senders = self.run_updates.lock();
+        senders
+            .entry(name.clone())
             .or_insert_with(|| watch::Sender::new(0))
             .subscribe()
     }
 
     /// Notifies subscribers to a schedule's run history.
     pub(crate) fn notify_runs(&self, name: &SourceName) {
-        let mut news = self.run_updates.lock();
-        if let Some(sender) = news.get(name) {
+        let mut senders = self.run_updates.lock();
+        if let Some(sender) = senders.get(name) {
             if sender.receiver_count() == 0 {
-                news.remove(name);
+                senders.remove(name);
             } else {
                 sender.send_modify(|count| *count += 1);
             }
@@ -165,9 +166,9 @@ impl Catalog {
                 key: key(),
                 component: component.name.clone(),
             })?;
-            let place = SettingRows::key(&one.key.row_name())
+            let row_key = SettingRows::key(&one.key.row_name())
                 .map_err(|error| SettingError::Key(key(), error))?;
-            let plain = self.cluster_key.decrypt(&place, row);
+            let plain = self.cluster_key.decrypt(&row_key, row);
             let plain = plain.map_err(|error| SettingError::Decrypt(key(), error))?;
             let value = SettingValue::new(one.to.to, &plain);
             values.push(value.map_err(|error| SettingError::Value(key(), error))?);
@@ -259,8 +260,8 @@ impl ComponentLookup for Catalog {
                 };
                 definitions.settings.get(&key).map(|setting| (key, setting))
             })?;
-        let place = SettingRows::key(&key.row_name()).ok()?;
-        self.cluster_key.decrypt(&place, setting.row()?).ok()
+        let row_key = SettingRows::key(&key.row_name()).ok()?;
+        self.cluster_key.decrypt(&row_key, setting.row()?).ok()
     }
 }
 

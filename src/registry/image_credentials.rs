@@ -89,7 +89,7 @@ impl Catalog {
     pub(crate) fn is_login_exposed(&self, component: &Component) -> bool {
         let sealed = login(component).and_then(|login| login.password.strip_prefix(SEALED));
         let both = ComponentRows::key(&component.name).ok().zip(sealed);
-        both.is_some_and(|(place, sealed)| self.cluster_key.is_exposed(&place, &row_of(sealed)))
+        both.is_some_and(|(row_key, sealed)| self.cluster_key.is_exposed(&row_key, &row_of(sealed)))
     }
 
     /// Decrypts a registry password. `None` unless `text` was encrypted for this component.

@@ -42,21 +42,21 @@ pub(crate) async fn pin(
     }
     catalog.unseal_login(name, &mut image);
     let mut is_kept = false;
-    let (digest, note) = match runtime.digest(&image).await {
+    let (digest, warning) = match runtime.digest(&image).await {
         Ok(found) => {
-            let note = found.is_local.then(|| {
+            let warning = found.is_local.then(|| {
                 format!(
                     "image {} was built or loaded on this node; other nodes need it too",
                     image.reference
                 )
             });
-            (Some(found.digest), note)
+            (Some(found.digest), warning)
         }
         Err(why) => match pinned_before(catalog, name, &image) {
             Some(digest) => {
-                let note = format!("image {} stays pinned to {digest}: {why}", image.reference);
+                let warning = format!("image {} stays pinned to {digest}: {why}", image.reference);
                 is_kept = true;
-                (Some(digest), Some(note))
+                (Some(digest), Some(warning))
             }
             None => (
                 None,
@@ -73,7 +73,13 @@ pub(crate) async fn pin(
             format!("{}@{digest}", image.reference).into(),
         );
     }
-    (doc, note.map(|note| UnresolvedDigest { note, is_kept }))
+    (
+        doc,
+        warning.map(|warning| UnresolvedDigest {
+            note: warning,
+            is_kept,
+        }),
+    )
 }
 
 /// Returns the digest pinned for the same tag in the current definition.
@@ -105,9 +111,9 @@ mod tests {
 
     /// Stub runtime that returns a fixed digest or error.
     #[derive(Debug)]
-    struct Engine(Result<String, RuntimeError>);
+    struct StubRuntime(Result<String, RuntimeError>);
 
-    impl Runtime for Engine {
+    impl Runtime for StubRuntime {
         fn name(&self) -> &'static str {
             "docker"
         }
@@ -155,14 +161,17 @@ mod tests {
         catalog: &Catalog,
         doc: Value,
     ) -> (Component, Option<String>) {
-        let engine: Arc<dyn Runtime> = Arc::new(Engine(
+        let engine: Arc<dyn Runtime> = Arc::new(StubRuntime(
             engine
                 .map(str::to_owned)
                 .map_err(|why| RuntimeError::new(Phase::Pull, why.to_owned())),
         ));
-        let (doc, note) = pin(&engine, catalog, &name(), doc).await;
-        let note = note.map(|unresolved| unresolved.note);
-        (Component::parse(&name(), &doc).expect("a component"), note)
+        let (doc, warning) = pin(&engine, catalog, &name(), doc).await;
+        let warning = warning.map(|unresolved| unresolved.note);
+        (
+            Component::parse(&name(), &doc).expect("a component"),
+            warning,
+        )
     }
 
     fn catalog(before: Option<&Component>) -> Catalog {

@@ -15,25 +15,26 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::deploy::{BakeAnalysis, ChangeReason, NodeProgress, Outcome, Revision, State, progress};
 use crate::model::Component;
 use crate::node::ClusterView;
-use crate::node::status::Counters;
+use crate::node::status::ComponentCounters;
 
 /// The state of the rollout of a component. `None` if there is no such component.
 pub(crate) fn status(
     catalog: &Catalog,
     cluster: &ClusterView,
     name: &ComponentName,
-    counters: &BTreeMap<NodeId, Counters>,
+    counters: &BTreeMap<NodeId, ComponentCounters>,
 ) -> Option<RolloutView> {
     let definitions = catalog.read();
     let revision = revisions::current_revision(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
     let min = component.min_instances;
     let age = Clock::wall().since(revision.at());
-    let is_on_trial = definitions.revisions(name)?.is_baking(revision.number, age);
+    let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
     drop(definitions);
     let view = cluster.status();
-    let trials = counters.values().filter_map(|one| one.trial.as_ref());
-    let evidence = BakeAnalysis::of(trials.filter(|trial| trial.version == revision.fingerprint));
+    let bake_reports = counters.values().filter_map(|one| one.trial.as_ref());
+    let analysis =
+        BakeAnalysis::of(bake_reports.filter(|report| report.version == revision.fingerprint));
     // Detect missing bake reports, so that an unresponsive node cannot make a failed revision look
     // recovered.
     let is_partial = counters.iter().any(|(node, one)| {
@@ -52,14 +53,14 @@ pub(crate) fn status(
                 node,
                 NodeProgress {
                     ready,
-                    starting: coming,
+                    starting,
                     old,
                     problem,
                 },
             )| RolloutNode {
                 node: view.node_name(node),
                 ready,
-                coming,
+                coming: starting,
                 old,
                 problem,
             },
@@ -68,29 +69,29 @@ pub(crate) fn status(
     drop(view);
     shown.sort_by(|a, b| a.node.cmp(&b.node));
     let sum = |count: fn(&RolloutNode) -> u32| shown.iter().map(count).sum();
-    let (ready, coming, old) = (
+    let (ready, starting, old) = (
         sum(|node| node.ready),
         sum(|node| node.coming),
         sum(|node| node.old),
     );
     let problem = problem(&revision, &shown);
-    if revision.has_errors() && (evidence.is_bad() || is_partial) && state != State::Stopped {
+    if revision.has_errors() && (analysis.is_bad() || is_partial) && state != State::Stopped {
         state = State::Failed;
     }
     Some(RolloutView {
-        trial: (is_on_trial && !component.rollout.trial.is_zero()).then(|| BakeView {
-            answers: evidence.all.responses(),
-            failed: evidence.all.failed,
-            in_doubt: evidence.is_in_doubt(),
+        trial: (is_baking && !component.rollout.trial.is_zero()).then(|| BakeView {
+            answers: analysis.all.responses(),
+            failed: analysis.all.failed,
+            in_doubt: analysis.is_in_doubt(),
         }),
         name: name.to_string(),
         state,
-        message: message(state, &revision, (ready, coming, old), problem.as_deref()),
+        message: message(state, &revision, (ready, starting, old), problem.as_deref()),
         revision: revision.number,
         reason: revision.why.to_string(),
         version: revision.fingerprint.clone(),
         ready,
-        coming,
+        coming: starting,
         old,
         healthy: revision.is_healthy(),
         min,
@@ -118,9 +119,9 @@ fn message(
 ) -> String {
     let number = revision.number;
     let problem = problem.unwrap_or("the reason is unknown");
-    let (ready, coming, old) = counts;
+    let (ready, starting, old) = counts;
     match (state, &revision.why) {
-        (State::Done, _) if ready + coming == 0 => {
+        (State::Done, _) if ready + starting == 0 => {
             format!("revision {number} is current; no instance runs, the next event starts one")
         }
         (State::Done, _) => {
@@ -130,7 +131,9 @@ fn message(
             format!("revision {number} is current; the component is stopped until `maelctl start`")
         }
         (State::Rolling, _) => {
-            format!("revision {number}: new: {ready} ready, {coming} starting; old: {old} running")
+            format!(
+                "revision {number}: new: {ready} ready, {starting} starting; old: {old} running"
+            )
         }
         (State::Failing, _) => {
             format!(

@@ -96,7 +96,7 @@ pub(crate) trait Rows: Default {
     }
 }
 
-/// Generates [`Definitions`] and [`Definition`] from `module: Type` pairs.
+/// Generates [`Definitions`] and [`ParsedRow`] from `module: Type` pairs.
 macro_rules! kinds {
     ($($field:ident: $rows:ident,)+) => {
         $(use $field::$rows;)+
@@ -109,11 +109,11 @@ macro_rules! kinds {
 
         /// A parsed row that has not been applied to its view yet.
         #[expect(clippy::enum_variant_names, reason = "each has the name of its kind")]
-        pub(crate) enum Definition {
+        pub(crate) enum ParsedRow {
             $($rows(<$rows as Rows>::Name, Option<<$rows as Rows>::Value>),)+
         }
 
-        impl Definition {
+        impl ParsedRow {
             /// Parses a row. `None` for an unknown kind or invalid name.
             #[deny(unreachable_patterns)]
             pub(crate) fn read(key: &Key, register: Option<&Register>) -> Option<Self> {
@@ -129,9 +129,9 @@ macro_rules! kinds {
         }
 
         impl Definitions {
-            pub(crate) fn set(&mut self, definition: Definition) {
+            pub(crate) fn set(&mut self, definition: ParsedRow) {
                 match definition {
-                    $(Definition::$rows(name, value) => $rows::set(self, name, value),)+
+                    $(ParsedRow::$rows(name, value) => $rows::set(self, name, value),)+
                 }
             }
 
@@ -167,8 +167,8 @@ kinds! {
     node_bindings: NodeBindingRows,
     overrides: OverrideRows,
     image_volumes: ImageVolumeRows,
-    volume_claims: ClaimRows,
-    volume_moves: MoveRows,
+    volume_claims: VolumeClaimRows,
+    volume_moves: VolumeMoveRows,
     projects: ProjectRows,
     releases: ReleaseRows,
     alerts: AlertRows,
@@ -188,7 +188,7 @@ impl Definitions {
         let mut all = Self::default();
         let rows: Vec<(&Key, &Register)> = registry.registers().collect();
         let read = parallel_map(&rows, |(key, register)| {
-            Definition::read(key, Some(register))
+            ParsedRow::read(key, Some(register))
         });
         read.into_iter().flatten().for_each(|one| all.set(one));
         // Discard the change set: all components are reconciled at startup anyway.

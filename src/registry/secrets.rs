@@ -22,7 +22,7 @@ use crate::base::id::ClusterId;
 use crate::base::wire;
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Key, Row};
-use crate::pki::keyring::{Generation, Keyring};
+use crate::pki::keyring::{Keyring, SecretGeneration};
 use crate::transport::token::Secret;
 use crate::transport::trust;
 
@@ -30,7 +30,7 @@ use crate::transport::trust;
 const FORMAT: u16 = 1;
 
 /// Domain separation label for key derivation.
-const LABEL: &[u8] = b"maelstrom settings";
+const KDF_LABEL: &[u8] = b"maelstrom settings";
 
 /// A value as it is stored. New variants are only added at the end.
 #[derive(Serialize, Deserialize)]
@@ -89,15 +89,15 @@ impl ClusterKey {
     }
 
     /// Builds a keyring from this node's secret and the `stored` generations.
-    pub(super) fn keyring_with(&self, stored: &[Generation]) -> Keyring {
+    pub(super) fn keyring_with(&self, stored: &[SecretGeneration]) -> Keyring {
         Keyring::new(self.own, stored.iter().cloned())
     }
 
     /// Derives a key, which is the same on every node of a cluster.
-    fn key(&self, of: &Generation) -> Option<LessSafeKey> {
+    fn key(&self, of: &SecretGeneration) -> Option<LessSafeKey> {
         let key = trust::derive(
             &Secret::from_bytes(of.secret),
-            LABEL,
+            KDF_LABEL,
             &self.cluster.0.to_be_bytes(),
         );
         UnboundKey::new(&CHACHA20_POLY1305, &key.ok()?)
@@ -152,12 +152,17 @@ impl ClusterKey {
         self.open(key, row, self.keyring.borrow().all())
     }
 
-    fn open(&self, key: &Key, row: &Row, secrets: &[Generation]) -> Result<Vec<u8>, SecretError> {
+    fn open(
+        &self,
+        key: &Key,
+        row: &Row,
+        secrets: &[SecretGeneration],
+    ) -> Result<Vec<u8>, SecretError> {
         let (nonce, sealed) = match decode(row)? {
             StoredValue::Plain(value) => return Ok(value),
             StoredValue::Sealed { nonce, bytes } => (nonce, bytes),
         };
-        let open = |secret: &Generation| {
+        let open = |secret: &SecretGeneration| {
             let (nonce, mut bytes) = (Nonce::assume_unique_for_key(nonce), sealed.clone());
             let value =
                 self.key(secret)?

@@ -38,7 +38,7 @@ const OLD_CHECKSUM_FORMAT: u64 = 2;
 /// Timeout for a killed process to release the lock. It holds the lock until its last disk IO
 /// returns, which under load can be after the next daemon starts.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-const EXIT_CHECK: Duration = Duration::from_millis(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The name of the database in the data directory.
 const DATABASE: &str = "registry.redb";
@@ -46,7 +46,7 @@ const DATABASE: &str = "registry.redb";
 /// Metadata key of the sync watermark, the latest stored write of each writer node. A missing row
 /// below the watermark is treated as deleted cluster-wide, so quarantining a row clears the
 /// watermark to force a resync from peers.
-pub const SYNCED: &str = "synced";
+pub const SYNC_WATERMARK_KEY: &str = "synced";
 
 /// An unreadable row, preserved unchanged in the quarantine table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct Store {
     database: Option<Database>,
     steps: Arc<AtomicU64>,
     /// Exclusive lock on the data directory, held while the store is open.
-    _lock: Lock,
+    _lock: DataDirLock,
 }
 
 impl Store {
@@ -154,7 +154,7 @@ impl Store {
     ///
     /// # Errors
     /// The directory is in use or missing.
-    pub fn lock(dir: &Path) -> Result<Lock, StoreError> {
+    pub fn lock(dir: &Path) -> Result<DataDirLock, StoreError> {
         lock(dir)
     }
 
@@ -202,12 +202,13 @@ impl Store {
     /// Another process uses the data directory, or the file cannot be renamed.
     pub fn quarantine_database(dir: &Path, why: &str, now: Wall) -> Result<PathBuf, StoreError> {
         let _lock = lock(dir)?;
-        let (path, aside) = (
+        let (path, quarantine_path) = (
             dir.join(DATABASE),
             dir.join(format!("{DATABASE}.{why}-{}", now.0)),
         );
-        fs::rename(&path, &aside).map_err(|source| StoreError::from_io(&path, "rename", source))?;
-        Ok(aside)
+        fs::rename(&path, &quarantine_path)
+            .map_err(|source| StoreError::from_io(&path, "rename", source))?;
+        Ok(quarantine_path)
     }
 
     /// Makes rows and the clock's high-water mark durable, all or nothing: they are on the disk
@@ -222,7 +223,7 @@ impl Store {
     }
 
     /// Like [`Store::commit`], but also removes the `forgotten` rows and optionally sets
-    /// [`SYNCED`]. The watermark must be stored atomically with the rows it covers.
+    /// [`SYNC_WATERMARK_KEY`]. The watermark must be stored atomically with the rows it covers.
     ///
     /// # Errors
     /// As [`Store::commit`].
@@ -233,9 +234,9 @@ impl Store {
         hlc: Hlc,
         synced: Option<&[u8]>,
     ) -> Result<(), StoreError> {
-        let note = synced.map(|bytes| (SYNCED, bytes));
+        let metadata_entry = synced.map(|bytes| (SYNC_WATERMARK_KEY, bytes));
         self.with("write", |database| {
-            file::commit(database, changes, forgotten, hlc, note)
+            file::commit(database, changes, forgotten, hlc, metadata_entry)
         })
     }
 
@@ -287,7 +288,7 @@ impl Store {
         backup: &Path,
         dir: &Path,
         node: impl FnOnce(NodeId) -> NodeId,
-        notes: &[&str],
+        metadata_keys: &[&str],
         edit: impl FnOnce(&mut Self, LoadedState) -> Result<(), E>,
     ) -> Result<(), E> {
         create_dir(dir)?;
@@ -303,7 +304,7 @@ impl Store {
             create_private(&new)?;
             catch_panic(backup, "read", || {
                 let database = file::open(&copy)?;
-                file::copy(&file::freeze(&database)?, &new, node, notes)
+                file::copy(&file::freeze(&database)?, &new, node, metadata_keys)
             })
         });
         let _ = fs::remove_file(&copy);
@@ -342,10 +343,10 @@ impl Store {
     fn with<T>(
         &mut self,
         doing: &'static str,
-        act: impl FnOnce(&Database) -> Result<T, file::Failure>,
+        action: impl FnOnce(&Database) -> Result<T, file::DatabaseFailure>,
     ) -> Result<T, StoreError> {
         self.steps.fetch_add(1, Ordering::Relaxed);
-        let result = self.attempt(doing, act);
+        let result = self.attempt(doing, action);
         self.steps.fetch_add(1, Ordering::Relaxed);
         result
     }
@@ -353,7 +354,7 @@ impl Store {
     fn attempt<T>(
         &mut self,
         doing: &'static str,
-        act: impl FnOnce(&Database) -> Result<T, file::Failure>,
+        action: impl FnOnce(&Database) -> Result<T, file::DatabaseFailure>,
     ) -> Result<T, StoreError> {
         let path = self.path.clone();
         let database = match self.database.take() {
@@ -362,7 +363,7 @@ impl Store {
         };
         // After a failure the database is closed inside `catch_panic`, because closing writes too.
         let (database, value) = catch_panic(&path, doing, || {
-            act(&database).map(|value| (database, value))
+            action(&database).map(|value| (database, value))
         })?;
         self.database = Some(database);
         Ok(value)
@@ -388,10 +389,10 @@ impl Snapshot {
     ///
     /// # Errors
     /// A row is corrupt or disk IO fails, leaving the file incomplete.
-    pub fn write(&self, to: &Path, notes: &[&str]) -> Result<(), StoreError> {
+    pub fn write(&self, to: &Path, metadata_keys: &[&str]) -> Result<(), StoreError> {
         create_private(to)?;
         catch_panic(&self.path, "copy", || {
-            file::copy(&self.frozen, to, |own| own, notes)
+            file::copy(&self.frozen, to, |own| own, metadata_keys)
         })
     }
 }
@@ -403,9 +404,9 @@ impl Snapshot {
 fn catch_panic<T>(
     path: &Path,
     doing: &'static str,
-    act: impl FnOnce() -> Result<T, file::Failure>,
+    action: impl FnOnce() -> Result<T, file::DatabaseFailure>,
 ) -> Result<T, StoreError> {
-    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(act)) {
+    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(action)) {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(failure)) => Err(failure.at(path, doing)),
         Err(_) => Err(StoreError::Damaged {
@@ -417,16 +418,16 @@ fn catch_panic<T>(
 
 /// Exclusive data directory lock, released on drop or process exit.
 #[derive(Debug)]
-pub struct Lock(File);
+pub struct DataDirLock(File);
 
-impl Drop for Lock {
+impl Drop for DataDirLock {
     fn drop(&mut self) {
         // Unlock explicitly: a forked child shares the descriptor until it calls exec.
         let _ = self.0.unlock();
     }
 }
 
-fn lock(dir: &Path) -> Result<Lock, StoreError> {
+fn lock(dir: &Path) -> Result<DataDirLock, StoreError> {
     let path = dir.join("lock");
     let mut options = OpenOptions::new();
     options
@@ -438,28 +439,28 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let mut file = options
         .open(&path)
         .map_err(|source| StoreError::from_io(&path, "open", source))?;
-    let mut patience = EXIT_TIMEOUT;
+    let mut remaining = EXIT_TIMEOUT;
     while let Err(error) = file.try_lock() {
         if let TryLockError::Error(source) = error {
             return Err(StoreError::from_io(&path, "lock", source));
         }
         let holder = holder(&path);
-        if holder.is_some_and(is_running) || patience.is_zero() {
+        if holder.is_some_and(is_running) || remaining.is_zero() {
             let holder = holder.map(|id| format!(" (process {id})"));
             return Err(StoreError::InUse {
                 dir: dir.to_owned(),
                 holder: holder.unwrap_or_default(),
             });
         }
-        patience = patience.saturating_sub(EXIT_CHECK);
-        std::thread::sleep(EXIT_CHECK);
+        remaining = remaining.saturating_sub(LOCK_POLL_INTERVAL);
+        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
     // The PID and format are informational, so ignore errors: the node must start even on a full
     // disk.
     let _ = file
         .set_len(0)
         .and_then(|()| writeln!(file, "{}\n{FORMAT}", std::process::id()));
-    Ok(Lock(file))
+    Ok(DataDirLock(file))
 }
 
 /// The process id in a lock file. `None` while the holder has not written it.
@@ -602,13 +603,13 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_of_a_process_that_is_exiting_is_waited_for() {
+    fn open_waits_for_exiting_process_to_release_lock() {
         let dir = tempfile::tempdir().expect("a folder");
         let first = lock(dir.path()).expect("free");
         fs::write(dir.path().join("lock"), format!("{}\n", u32::MAX)).expect("written");
         std::thread::scope(|scope| {
             let next = scope.spawn(|| lock(dir.path()));
-            std::thread::sleep(EXIT_CHECK * 10);
+            std::thread::sleep(LOCK_POLL_INTERVAL * 10);
             drop(first);
             assert!(next.join().expect("a thread").is_ok());
         });

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::cascade::CascadeDeletes;
 use super::catalog::{Catalog, PARALLEL_THRESHOLD, parallel_map, run_both};
 use super::edit::{Edit, EditError, EditOutcome};
-use super::rows::{Definition, Definitions, runs};
+use super::rows::{Definitions, ParsedRow, runs};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId, SourceName};
 use crate::base::telemetry;
@@ -37,23 +37,23 @@ const LAGS_TIMEOUT: Duration = Duration::from_secs(1);
 const DISK_PROBE: (&str, [u8; 16 * 1024]) = ("trial", [0; 16 * 1024]);
 
 /// Queue slots reserved for requests that must not be dropped. Unavailable to peer frames.
-const RESERVED: usize = QUEUE_CAPACITY / 4;
+const RESERVED_QUEUE_SLOTS: usize = QUEUE_CAPACITY / 4;
 
 /// Throttles routing table rebuilds under load: the delay is this multiple of the last build time,
 /// capping rebuilds at 20% of a full sync.
-const ROUTE_PAUSE_FACTOR: u32 = 4;
+const ROUTE_REBUILD_DELAY_FACTOR: u32 = 4;
 
 /// Request queue capacity: about one second of work at a few milliseconds per disk write.
 const QUEUE_CAPACITY: usize = 256;
 
-type Reply = oneshot::Sender<Result<EditOutcome, EditError>>;
+type EditReplySender = oneshot::Sender<Result<EditOutcome, EditError>>;
 
 /// An edit's reply channel and the result to send once it is durable.
-type PendingReply = (Option<Reply>, EditOutcome);
+type PendingReply = (Option<EditReplySender>, EditOutcome);
 
 /// A request to the registry writer thread.
-enum Request {
-    Edit(Edit, Reply),
+enum WriterRequest {
+    Edit(Edit, EditReplySender),
     /// A frame from a peer.
     Frame(NodeId, Bytes),
     /// The members of the cluster have changed.
@@ -72,7 +72,7 @@ enum Request {
 
 /// Handle to the registry writer thread, which exits when closed or when all handles are dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct RegistryWriter(mpsc::Sender<Request>);
+pub(crate) struct RegistryWriter(mpsc::Sender<WriterRequest>);
 
 impl RegistryWriter {
     /// Spawns the thread. The returned task completes once the thread has exited and the store is
@@ -111,13 +111,13 @@ impl RegistryWriter {
 
     /// Stops the thread after draining queued requests. Later edits are rejected.
     pub(crate) async fn close(&self) {
-        let _ = self.0.send(Request::Close).await;
+        let _ = self.0.send(WriterRequest::Close).await;
     }
 
     pub(crate) async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         let (reply, answer) = oneshot::channel();
         self.0
-            .try_send(Request::Edit(edit, reply))
+            .try_send(WriterRequest::Edit(edit, reply))
             .map_err(|error| match error {
                 mpsc::error::TrySendError::Full(_) => EditError::Busy,
                 mpsc::error::TrySendError::Closed(_) => EditError::Stopping,
@@ -127,7 +127,8 @@ impl RegistryWriter {
 
     /// Enqueues a peer's frame. Returns false if the queue is full; anti-entropy repairs the loss.
     pub(crate) fn frame(&self, from: NodeId, bytes: Bytes) -> bool {
-        self.0.capacity() > RESERVED && self.0.try_send(Request::Frame(from, bytes)).is_ok()
+        self.0.capacity() > RESERVED_QUEUE_SLOTS
+            && self.0.try_send(WriterRequest::Frame(from, bytes)).is_ok()
     }
 
     /// Enqueues a membership change.
@@ -135,8 +136,8 @@ impl RegistryWriter {
     /// # Errors
     /// Returns the change if the queue is full; the caller must retry.
     pub(crate) fn peer_change(&self, change: PeerChange) -> Result<(), PeerChange> {
-        match self.0.try_send(Request::Peer(change)) {
-            Err(mpsc::error::TrySendError::Full(Request::Peer(change))) => Err(change),
+        match self.0.try_send(WriterRequest::Peer(change)) {
+            Err(mpsc::error::TrySendError::Full(WriterRequest::Peer(change))) => Err(change),
             // A closed channel is not an error: the writer thread exits only at daemon shutdown.
             _ => Ok(()),
         }
@@ -147,7 +148,10 @@ impl RegistryWriter {
         // Encoding addresses and short names cannot fail.
         let bytes = wire::encode(value).unwrap_or_default();
         let (done, stored) = oneshot::channel();
-        let _ = self.0.send(Request::SetMetadata(name, bytes, done)).await;
+        let _ = self
+            .0
+            .send(WriterRequest::SetMetadata(name, bytes, done))
+            .await;
         let _ = stored.await;
     }
 
@@ -155,13 +159,13 @@ impl RegistryWriter {
     /// a later scheduled time was already granted.
     pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
         let (reply, answer) = oneshot::channel();
-        self.0.try_send(Request::Grant(claim, reply)).is_ok() && answer.await.unwrap_or(false)
+        self.0.try_send(WriterRequest::Grant(claim, reply)).is_ok() && answer.await.unwrap_or(false)
     }
 
     /// Takes a store snapshot. `None` during shutdown.
     pub(crate) async fn snapshot(&self) -> Option<Result<Snapshot, StoreError>> {
         let (reply, answer) = oneshot::channel();
-        self.0.send(Request::Snapshot(reply)).await.ok()?;
+        self.0.send(WriterRequest::Snapshot(reply)).await.ok()?;
         answer.await.ok()
     }
 
@@ -169,7 +173,7 @@ impl RegistryWriter {
     pub(crate) async fn lags(&self, peers: Vec<NodeId>) -> Vec<ReplicationLag> {
         let (reply, answer) = oneshot::channel();
         let lags = async {
-            let _ = self.0.send(Request::Lags(peers, reply)).await;
+            let _ = self.0.send(WriterRequest::Lags(peers, reply)).await;
             answer.await.unwrap_or_default()
         };
         let lags = tokio::time::timeout(LAGS_TIMEOUT, lags).await;
@@ -190,11 +194,11 @@ async fn watch_disk(steps: Arc<AtomicU64>, disk: watch::Sender<bool>) {
 fn check_progress(before: u64, steps: &AtomicU64, disk: &watch::Sender<bool>) -> u64 {
     let step = steps.load(Ordering::Relaxed);
     if step % 2 == 1 && step == before {
-        disk.send_if_modified(|works| {
+        disk.send_if_modified(|is_healthy| {
             // Recheck under the lock to avoid overriding the writer thread if the write just
             // returned.
-            let hangs = steps.load(Ordering::Relaxed) == step;
-            hangs && std::mem::replace(works, false)
+            let is_stalled = steps.load(Ordering::Relaxed) == step;
+            is_stalled && std::mem::replace(is_healthy, false)
         });
     }
     step
@@ -212,7 +216,7 @@ struct WriterThread {
     push: FrameSender,
     disk: watch::Sender<bool>,
     /// Rows replicated from peers, parsed while they were being committed.
-    parsed: Vec<Option<Definition>>,
+    parsed: Vec<Option<ParsedRow>>,
     /// The error of the last failed commit.
     disk_error: String,
     cascade_deletes: CascadeDeletes,
@@ -228,7 +232,7 @@ struct RouteBuildState {
 }
 
 impl WriterThread {
-    fn run(mut self, mut requests: mpsc::Receiver<Request>, handle: &tokio::runtime::Handle) {
+    fn run(mut self, mut requests: mpsc::Receiver<WriterRequest>, handle: &tokio::runtime::Handle) {
         loop {
             let timer = self.clock.sleep_until(self.writer.poll_timeout());
             let mut batch = Vec::new();
@@ -247,43 +251,43 @@ impl WriterThread {
             self.drain_outputs();
             self.restore();
             let RouteBuildState { stale, built, took } = self.routes;
-            let is_rested = self.clock.mono().since(built) >= took * ROUTE_PAUSE_FACTOR;
-            if stale && (requests.is_empty() || is_rested) {
+            let is_delay_over = self.clock.mono().since(built) >= took * ROUTE_REBUILD_DELAY_FACTOR;
+            if stale && (requests.is_empty() || is_delay_over) {
                 self.route();
             }
         }
     }
 
-    fn handle(&mut self, request: Request, requests: &mut mpsc::Receiver<Request>) {
+    fn handle(&mut self, request: WriterRequest, requests: &mut mpsc::Receiver<WriterRequest>) {
         match request {
-            Request::Edit(edit, reply) => self.edit(edit, Some(reply)),
-            Request::Frame(from, bytes) => self.writer.handle_frame(from, bytes),
-            Request::Peer(change) => self.writer.handle_peer(change),
-            Request::Lags(peers, reply) => {
+            WriterRequest::Edit(edit, reply) => self.edit(edit, Some(reply)),
+            WriterRequest::Frame(from, bytes) => self.writer.handle_frame(from, bytes),
+            WriterRequest::Peer(change) => self.writer.handle_peer(change),
+            WriterRequest::Lags(peers, reply) => {
                 // Flush first, so that the response reflects durable state.
                 self.drain_outputs();
                 let replica = self.writer.replica();
                 let _ = reply.send(peers.into_iter().map(|peer| replica.lag(peer)).collect());
             }
-            Request::Grant(claim, reply) => {
+            WriterRequest::Grant(claim, reply) => {
                 self.drain_outputs();
                 let _ = reply.send(self.grant(&claim));
             }
-            Request::Snapshot(reply) => drop(reply.send(self.store.snapshot())),
-            Request::SetMetadata(name, bytes, done) => {
+            WriterRequest::Snapshot(reply) => drop(reply.send(self.store.snapshot())),
+            WriterRequest::SetMetadata(name, bytes, done) => {
                 if let Err(error) = self.store.set_metadata(name, Some(&bytes)) {
                     tracing::warn!(%error, name, "cannot write a note to disk");
                 }
                 let _ = done.send(());
             }
-            Request::Close => requests.close(),
+            WriterRequest::Close => requests.close(),
         }
     }
 
     /// Validates an edit and applies it in memory. Definitions are updated immediately, so later
     /// edits in the batch are validated against them. The edit is kept even if its caller was
     /// canceled.
-    fn edit(&mut self, edit: Edit, mut reply: Option<Reply>) {
+    fn edit(&mut self, edit: Edit, mut reply: Option<EditReplySender>) {
         let now = self.clock.now();
         let checked = edit.check(&self.catalog.read(), now.wall);
         let written = checked.and_then(|mut edited| {
@@ -352,8 +356,8 @@ impl WriterThread {
     fn commit(&mut self, commit: Commit<PendingReply>) {
         // Parse large batches of replicated rows in parallel with the disk write, since both take
         // about as long.
-        let is_of_peers = commit.edits().len() == 0;
-        let keys: Vec<Key> = commit.keys().filter(|_| is_of_peers).cloned().collect();
+        let is_replicated = commit.edits().len() == 0;
+        let keys: Vec<Key> = commit.keys().filter(|_| is_replicated).cloned().collect();
         let (registry, mut stored) = (self.writer.replica().registry(), Ok(()));
         let saved = commit.saved.as_ref().map(SyncState::encode);
         let (changes, forgotten) = (&commit.changes, &commit.forgotten);
@@ -364,7 +368,7 @@ impl WriterThread {
         );
         if let Err(error) = &stored {
             self.disk_error = error.to_string();
-            if self.writer.disk_works() || !is_of_peers {
+            if self.writer.disk_works() || !is_replicated {
                 tracing::error!(%error, "cannot write changes of the registry to disk");
             }
         }
@@ -374,8 +378,8 @@ impl WriterThread {
 
     /// Publishes disk health, clearing any past stall reported by [`watch_disk`].
     fn report_disk(&self) {
-        let works = self.writer.disk_works();
-        (self.disk).send_if_modified(|known| std::mem::replace(known, works) != works);
+        let is_healthy = self.writer.disk_works();
+        (self.disk).send_if_modified(|known| std::mem::replace(known, is_healthy) != is_healthy);
     }
 
     fn route(&mut self) {
@@ -414,7 +418,7 @@ impl WriterThread {
     }
 
     /// Swaps definitions into the catalog, blocking readers only for the swap.
-    fn define(&self, read: Vec<Option<Definition>>, keys: &[Key]) {
+    fn define(&self, read: Vec<Option<ParsedRow>>, keys: &[Key]) {
         let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
         if are_history_rows(keys) {
             self.catalog.note(set)
@@ -425,10 +429,10 @@ impl WriterThread {
 
     /// See [`RegistryWriter::grant`]. Denies the grant if it cannot be persisted.
     fn grant(&mut self, claim: &RunClaim) -> bool {
-        let Some(ledger) = self.catalog.read().run_history(&claim.source) else {
+        let Some(history) = self.catalog.read().run_history(&claim.source) else {
             return false;
         };
-        runs::grant(&mut self.store, &ledger, claim, Clock::wall()).unwrap_or_else(|error| {
+        runs::grant(&mut self.store, &history, claim, Clock::wall()).unwrap_or_else(|error| {
             tracing::warn!(
                 %error, source = %claim.source,
                 "refused a claim, because it cannot be written to disk"
@@ -463,11 +467,11 @@ fn are_history_rows(keys: &[Key]) -> bool {
 }
 
 /// Parses the rows under these keys.
-fn read(registry: &Registry, keys: &[Key]) -> Vec<Option<Definition>> {
-    parallel_map(keys, |key| Definition::read(key, registry.register(key)))
+fn read(registry: &Registry, keys: &[Key]) -> Vec<Option<ParsedRow>> {
+    parallel_map(keys, |key| ParsedRow::read(key, registry.register(key)))
 }
 
-fn send_reply(reply: Option<Reply>, result: Result<EditOutcome, EditError>) {
+fn send_reply(reply: Option<EditReplySender>, result: Result<EditOutcome, EditError>) {
     if let Some(reply) = reply {
         let _ = reply.send(result);
     }
@@ -479,17 +483,17 @@ mod tests {
 
     #[test]
     fn stalled_write_marks_disk_unhealthy_but_fast_writes_do_not() {
-        let (steps, (disk, works)) = (AtomicU64::new(0), watch::channel(true));
+        let (steps, (disk, is_healthy)) = (AtomicU64::new(0), watch::channel(true));
         let mut seen = 0;
         for step in [0, 0, 1, 3, 3 + 2, 6, 6] {
             steps.store(step, Ordering::Relaxed);
             seen = check_progress(seen, &steps, &disk);
-            assert!(*works.borrow(), "step {step}");
+            assert!(*is_healthy.borrow(), "step {step}");
         }
         steps.store(7, Ordering::Relaxed);
         seen = check_progress(seen, &steps, &disk);
-        assert!(*works.borrow(), "it has only begun");
+        assert!(*is_healthy.borrow(), "it has only begun");
         check_progress(seen, &steps, &disk);
-        assert!(!*works.borrow());
+        assert!(!*is_healthy.borrow());
     }
 }

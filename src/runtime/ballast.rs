@@ -12,7 +12,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 const SIZE: u64 = 1 << 20;
 
 /// The disk counts as full if fewer bytes are free: an instance takes up to 32 KiB.
-const FULL: u64 = 64 << 10;
+const DISK_FULL_THRESHOLD: u64 = 64 << 10;
 
 /// Minimum free bytes required to allocate the ballast.
 const FREE_MIN: u64 = 4 * SIZE;
@@ -28,7 +28,9 @@ impl BallastFile {
     /// Deletes the ballast file if the disk is full. Call this before starting the daemon or an
     /// instance.
     pub(crate) fn release_if_full(&self) {
-        if self.free().is_some_and(|free| free < FULL) && fs::remove_file(&self.0).is_ok() {
+        if self.free().is_some_and(|free| free < DISK_FULL_THRESHOLD)
+            && fs::remove_file(&self.0).is_ok()
+        {
             tracing::warn!(
                 "the disk of the data directory is full; its reserve of {} KiB is used now",
                 SIZE >> 10

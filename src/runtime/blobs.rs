@@ -13,7 +13,7 @@ use ring::digest::{Context, SHA256};
 use tempfile::NamedTempFile;
 
 use crate::base::time::Wall;
-use crate::model::blob::{Artifact, CONTENT, Digest, MANIFEST_MAX, Manifest};
+use crate::model::blob::{Artifact, CONTENT_ENTRY, Digest, MANIFEST_MAX, Manifest};
 use crate::model::units::round_bytes;
 
 /// How long a blob is kept after it was last needed.
@@ -27,7 +27,7 @@ pub const BLOB_RETENTION_MIN: Duration = Duration::from_secs(600);
 const DISK_HEADROOM: u64 = 16 << 20;
 
 /// Extension of directories holding unpacked archives.
-const UNPACKED: &str = "unpacked";
+const UNPACKED_EXTENSION: &str = "unpacked";
 
 /// Failure to store a blob. No partial data remains.
 #[derive(Debug, thiserror::Error)]
@@ -159,7 +159,7 @@ impl BlobStore {
             }
             Ok(hash.finish().as_ref() == digest.0)
         };
-        if hashed().is_ok_and(|is_whole| !is_whole) {
+        if hashed().is_ok_and(|is_intact| !is_intact) {
             tracing::warn!(%digest, "removing a blob that was damaged on the disk");
             let _ = fs::remove_file(self.path(digest));
         }
@@ -170,8 +170,8 @@ impl BlobStore {
     /// # Errors
     /// The blob is missing or not a valid archive, or the disk is full.
     pub fn unpacked(&self, digest: Digest) -> Result<PathBuf, BlobError> {
-        let folder = self.path(digest).with_extension(UNPACKED);
-        if !folder.exists() {
+        let dir = self.path(digest).with_extension(UNPACKED_EXTENSION);
+        if !dir.exists() {
             let archive = File::open(self.path(digest))?;
             self.check_free_space(archive.metadata()?.len())?;
             let new = tempfile::tempdir_in(&self.0)?;
@@ -183,10 +183,9 @@ impl BlobStore {
             rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
             // Ignore a failed rename if a concurrent instance start has already unpacked the same
             // archive.
-            fs::rename(&new, &folder)
-                .or_else(|error| folder.exists().then_some(()).ok_or(error))?;
+            fs::rename(&new, &dir).or_else(|error| dir.exists().then_some(()).ok_or(error))?;
         }
-        let content = std::path::absolute(folder.join(CONTENT))?;
+        let content = std::path::absolute(dir.join(CONTENT_ENTRY))?;
         if content.symlink_metadata()?.is_symlink() {
             Err(io::Error::other("the archive is only a link").into())
         } else {
@@ -216,9 +215,9 @@ impl BlobStore {
 
     /// Renames a directory before deleting it, so that a partial one is never used.
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        let doomed = path.with_extension("removed");
-        fs::rename(path, &doomed)?;
-        fs::remove_dir_all(doomed)
+        let trash_path = path.with_extension("removed");
+        fs::rename(path, &trash_path)?;
+        fs::remove_dir_all(trash_path)
     }
 }
 
@@ -258,7 +257,7 @@ mod tests {
         let mut header = tar::Header::new_gnu();
         header.set_size(2);
         header.set_mode(0o644);
-        (archive.append_data(&mut header, CONTENT, &b"hi"[..])).expect("packed");
+        (archive.append_data(&mut header, CONTENT_ENTRY, &b"hi"[..])).expect("packed");
         let files = put(&store, &archive.into_inner().expect("packed"));
         let (named, begun) = (put(&store, b"named"), Wall(1_000_000));
         assert!(store.touch(files, begun) && store.touch(named, begun));

@@ -15,9 +15,9 @@ use tokio::net::TcpStream;
 use crate::model::component::LOCALHOST;
 
 /// Header names for job status queries; must match `src/supervisor/job.rs`.
-const TAKEN: &str = "maelstrom-taken";
+const STATUS_QUERY_HEADER: &str = "maelstrom-taken";
 const DELIVERY_ID: &str = "maelstrom-delivery-id";
-const END: &str = "maelstrom-end";
+const TERMINATE_HEADER: &str = "maelstrom-end";
 const EXIT_CODE: &str = "maelstrom-exit-code";
 
 /// Maximum job result size in bytes; exceeds what a supervisor retains.
@@ -52,10 +52,10 @@ pub async fn query_job(
 ) -> Option<JobState> {
     let exchanged = async {
         let mut request = http::Request::get("/").header(HOST, LOCALHOST);
-        request = request.header(TAKEN, id);
+        request = request.header(STATUS_QUERY_HEADER, id);
         if let Some(signal) = end {
             request = request.header(
-                END,
+                TERMINATE_HEADER,
                 match signal {
                     TerminationSignal::Interrupt => "INT",
                     TerminationSignal::Terminate => "TERM",
@@ -67,7 +67,7 @@ pub async fn query_job(
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .ok()?;
-        let answer = async {
+        let response = async {
             let (head, body) = sender.send_request(request).await.ok()?.into_parts();
             let body = Limited::new(body, RESULT_MAX)
                 .collect()
@@ -76,15 +76,15 @@ pub async fn query_job(
                 .to_bytes();
             state(id, &head.headers, &body)
         };
-        tokio::pin!(answer, connection);
+        tokio::pin!(response, connection);
         tokio::select! {
             biased;
-            state = &mut answer => state,
-            _ = &mut connection => answer.await,
+            state = &mut response => state,
+            _ = &mut connection => response.await,
         }
     };
-    let answer = tokio::time::timeout(RESPONSE_TIMEOUT, exchanged).await;
-    answer.ok().flatten()
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchanged).await;
+    response.ok().flatten()
 }
 
 fn state(id: &str, headers: &HeaderMap, body: &[u8]) -> Option<JobState> {

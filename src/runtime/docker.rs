@@ -184,16 +184,19 @@ impl Runtime for DockerRuntime {
     fn exposed_ports<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Vec<u16>> {
         Box::pin(async move {
             let own = local_image::find(&self.0.client, image).await;
-            let facts = self
+            let metadata = self
                 .0
                 .images
                 .metadata(&self.0.client, own.as_ref().unwrap_or(image));
-            facts.await.map(|facts| facts.ports).unwrap_or_default()
+            metadata
+                .await
+                .map(|metadata| metadata.ports)
+                .unwrap_or_default()
         })
     }
 
-    fn confine(&self, confinement: super::IsolationConfig) {
-        if let Some(bytes) = confinement.memory.filter(|_| self.0.client.is_local()) {
+    fn confine(&self, isolation: super::IsolationConfig) {
+        if let Some(bytes) = isolation.memory.filter(|_| self.0.client.is_local()) {
             _ = self.0.memory.set(bytes);
         }
     }
@@ -474,13 +477,13 @@ impl Shared {
         if instance.is_stopping() {
             return Err(unknown(id));
         }
-        if *frozen != FreezeState::No {
+        if *frozen != FreezeState::Thawed {
             return Ok(());
         }
         if let Some(freezer) = self.freezer(instance.pid(), container) {
             match freezer.freeze().await {
                 Ok(()) => {
-                    *frozen = FreezeState::File(freezer);
+                    *frozen = FreezeState::Cgroup(freezer);
                     return Ok(());
                 }
                 Err(error) => {
@@ -530,8 +533,8 @@ impl Shared {
 /// Thaws a container using the mechanism that froze it. A running container is not an error.
 async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Result<(), CallError> {
     match frozen {
-        FreezeState::No => return Ok(()),
-        FreezeState::File(freezer) => match freezer.thaw() {
+        FreezeState::Thawed => return Ok(()),
+        FreezeState::Cgroup(freezer) => match freezer.thaw() {
             Ok(()) => {}
             // Nothing to thaw: the cgroup was removed when the container's last process exited.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -557,7 +560,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Res
             }
         }
     }
-    *frozen = FreezeState::No;
+    *frozen = FreezeState::Thawed;
     Ok(())
 }
 

@@ -11,11 +11,11 @@ use crate::model::Component;
 use crate::model::component::{Kind, Volume, VolumeKind, Workload};
 use crate::model::session::Exec;
 use crate::runtime::ExecError;
-use crate::supervisor::exec::{IDLE, SESSION};
+use crate::supervisor::exec::{IDLE_ARG, SESSION_ARG};
 
 /// Sentinel version that identifies temporary instances on adoption. Cannot collide with a
 /// fingerprint.
-const TEMPORARY: &str = "temporary";
+const TEMPORARY_VERSION: &str = "temporary";
 
 /// In-container path of a temporary instance's idle process.
 const IDLE_PROGRAM: &str = "/run/maelstrom/idle";
@@ -35,7 +35,7 @@ impl fmt::Debug for Pipes {
 /// The command line of the supervisor of a session.
 pub(super) fn arguments(program: &str, exec: &Exec) -> Vec<String> {
     let exec = serde_json::json!(exec).to_string();
-    vec![program.to_owned(), SESSION.to_owned(), exec]
+    vec![program.to_owned(), SESSION_ARG.to_owned(), exec]
 }
 
 /// Returns the path of the statically linked supervisor binary used in containers.
@@ -54,12 +54,12 @@ impl InstanceSpec {
         match &mut component.workload {
             Workload::Command(command) => {
                 let program = supervisor::host_binary().display().to_string();
-                command.argv = vec![program, IDLE.to_owned()];
+                command.argv = vec![program, IDLE_ARG.to_owned()];
                 // Run without a port, since another instance may be using the component's port.
                 (component.kind, component.port) = (Kind::Worker, None);
             }
             Workload::Image(image) => {
-                image.entrypoint = vec![IDLE_PROGRAM.to_owned(), IDLE.to_owned()];
+                image.entrypoint = vec![IDLE_PROGRAM.to_owned(), IDLE_ARG.to_owned()];
                 image.command.clear();
                 component.volumes.push(Volume {
                     kind: VolumeKind::Bind,
@@ -75,19 +75,19 @@ impl InstanceSpec {
         }
         Ok(Self {
             component: Arc::new(component),
-            version: TEMPORARY.to_owned(),
+            version: TEMPORARY_VERSION.to_owned(),
             ..self
         })
     }
 
     pub(super) fn is_temporary(&self) -> bool {
-        self.version == TEMPORARY
+        self.version == TEMPORARY_VERSION
     }
 }
 
 impl AdoptedInstance {
     /// Whether this is a temporary instance from an exec session of a previous daemon.
     pub fn is_temporary(&self) -> bool {
-        self.version == TEMPORARY
+        self.version == TEMPORARY_VERSION
     }
 }

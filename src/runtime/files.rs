@@ -21,17 +21,17 @@ use crate::model::cfg::InjectionMode;
 use crate::model::failure::Phase;
 
 /// Common tmpfs mount points.
-const IN_MEMORY: [&str; 2] = ["/dev/shm", "/run"];
+const TMPFS_MOUNTS: [&str; 2] = ["/dev/shm", "/run"];
 
 /// The types that `statfs` reports for tmpfs and ramfs.
-const MEMORY_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
+const MEMORY_FS_TYPES: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Subdirectory for settings files without an explicit path.
-const NAMED: &str = "named";
+const NAMED_SETTINGS_DIR: &str = "named";
 
 /// Subdirectory for an instance's service mesh configuration and the Unix socket through which its
 /// supervisor connects to the daemon.
-const CALLS: &str = "calls";
+const MESH_DIR: &str = "calls";
 
 /// The user that needs read access to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl InstanceFiles {
     pub(super) fn new(owner: &InstanceOwner) -> Self {
         let in_memory =
             |dir: &&str| rustix::fs::statfs(*dir).is_ok_and(|stat| is_memory(stat.f_type));
-        let dir = IN_MEMORY
+        let dir = TMPFS_MOUNTS
             .iter()
             .find(|dir| in_memory(dir) && may_write(dir));
         let root = dir.map(|dir| Path::new(dir).join(format!("maelstrom-{}", owner.node)));
@@ -93,7 +93,7 @@ impl InstanceFiles {
 
     /// The instances that may have [`MeshNames`], each with the directory for [`MeshNames::read`].
     pub fn callers(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
-        self.instances().map(|(id, dir)| (id, dir.join(CALLS)))
+        self.instances().map(|(id, dir)| (id, dir.join(MESH_DIR)))
     }
 
     /// Waits until an instance with service mesh names is added to [`Self::callers`]. Supports only
@@ -131,7 +131,7 @@ impl InstanceFiles {
                 "component {} needs settings as files or calls others, but this node has no file \
                  system in memory for that (a tmpfs at {} that the daemon may write to)",
                 spec.component.name,
-                IN_MEMORY.join(" or ")
+                TMPFS_MOUNTS.join(" or ")
             )));
         };
         let names = MeshNames::of(spec);
@@ -140,7 +140,7 @@ impl InstanceFiles {
         }
         let placed = self.write(root, spec, reader).and_then(|mut placed| {
             if let Some(mut names) = names {
-                let dir = root.join(spec.id.as_str()).join(CALLS);
+                let dir = root.join(spec.id.as_str()).join(MESH_DIR);
                 names.own_ports.extend(own_ports);
                 names.write(spec, &dir)?;
                 placed.calls = Some((names, dir));
@@ -175,7 +175,10 @@ impl InstanceFiles {
             FileAccess::Daemon | FileAccess::Anyone => (None, None),
         };
         let instance_dir = root.join(spec.id.as_str());
-        let (named, placed) = (instance_dir.join(NAMED), instance_dir.join("placed"));
+        let (named, placed) = (
+            instance_dir.join(NAMED_SETTINGS_DIR),
+            instance_dir.join("placed"),
+        );
         {
             let _changing = self.changing.lock();
             create_root(root)?;
@@ -189,7 +192,7 @@ impl InstanceFiles {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
-            for dir in [&instance_dir, &named, &placed, &instance_dir.join(CALLS)] {
+            for dir in [&instance_dir, &named, &placed, &instance_dir.join(MESH_DIR)] {
                 fs::create_dir(dir)?;
                 // Set the mode explicitly to override the daemon's umask.
                 let listing = if uid.is_some() && *dir == named {
@@ -204,8 +207,8 @@ impl InstanceFiles {
             }
         }
         let mut all = SettingsFiles::default();
-        for given in &spec.cfg {
-            let InjectionMode::File { path, variable } = &given.to else {
+        for setting in &spec.cfg {
+            let InjectionMode::File { path, variable } = &setting.to else {
                 continue;
             };
             let file = if path.starts_with('/') {
@@ -221,7 +224,7 @@ impl InstanceFiles {
                 .create_new(true)
                 .mode(0o600)
                 .open(&file)?;
-            open.write_all(&given.value)?;
+            open.write_all(&setting.value)?;
             open.set_permissions(fs::Permissions::from_mode(file_mode))?;
             std::os::unix::fs::fchown(&open, uid, gid)?;
             all.variables.extend(
@@ -246,11 +249,11 @@ impl InstanceFiles {
         SettingsFiles {
             dir: (self.root.as_ref())
                 .filter(|_| !files.is_empty())
-                .map(|root| root.join(spec.id.as_str()).join(NAMED)),
+                .map(|root| root.join(spec.id.as_str()).join(NAMED_SETTINGS_DIR)),
             files: Vec::new(),
             variables: variables.collect(),
             calls: self.root.as_ref().and_then(|root| {
-                let dir = root.join(spec.id.as_str()).join(CALLS);
+                let dir = root.join(spec.id.as_str()).join(MESH_DIR);
                 Some((MeshNames::read(&dir)?, dir))
             }),
         }
@@ -282,7 +285,7 @@ impl InstanceFiles {
 
 fn is_memory(kind: impl TryInto<u64>) -> bool {
     kind.try_into()
-        .is_ok_and(|kind| MEMORY_TYPES.contains(&kind))
+        .is_ok_and(|kind| MEMORY_FS_TYPES.contains(&kind))
 }
 
 fn may_write(dir: &str) -> bool {
@@ -413,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn without_files_nothing_is_created_and_without_memory_files_are_refused() {
+    fn tmpfs_is_required_only_for_instances_with_files() {
         let dir = tempfile::tempdir().expect("a directory");
         let variable =
             SettingValue::new(InjectionMode::Variable("A".into()), b"x").expect("a text");

@@ -13,7 +13,7 @@ use procfs::{FromRead as _, ProcessCGroups};
 pub(super) const FREEZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Poll interval while waiting for all processes to freeze.
-pub(super) const POLL: Duration = Duration::from_millis(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A cgroup that can be frozen.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl Freezer {
     }
 
     /// Whether all processes in the cgroup are frozen.
-    fn is_still(&self) -> io::Result<bool> {
+    fn is_fully_frozen(&self) -> io::Result<bool> {
         if !self.v2 {
             return Ok(fs::read_to_string(&self.control)?.trim() == "FROZEN");
         }
@@ -100,8 +100,8 @@ impl Freezer {
     pub(super) async fn freeze(&self) -> io::Result<()> {
         self.set(true)?;
         let settled = tokio::time::timeout(FREEZE_TIMEOUT, async {
-            while !self.is_still()? {
-                tokio::time::sleep(POLL).await;
+            while !self.is_fully_frozen()? {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 // A cgroup v1 freezer may stay in FREEZING until the state is written again.
                 self.set(true)?;
             }

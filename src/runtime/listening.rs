@@ -96,25 +96,25 @@ pub(super) fn check_owner(
     has_own_user: bool,
     pids: impl FnOnce() -> Vec<Pid>,
 ) -> Result<(), CheckError> {
-    let mut there = listeners(None);
-    if there.is_empty() {
+    let mut candidates = listeners(None);
+    if candidates.is_empty() {
         // Skip the ownership check, because socket information is unavailable.
         return Ok(());
     }
-    there.retain(|one| {
+    candidates.retain(|one| {
         let ip = one.address.ip().to_canonical();
         one.address.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
     });
-    if there.is_empty() {
+    if candidates.is_empty() {
         return Err(CheckError::NotListening(address));
     }
     let me = rustix::process::geteuid().as_raw();
-    there.retain(|one| has_own_user || ![0, me].contains(&one.user));
-    if there.is_empty() {
+    candidates.retain(|one| has_own_user || ![0, me].contains(&one.user));
+    if candidates.is_empty() {
         return Ok(());
     }
     let own: BTreeSet<u64> = pids().iter().flat_map(sockets).collect();
-    match there.iter().find(|one| !own.contains(&one.inode)) {
+    match candidates.iter().find(|one| !own.contains(&one.inode)) {
         Some(&Listener { user, .. }) => Err(CheckError::ForeignListener { user, address }),
         None => Ok(()),
     }
@@ -260,13 +260,13 @@ pub fn advise(
                 .collect::<Vec<_>>()
                 .join(", ");
             let first = first.unwrap_or_default();
-            let how = if is_container {
+            let hint = if is_container {
                 ""
             } else {
                 "start it with --port $PORT, or "
             };
             PortDiagnosis::Warn(format!(
-                "the program listens on port {list}, not on {}: {how}set --port {first} on the \
+                "the program listens on port {list}, not on {}: {hint}set --port {first} on the \
                  component",
                 expected.port()
             ))

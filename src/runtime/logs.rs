@@ -35,14 +35,14 @@ use segments::Segments;
 pub const LINE_MAX: usize = 16 * 1024;
 
 /// Time allowed for capture tasks to flush pending output.
-const CATCH_UP: Duration = Duration::from_millis(20);
+const CATCH_UP_DELAY: Duration = Duration::from_millis(20);
 
 /// Maximum buffered system lines per component. Each instance start or stop writes about three.
-const WAITING_MAX: usize = 64;
+const BUFFERED_LINES_MAX: usize = 64;
 
 /// Maximum buffered bytes per access or event log: 10,000 events, or 200 ms at 50,000 requests per
 /// second.
-const RECORDS_WAITING_MAX: usize = 4 << 20;
+const BUFFERED_BYTES_MAX: usize = 4 << 20;
 
 /// The number of compressed segments searched for an instance's log tail (about 60,000 lines).
 const RECENT_FILES: usize = 8;
@@ -239,7 +239,7 @@ impl LogWriter {
 pub struct LogStore {
     shared: Arc<Shared>,
     /// Wakes the output capture tasks.
-    asked: Notify,
+    catch_up_notify: Notify,
     logs: Mutex<OpenLogs>,
 }
 
@@ -278,7 +278,7 @@ impl LogStore {
         };
         Ok(Self {
             shared: Arc::new(shared),
-            asked: Notify::new(),
+            catch_up_notify: Notify::new(),
             logs: Mutex::default(),
         })
     }
@@ -290,13 +290,13 @@ impl LogStore {
     /// Briefly waits for pending instance output to be captured, so that logs read right after an
     /// invocation are current.
     pub async fn catch_up(&self) {
-        self.asked.notify_waiters();
-        tokio::time::sleep(CATCH_UP).await;
+        self.catch_up_notify.notify_waiters();
+        tokio::time::sleep(CATCH_UP_DELAY).await;
     }
 
     /// Waits until a log reader requests that pending instance output be captured immediately.
     pub async fn catch_up_requested(&self) {
-        self.asked.notified().await;
+        self.catch_up_notify.notified().await;
     }
 
     /// Returns the current time for lines without a timestamp. Reads the clock directly, because
@@ -353,8 +353,8 @@ impl LogStore {
         let log = self.log(name);
         let mut waiting = log.waiting.lock();
         let is_full = match name.kind {
-            LogKind::Output => waiting.lines.len() >= WAITING_MAX,
-            LogKind::Access | LogKind::Events => waiting.bytes >= RECORDS_WAITING_MAX,
+            LogKind::Output => waiting.lines.len() >= BUFFERED_LINES_MAX,
+            LogKind::Access | LogKind::Events => waiting.bytes >= BUFFERED_BYTES_MAX,
         };
         if is_full {
             waiting.lost += 1;
@@ -387,7 +387,7 @@ impl LogStore {
     /// reports. Works after it has exited.
     pub fn last_lines(&self, instance: &InstanceId, count: usize) -> Vec<String> {
         // Fetch extra lines to make up for the few system lines filtered out below.
-        let more = count.saturating_add(WAITING_MAX);
+        let more = count.saturating_add(BUFFERED_LINES_MAX);
         let mut lines = self.tail(&instance.component(), more, Some(instance));
         lines.retain(|line| line.stream != Stream::System);
         let older = lines.len().saturating_sub(count);

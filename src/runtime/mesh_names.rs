@@ -29,7 +29,7 @@ pub const CONTAINER_RANGE: &str = "127.1.0.0/24";
 const LAMBDA_VARIABLE: &str = "AWS_ENDPOINT_URL_LAMBDA";
 
 /// The file with the [`MeshNames`] of an instance.
-const RECORD: &str = "names.json";
+const NAMES_FILE: &str = "names.json";
 
 /// The name of a process instance's hosts file.
 pub(super) const HOSTS: &str = "hosts";
@@ -151,7 +151,7 @@ impl MeshNames {
     /// # Errors
     /// The file system is full, or a mesh address collides with another instance's. The next start
     /// picks new addresses.
-    pub(super) fn write(&self, spec: &InstanceSpec, folder: &Path) -> io::Result<()> {
+    pub(super) fn write(&self, spec: &InstanceSpec, dir: &Path) -> io::Result<()> {
         let addresses = self.callees.iter().map(|callee| callee.address);
         for address in addresses.chain(self.invoke_api).filter(|_| self.is_on_host) {
             TcpListener::bind((address, CALL_PORT)).map_err(|error| {
@@ -171,18 +171,18 @@ impl MeshNames {
                 let words = line.split_whitespace().filter(|word| !is_ours(word));
                 _ = writeln!(hosts, "{}", words.collect::<Vec<_>>().join(" "));
             }
-            fs::write(folder.join(HOSTS), hosts)?;
+            fs::write(dir.join(HOSTS), hosts)?;
             let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-            fs::set_permissions(folder.join(HOSTS), readable)?;
+            fs::set_permissions(dir.join(HOSTS), readable)?;
         }
         // Write last and atomically: the daemon serves any directory containing this record.
         let bytes = serde_json::to_vec(self)?;
-        atomic_file::write(&folder.join(RECORD), &bytes, Durability::Buffered)
+        atomic_file::write(&dir.join(NAMES_FILE), &bytes, Durability::Buffered)
     }
 
     /// Reads the record from an instance's directory. `None` if the instance has exited.
-    pub fn read(folder: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(folder.join(RECORD)).ok()?).ok()
+    pub fn read(dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(dir.join(NAMES_FILE)).ok()?).ok()
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::component::{Component, Health, Kind, LOCALHOST, Workload};
+use crate::model::component::{Component, HealthCheckConfig, Kind, LOCALHOST, Workload};
 use crate::runtime::CheckError;
 
 /// Initial retry delay. Processes can be ready about 1 ms after spawning, and a refused local
@@ -29,7 +29,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(20);
 pub struct ProbeTarget {
     pub address: SocketAddr,
     /// The component's health check settings.
-    pub health: Health,
+    pub health: HealthCheckConfig,
     /// The host under which clients reach the component, if there is one.
     pub host: Option<String>,
 }
@@ -82,11 +82,11 @@ impl fmt::Display for ProbeError {
 pub async fn wait_ready(
     subject: impl Fn() -> ProbeTarget,
     limit: Duration,
-    patience: Duration,
-    tell: impl Fn(&ProbeError),
+    warn_after: Duration,
+    on_warning: impl Fn(&ProbeError),
 ) -> Result<(), ProbeError> {
-    let (mut pause, mut tries, begun) = (BACKOFF_INITIAL, 0, now());
-    let (mut last, mut is_told, mut closed_until) = (None, false, Duration::ZERO);
+    let (mut delay, mut tries, begun) = (BACKOFF_INITIAL, 0, now());
+    let (mut last, mut has_warned, mut closed_until) = (None, false, Duration::ZERO);
     loop {
         tries += 1;
         let subject = subject();
@@ -104,19 +104,19 @@ pub async fn wait_ready(
             tries,
             time,
         };
-        if time + pause >= limit {
+        if time + delay >= limit {
             return Err(error);
         }
         if matches!(error.seen, AttemptError::Refused) {
             closed_until = time;
-        } else if time >= closed_until + patience && !is_told {
-            is_told = true;
-            tell(&error);
+        } else if time >= closed_until + warn_after && !has_warned {
+            has_warned = true;
+            on_warning(&error);
         }
         last = Some(error.seen);
-        sleep(pause).await;
+        sleep(delay).await;
         // Back off by 25 %: the delay is 5 ms after 50 ms, and reaches its cap after 100 ms.
-        pause = BACKOFF_MAX.min(pause + pause / 4);
+        delay = BACKOFF_MAX.min(delay + delay / 4);
     }
 }
 
@@ -125,7 +125,7 @@ pub async fn wait_ready(
 /// # Errors
 /// The status or error of the attempt.
 pub async fn check(subject: ProbeTarget) -> Result<(), ProbeError> {
-    let begun = now();
+    let started_at = now();
     subject
         .attempt(subject.health.timeout)
         .await
@@ -133,7 +133,7 @@ pub async fn check(subject: ProbeTarget) -> Result<(), ProbeError> {
             target: subject.to_string(),
             seen,
             tries: 1,
-            time: begun.elapsed(),
+            time: started_at.elapsed(),
         })
 }
 
@@ -141,7 +141,7 @@ pub async fn check(subject: ProbeTarget) -> Result<(), ProbeError> {
 const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Header for querying whether a job has already received its event; see `src/supervisor/job.rs`.
-const TAKEN: &str = "maelstrom-taken";
+const EVENT_TAKEN_HEADER: &str = "maelstrom-taken";
 
 /// Whether the job at this address confirms that it is still waiting for its event.
 pub async fn waits_for_event(address: SocketAddr) -> bool {
@@ -149,14 +149,14 @@ pub async fn waits_for_event(address: SocketAddr) -> bool {
         let stream = TcpStream::connect(address).await.ok()?;
         let request = http::Request::get("/")
             .header(http::header::HOST, LOCALHOST)
-            .header(TAKEN, "?")
+            .header(EVENT_TAKEN_HEADER, "?")
             .body(Empty::<Bytes>::new())
             .ok()?;
-        let answer = exchange(stream, request).await.ok()?;
-        Some(answer.headers.get(TAKEN)? == "no")
+        let response = exchange(stream, request).await.ok()?;
+        Some(response.headers.get(EVENT_TAKEN_HEADER)? == "no")
     };
-    let answer = timeout(HTTP_TIMEOUT, exchanged).await;
-    answer.ok().flatten().unwrap_or(false)
+    let response = timeout(HTTP_TIMEOUT, exchanged).await;
+    response.ok().flatten().unwrap_or(false)
 }
 
 /// Whether the server at this address speaks HTTP, i.e. responds to `GET /` with any status.
@@ -196,16 +196,19 @@ pub async fn postgres(address: SocketAddr) -> Result<(), CheckError> {
     const STARTUP: &[u8] = b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0";
     // The PostgreSQL error field for SQLSTATE 57P03 (`cannot_connect_now`).
     const STARTING: &[u8] = b"\0C57P03\0";
-    let asked = async {
+    let query = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         stream.write_all(STARTUP).await.ok()?;
-        let mut answer = Vec::with_capacity(512);
-        stream.read_buf(&mut answer).await.ok()?;
-        Some(answer)
+        let mut response = Vec::with_capacity(512);
+        stream.read_buf(&mut response).await.ok()?;
+        Some(response)
     };
-    let answer = timeout(HTTP_TIMEOUT, asked).await.ok().flatten();
-    let answer = answer.unwrap_or_default();
-    if answer.windows(STARTING.len()).any(|part| part == STARTING) {
+    let response = timeout(HTTP_TIMEOUT, query).await.ok().flatten();
+    let response = response.unwrap_or_default();
+    if response
+        .windows(STARTING.len())
+        .any(|part| part == STARTING)
+    {
         Err(CheckError::PostgresStarting)
     } else {
         Ok(())
@@ -236,7 +239,7 @@ impl fmt::Display for ProbeTarget {
 
 impl ProbeTarget {
     async fn attempt(&self, limit: Duration) -> Result<(), AttemptError> {
-        let answer = timeout(limit, async {
+        let response = timeout(limit, async {
             let stream = TcpStream::connect(self.address)
                 .await
                 .map_err(connect_error)?;
@@ -245,7 +248,7 @@ impl ProbeTarget {
                 None => Ok(()),
             }
         });
-        answer.await.map_err(|_| AttemptError::TimedOut(limit))?
+        response.await.map_err(|_| AttemptError::TimedOut(limit))?
     }
 
     async fn get(&self, stream: TcpStream, path: &str) -> Result<(), AttemptError> {
@@ -318,12 +321,12 @@ mod tests {
             health: component.expect("a definition").health,
             host: None,
         };
-        let told = RefCell::new(Vec::new());
-        let tell = |error: &ProbeError| told.borrow_mut().push(error.seen.to_string());
+        let warnings = RefCell::new(Vec::new());
+        let on_warning = |error: &ProbeError| warnings.borrow_mut().push(error.seen.to_string());
         let limit = Duration::from_secs(2);
-        let ready = wait_ready(|| subject.clone(), limit, Duration::ZERO, tell).await;
+        let ready = wait_ready(|| subject.clone(), limit, Duration::ZERO, on_warning).await;
         assert!(ready.is_err());
-        told.into_inner()
+        warnings.into_inner()
     }
 
     #[tokio::test]

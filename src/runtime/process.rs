@@ -52,9 +52,9 @@ use crate::model::session::Exec;
 use crate::runtime::{CheckError, ExecError};
 
 use account::ProcessUser;
-use capture::Capture;
+use capture::OutputCapture;
 use cgroup::{Cgroup, Hierarchies, Limits};
-use command::Role;
+use command::CommandRole;
 pub use file_limit::set_file_limit;
 use record::{InstanceDir, ProcessRecord};
 use tree::ProcessTree;
@@ -109,7 +109,7 @@ struct Inner {
 struct RunningProcess {
     record: ProcessRecord,
     leader: GroupLeader,
-    home: InstanceDir,
+    instance_dir: InstanceDir,
     group: Cgroup,
     frozen: AtomicBool,
     /// Canceled once the process has been moved into its cgroup, if any. Freezing must wait until
@@ -171,11 +171,12 @@ impl ProcessRuntime {
         events: mpsc::Sender<RuntimeEvent>,
     ) -> Result<Self, RuntimeError> {
         let instances = data_dir.join("instances");
-        let made = fs::DirBuilder::new()
+        let created = fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&instances);
-        made.map_err(|error| failed(format!("cannot create {}: {error}", instances.display())))?;
+        created
+            .map_err(|error| failed(format!("cannot create {}: {error}", instances.display())))?;
         let cgroups = Hierarchies::detect(owner.node);
         Ok(Self(Arc::new(Inner {
             instances,
@@ -215,9 +216,9 @@ impl ProcessRuntime {
     /// # Errors
     /// The instance exists and cannot be killed.
     pub async fn kill(&self, id: &InstanceId) -> Result<(), RuntimeError> {
-        let home = InstanceDir::of(&self.0.instances, id);
-        if home.0.exists() {
-            self.0.adopt_one(id, home)?;
+        let instance_dir = InstanceDir::of(&self.0.instances, id);
+        if instance_dir.0.exists() {
+            self.0.adopt_one(id, instance_dir)?;
         }
         self.0.stop(id, "SIGKILL", Duration::ZERO, false).await
     }
@@ -256,46 +257,53 @@ impl Inner {
         let (listener, address) = command::listen(component, &used_ports)?;
         // Only jobs inherit the listener; other kinds bind the port themselves.
         let listener = (component.kind == Kind::Job).then_some(listener);
-        let home = InstanceDir::of(&self.instances, &spec.id);
-        let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
-        home.remove().map_err(io)?;
+        let instance_dir = InstanceDir::of(&self.instances, &spec.id);
+        let io = |error: io::Error| {
+            failed(format!(
+                "cannot prepare {}: {error}",
+                instance_dir.0.display()
+            ))
+        };
+        instance_dir.remove().map_err(io)?;
         self.reserve.release_if_full();
-        home.create(wanted.cwd.is_none(), user).map_err(io)?;
+        instance_dir
+            .create(wanted.cwd.is_none(), user)
+            .map_err(io)?;
         let limits = Limits {
             memory: component.memory_limit,
             cpu: component.cpu.map(std::num::NonZeroU32::get),
-            memory_of_all: self.confinement().memory,
+            total_memory: self.confinement().memory,
         };
         let group = self.cgroups.create(&spec.id, limits);
-        let placed = self.files.write_files(
+        let settings_files = self.files.write_files(
             spec,
             user.map_or(FileAccess::Daemon, |user| {
                 FileAccess::User(user.uid, user.gid)
             }),
             &[],
         );
-        let started = placed.and_then(|placed| {
+        let started = settings_files.and_then(|settings_files| {
             self.spawn(
                 spec,
                 (address, listener),
-                (&home, login.as_ref()),
+                (&instance_dir, login.as_ref()),
                 &group,
-                &placed,
+                &settings_files,
             )
         });
         if started.is_err() {
             group.remove();
             self.files.remove(&spec.id);
-            home.clear();
+            instance_dir.clear();
             return started;
         }
         let (memory, cpu) = group.holds(limits);
-        for (held, what) in [(memory, "memory"), (cpu, "cpu")] {
+        for (held, resource) in [(memory, "memory"), (cpu, "cpu")] {
             if !held {
                 self.note(
                     &spec.id,
                     format!(
-                        "the {what} limit is not enforced, because maelstromd may not create \
+                        "the {resource} limit is not enforced, because maelstromd may not create \
                          cgroups"
                     ),
                 );
@@ -327,23 +335,28 @@ impl Inner {
         self: &Arc<Self>,
         spec: &InstanceSpec,
         (address, listener): (SocketAddr, Option<TcpListener>),
-        (home, login): (&InstanceDir, Option<&ProcessUser>),
+        (instance_dir, login): (&InstanceDir, Option<&ProcessUser>),
         group: &Cgroup,
-        placed: &SettingsFiles,
+        settings_files: &SettingsFiles,
     ) -> Result<RunningInstance, RuntimeError> {
         let mut command = command::build(
             spec,
             &self.owner,
             address,
-            (home, login),
-            placed,
-            Role::Instance,
+            (instance_dir, login),
+            settings_files,
+            CommandRole::Instance,
         )?;
         if let Some(listener) = listener {
             command.stdin(OwnedFd::from(listener));
         }
-        let io = |error: io::Error| failed(format!("cannot prepare {}: {error}", home.0.display()));
-        let (out, err) = capture::create(home).map_err(io)?;
+        let io = |error: io::Error| {
+            failed(format!(
+                "cannot prepare {}: {error}",
+                instance_dir.0.display()
+            ))
+        };
+        let (out, err) = capture::create(instance_dir).map_err(io)?;
         for file in [&out, &err].into_iter().filter(|_| login.is_some()) {
             // Allow the process to reopen `/dev/stdout`.
             std::os::unix::fs::fchown(file, login.map(|login| login.account.uid), None)
@@ -361,7 +374,7 @@ impl Inner {
         tree::set_mark(pid, &spec.id);
         // The daemon may be protected from the OOM killer; its components must not be.
         _ = fs::write(format!("/proc/{raw}/oom_score_adj"), "0");
-        let started = self.watch_new(spec, address, home, group, pid);
+        let started = self.watch_new(spec, address, instance_dir, group, pid);
         if started.is_err() {
             _ = rustix::process::kill_process_group(pid, Signal::KILL);
             _ = rustix::process::waitid(WaitId::Pid(pid), WaitIdOptions::EXITED);
@@ -388,15 +401,15 @@ impl Inner {
             component: Arc::new(beside),
             ..spec.clone()
         };
-        let home = InstanceDir::of(&self.instances, &spec.id);
-        let (owner, placed) = (&self.owner, self.files.placed(&spec));
+        let instance_dir = InstanceDir::of(&self.instances, &spec.id);
+        let (owner, settings_files) = (&self.owner, self.files.placed(&spec));
         command::build(
             &spec,
             owner,
             started,
-            (&home, login.as_ref()),
-            &placed,
-            Role::Auxiliary,
+            (&instance_dir, login.as_ref()),
+            &settings_files,
+            CommandRole::Auxiliary,
         )
     }
 
@@ -404,7 +417,7 @@ impl Inner {
         self: &Arc<Self>,
         spec: &InstanceSpec,
         address: SocketAddr,
-        home: &InstanceDir,
+        instance_dir: &InstanceDir,
         group: &Cgroup,
         pid: Pid,
     ) -> Result<RunningInstance, RuntimeError> {
@@ -421,12 +434,23 @@ impl Inner {
             start,
             boot: tree::boot_id(),
         };
-        home.write(&record)
-            .map_err(|error| failed(format!("cannot write to {}: {error}", home.0.display())))?;
+        instance_dir.write(&record).map_err(|error| {
+            failed(format!(
+                "cannot write to {}: {error}",
+                instance_dir.0.display()
+            ))
+        })?;
         let handle = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK);
         let handle =
             handle.map_err(|error| failed(format!("cannot watch process {raw}: {error}")))?;
-        self.watch(record, pid, handle, home.clone(), group.clone(), None)?;
+        self.watch(
+            record,
+            pid,
+            handle,
+            instance_dir.clone(),
+            group.clone(),
+            None,
+        )?;
         Ok(RunningInstance {
             address,
             handle: raw.to_string(),
@@ -440,13 +464,14 @@ impl Inner {
         record: ProcessRecord,
         pid: Pid,
         handle: OwnedFd,
-        home: InstanceDir,
+        instance_dir: InstanceDir,
         group: Cgroup,
         adopted: Option<bool>,
     ) -> Result<(), RuntimeError> {
         let id = record.id.clone();
         let io = |error: io::Error| failed(format!("cannot watch instance {id}: {error}"));
-        let capture = Capture::open(&home, &id, Arc::clone(&self.logs)).map_err(io)?;
+        let capture =
+            OutputCapture::open(&instance_dir, &id, Arc::clone(&self.logs)).map_err(io)?;
         #[expect(
             deprecated,
             reason = "its successor is an unsafe function; an owned descriptor keeps the promise it asks for"
@@ -455,7 +480,7 @@ impl Inner {
         let running = Arc::new(RunningProcess {
             record,
             leader: GroupLeader(Mutex::new(Some(pid))),
-            home,
+            instance_dir,
             group,
             frozen: AtomicBool::new(adopted.unwrap_or(false)),
             joined: CancellationToken::new(),
@@ -473,7 +498,7 @@ impl Inner {
         self: Arc<Self>,
         running: Arc<RunningProcess>,
         handle: AsyncFd<OwnedFd>,
-        capture: Capture,
+        capture: OutputCapture,
         new: bool,
     ) {
         if new {
@@ -493,12 +518,12 @@ impl Inner {
             let capture = Arc::clone(&capture);
             on_disk(move || capture.lock().drain(last))
         };
-        let mut pause = POLL_BUSY;
+        let mut interval = POLL_BUSY;
         loop {
             let copied = async {
                 tokio::select! {
                     () = self.logs.catch_up_requested() => {}
-                    () = tokio::time::sleep(pause) => {}
+                    () = tokio::time::sleep(interval) => {}
                 }
                 let is_behind = capture.lock().is_behind();
                 is_behind && drain(false).await == Some(true)
@@ -509,10 +534,10 @@ impl Inner {
                 _ = handle.readable() => break,
                 has_more = copied => has_more,
             };
-            pause = if has_more {
+            interval = if has_more {
                 POLL_BUSY
             } else {
-                POLL_QUIET.min(pause * 2)
+                POLL_QUIET.min(interval * 2)
             };
         }
         let this = Arc::clone(&self);
@@ -521,7 +546,7 @@ impl Inner {
         let ended = Arc::clone(&running);
         let clear = on_disk(move || {
             while capture.lock().drain(true) {}
-            ended.home.clear();
+            ended.instance_dir.clear();
         });
         // During a disk stall, report the exit without waiting for the remaining output.
         let _ = tokio::time::timeout(LAST_OUTPUT_TIMEOUT, clear).await;
@@ -551,17 +576,17 @@ impl Inner {
                 .exit_status()
                 .or_else(|| status.terminating_signal().map(|signal| 128 + signal))
         });
-        let code = code.or_else(|| running.home.exit_code());
+        let code = code.or_else(|| running.instance_dir.exit_code());
         let out_of_memory = running.group.was_out_of_memory();
         running.group.remove();
         self.files.remove(id);
         let kills = tree::out_of_memory_kills();
-        let is_machine_full = kills > self.out_of_memory_kills.swap(kills, Ordering::AcqRel);
+        let is_host_oom = kills > self.out_of_memory_kills.swap(kills, Ordering::AcqRel);
         InstanceExit {
             code,
             out_of_memory,
-            is_machine_full,
-            processors: None,
+            is_host_oom,
+            architectures: None,
         }
     }
 
@@ -591,7 +616,7 @@ impl Inner {
                     while !tree::is_stopped(pid) {
                         // The process may have been forked after its parent was listed.
                         _ = rustix::process::kill_process(pid, Signal::STOP);
-                        tokio::time::sleep(freezer::POLL).await;
+                        tokio::time::sleep(freezer::POLL_INTERVAL).await;
                     }
                 }
             });
@@ -633,7 +658,7 @@ impl Inner {
         id: &InstanceId,
         signal: &str,
         grace: Duration,
-        to_first: bool,
+        leader_only: bool,
     ) -> Result<(), RuntimeError> {
         let Some(running) = self.get(id) else {
             return Ok(());
@@ -644,7 +669,7 @@ impl Inner {
             tracing::warn!(instance = %id, %error, "cannot thaw an instance before its stop");
         }
         let signal = tree::signal(signal).unwrap_or(Signal::TERM);
-        if to_first {
+        if leader_only {
             running.leader.signal_alone(signal);
         } else {
             running.leader.signal(signal);
@@ -674,8 +699,8 @@ impl Inner {
     fn adopt(self: &Arc<Self>) -> Result<Vec<AdoptedInstance>, RuntimeError> {
         let io =
             |error: io::Error| failed(format!("cannot read {}: {error}", self.instances.display()));
-        for (id, home) in record::instance_dirs(&self.instances).map_err(io)? {
-            self.adopt_one(&id, home)?;
+        for (id, instance_dir) in record::instance_dirs(&self.instances).map_err(io)? {
+            self.adopt_one(&id, instance_dir)?;
         }
         // Clean up after starts that were interrupted between spawning the process and writing its
         // record.
@@ -704,16 +729,20 @@ impl Inner {
     }
 
     /// Adopts an instance if its process runs, else removes what is left of it.
-    fn adopt_one(self: &Arc<Self>, id: &InstanceId, home: InstanceDir) -> Result<(), RuntimeError> {
+    fn adopt_one(
+        self: &Arc<Self>,
+        id: &InstanceId,
+        instance_dir: InstanceDir,
+    ) -> Result<(), RuntimeError> {
         if self.get(id).is_some() {
             return Ok(());
         }
-        let record = home.read();
+        let record = instance_dir.read();
         if record
             .as_ref()
             .is_some_and(|record| record.owner != self.owner)
         {
-            tracing::warn!(dir = %home.0.display(), "ignoring an instance of another node");
+            tracing::warn!(dir = %instance_dir.0.display(), "ignoring an instance of another node");
             return Ok(());
         }
         let group = self.cgroups.find(id);
@@ -728,10 +757,10 @@ impl Inner {
             (Some(record), Some((pid, handle))) => {
                 let stopped = tree::stat(record.pid).is_some_and(|stat| stat.state == 'T');
                 let frozen = stopped || group.is_frozen();
-                self.watch(record, pid, handle, home, group, Some(frozen))
+                self.watch(record, pid, handle, instance_dir, group, Some(frozen))
             }
             (record, _) => {
-                self.clear(id, &home, &group, record.is_some());
+                self.clear(id, &instance_dir, &group, record.is_some());
                 Ok(())
             }
         }
@@ -739,12 +768,14 @@ impl Inner {
 
     /// Cleans up an instance whose main process has exited. If `read` is set, its remaining output
     /// is logged first.
-    fn clear(&self, id: &InstanceId, home: &InstanceDir, group: &Cgroup, read: bool) {
-        if read && let Ok(mut capture) = Capture::open(home, id, Arc::clone(&self.logs)) {
+    fn clear(&self, id: &InstanceId, instance_dir: &InstanceDir, group: &Cgroup, read: bool) {
+        if read
+            && let Ok(mut capture) = OutputCapture::open(instance_dir, id, Arc::clone(&self.logs))
+        {
             while capture.drain(true) {}
             self.note(
                 id,
-                match home.exit_code() {
+                match instance_dir.exit_code() {
                     Some(code) => format!("exited with code {code} while maelstromd was down"),
                     None => "ended while maelstromd was down".to_owned(),
                 },
@@ -761,7 +792,7 @@ impl Inner {
         tree.kill();
         group.remove();
         self.files.remove(id);
-        home.clear();
+        instance_dir.clear();
     }
 }
 
@@ -943,7 +974,7 @@ impl Runtime for ProcessRuntime {
             let running = self.0.get(id).ok_or(CheckError::ProcessGone)?;
             let inner = Arc::clone(&self.0);
             let check = move || {
-                listening::check_owner(address, running.home.has_user(), || {
+                listening::check_owner(address, running.instance_dir.has_user(), || {
                     inner.tree_of(&running).members()
                 })
             };
@@ -983,7 +1014,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_processes_of_a_container_are_found_by_their_environment_and_killed_without_its_engine() {
+    fn kill_finds_container_processes_by_environment_without_docker() {
         let owner = InstanceOwner {
             node: crate::base::id::NodeId(71),
             cluster: crate::base::id::ClusterId(72),

@@ -18,7 +18,7 @@ use crate::model::component::Kind;
 pub(super) use crate::supervisor::VARIABLE;
 
 /// The name of the supervisor binary, installed next to `maelstromd`.
-const PROGRAM: &str = "maelstrom-supervisor";
+const BINARY_NAME: &str = "maelstrom-supervisor";
 
 /// Path of the current executable, usable regardless of directory permissions.
 pub(super) const SELF_EXE: &str = "/proc/self/exe";
@@ -38,8 +38,8 @@ pub(super) fn host_binary() -> PathBuf {
 pub(super) fn installed() -> Option<PathBuf> {
     let program = std::env::current_exe().ok()?;
     let here = program.parent()?;
-    let places = [here.join("../lib/maelstrom"), here.to_owned()];
-    let programs = places.into_iter().map(|place| place.join(PROGRAM));
+    let dirs = [here.join("../lib/maelstrom"), here.to_owned()];
+    let programs = dirs.into_iter().map(|place| place.join(BINARY_NAME));
     programs
         .filter_map(|program| program.canonicalize().ok())
         .next()
@@ -59,22 +59,22 @@ pub(super) fn tmp_size(component: &Component) -> Option<u64> {
 /// first call spawns a probe process; the result is cached.
 pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     static FOUND: OnceLock<io::Result<()>> = OnceLock::new();
-    let try_it = || {
-        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
-        let config = json!({"kind": "check", "listen": nowhere, "own_tmp": TMP_MIN});
+    let probe = || {
+        let unused_address = SocketAddr::from(([127, 0, 0, 1], 0));
+        let config = json!({"kind": "check", "listen": unused_address, "own_tmp": TMP_MIN});
         let mut command = Command::new(host_binary());
         command.arg0("maelstrom-supervisor").arg("check");
         command.env_clear().env(VARIABLE, config.to_string());
-        let ended = command.current_dir("/").stdin(Stdio::null()).output()?;
-        if ended.status.success() {
+        let output = command.current_dir("/").stdin(Stdio::null()).output()?;
+        if output.status.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&ended.stderr);
-        let why = said.trim().rsplit(": ").next().unwrap_or_default();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let why = stderr.trim().rsplit(": ").next().unwrap_or_default();
         Err(io::Error::other(why))
     };
     let found = FOUND.get_or_init(|| {
-        try_it().inspect_err(|why| {
+        probe().inspect_err(|why| {
             tracing::warn!(%why,
                 "programs get no hosts file, and functions no /tmp, of their own"
             );

@@ -7,7 +7,7 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::model::component::function_arn;
 use crate::model::failure::Failure;
-use crate::model::source::Request;
+use crate::model::source::RequestTemplate;
 use crate::source::event_sender::EventResponse;
 
 /// Maximum bytes of the last response to include: enough for a stack trace, and below a function's
@@ -22,13 +22,13 @@ pub(super) struct DeadLetter<'a> {
     /// The body of the event.
     pub(super) body: Option<&'a str>,
     /// The function's last response; see [`last_response`].
-    pub(super) answer: Value,
+    pub(super) response: Value,
     pub(super) attempts: u32,
 }
 
 impl DeadLetter<'_> {
     /// Builds the request to the dead-letter component.
-    pub(super) fn request(self, now: Wall) -> Request {
+    pub(super) fn request(self, now: Wall) -> RequestTemplate {
         let payload = |body| serde_json::from_str(body).unwrap_or_else(|_| Value::from(body));
         let record = json!({
             "version": "1.0",
@@ -45,9 +45,9 @@ impl DeadLetter<'_> {
                 "executedVersion": "$LATEST",
                 "functionError": "Unhandled",
             },
-            "responsePayload": self.answer,
+            "responsePayload": self.response,
         });
-        Request {
+        RequestTemplate {
             method: "POST".to_owned(),
             path: "/".to_owned(),
             headers: [("content-type".to_owned(), "application/json".to_owned())].into(),
@@ -59,8 +59,8 @@ impl DeadLetter<'_> {
 
 /// Returns the function's JSON error object, or one built from `problem`.
 pub(super) fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
-    let answer = result.as_ref().ok();
-    let answer = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok());
-    let answer = answer.filter(Value::is_object);
-    answer.unwrap_or_else(|| json!({"errorMessage": problem}))
+    let response = result.as_ref().ok();
+    let response = response.and_then(|response| serde_json::from_slice(&response.body).ok());
+    let response = response.filter(Value::is_object);
+    response.unwrap_or_else(|| json!({"errorMessage": problem}))
 }

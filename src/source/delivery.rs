@@ -15,7 +15,7 @@ use crate::source::event_sender::EventResponse;
 
 /// How long to keep searching for a job while a node that may run it is unreachable. Must be at
 /// least `ORPHAN_TIMEOUT` (`src/supervisor/job.rs`), after which an orphaned job is terminated.
-pub const SEARCH: Duration = Duration::from_secs(16);
+pub const SEARCH_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// Interval for polling a delivery's status. Can be coarse, since recovered jobs run longer than a
 /// daemon restart.
@@ -56,7 +56,7 @@ pub(super) async fn result(
     id: &str,
     now: impl Fn() -> Mono,
 ) -> Result<Option<EventResponse>, Failure> {
-    let (mut seen, mut is_told, mut is_stopped) = (now(), false, false);
+    let (mut last_seen, mut has_logged, mut is_stopped) = (now(), false, false);
     loop {
         match deliveries.find(component, id).await {
             DeliveryStatus::Ended(answer) => return Ok(Some(*answer)),
@@ -67,11 +67,11 @@ pub(super) async fn result(
             DeliveryStatus::NotFound => return Ok(None),
             // Limit the search by elapsed time instead of by attempts, since a query to an
             // unresponsive node takes seconds.
-            DeliveryStatus::Unknown if now().since(seen) >= SEARCH => return Ok(None),
+            DeliveryStatus::Unknown if now().since(last_seen) >= SEARCH_TIMEOUT => return Ok(None),
             DeliveryStatus::Unknown => {}
             DeliveryStatus::Running => {
-                seen = now();
-                if !std::mem::replace(&mut is_told, true) {
+                last_seen = now();
+                if !std::mem::replace(&mut has_logged, true) {
                     tracing::info!(%component, id, "a job goes on, and its result is awaited here");
                 }
             }

@@ -21,7 +21,7 @@ use crate::model::{self, Component, Source};
 use crate::proxy::admission::{Destination, Permit, PermitRequest};
 use crate::proxy::components::{ComponentLookup, LiveComponent};
 use crate::proxy::ingress::log_sink::LogSink;
-use crate::proxy::router::Target;
+use crate::proxy::router::RouteTarget;
 use crate::proxy::{
     Body, BodyError, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing,
 };
@@ -29,7 +29,7 @@ use crate::source::delivery::{self, DeliveryLookup};
 
 /// Timeout for a component definition to replicate to this node, which usually takes milliseconds.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
-const DEFINITION_CHECK: Duration = Duration::from_millis(20);
+const DEFINITION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Failure of [`EventSender::run_job`].
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ impl Event {
     /// redeliveries: it becomes the `idempotency-key` header, unless the user sets that header.
     pub fn of(
         source: &Source,
-        request: &model::source::Request,
+        request: &model::source::RequestTemplate,
         identity: &str,
         mut event_headers: HeaderMap,
     ) -> Self {
@@ -160,7 +160,7 @@ pub struct EventSender {
     logs: Arc<dyn LogSink>,
     /// Canceled when this process can record no more results. Another process then waits for the
     /// results of jobs that still run.
-    let_go: CancellationToken,
+    detached: CancellationToken,
 }
 
 impl EventSender {
@@ -169,14 +169,14 @@ impl EventSender {
         components: Arc<dyn ComponentLookup>,
         deliveries: Arc<dyn DeliveryLookup>,
         logs: Arc<dyn LogSink>,
-        let_go: CancellationToken,
+        detached: CancellationToken,
     ) -> Self {
         Self {
             forwarder,
             components,
             deliveries,
             logs,
-            let_go,
+            detached,
         }
     }
 
@@ -216,7 +216,7 @@ impl EventSender {
                 if let Some(live) = self.components.live(name) {
                     return live;
                 }
-                tokio::time::sleep(DEFINITION_CHECK).await;
+                tokio::time::sleep(DEFINITION_POLL_INTERVAL).await;
             }
         };
         let defined = tokio::time::timeout(DEFINITION_TIMEOUT, defined).await;
@@ -225,10 +225,10 @@ impl EventSender {
 
     /// The node that would handle this component's next event.
     pub fn destination(&self, name: &ComponentName) -> Destination {
-        let has_room = self.components.live(name).is_some_and(|(_, endpoints)| {
+        let has_capacity = self.components.live(name).is_some_and(|(_, endpoints)| {
             Permit::try_acquire(self.forwarder.admission(), &endpoints, &[]).is_some()
         });
-        if has_room {
+        if has_capacity {
             Destination::Local
         } else {
             self.forwarder.admission().destination(name, &[], false)
@@ -265,7 +265,7 @@ impl EventSender {
         let now = || self.forwarder.admission().now();
         let result = delivery::result(&*self.deliveries, component, delivery, now);
         if is_job {
-            self.held(result).await
+            self.unless_detached(result).await
         } else {
             Ok(None)
         }
@@ -280,8 +280,8 @@ impl EventSender {
 
     /// Runs `work`, but never completes if this daemon is replaced meanwhile, since only the
     /// successor may record the result.
-    async fn held<T>(&self, work: impl Future<Output = T>) -> T {
-        match self.let_go.run_until_cancelled(work).await {
+    async fn unless_detached<T>(&self, work: impl Future<Output = T>) -> T {
+        match self.detached.run_until_cancelled(work).await {
             Some(done) => done,
             None => std::future::pending().await,
         }
@@ -310,12 +310,15 @@ impl EventSender {
             timeout: None,
             delivery: Some(delivery),
         };
-        let answer = if may_have_begun {
+        let response = if may_have_begun {
             self.send_again(event, 0).await
         } else {
             self.send(event, 0).await
         };
-        answer?.problem().map(JobError::Failed).map_or(Ok(()), Err)
+        response?
+            .problem()
+            .map(JobError::Failed)
+            .map_or(Ok(()), Err)
     }
 
     /// Redelivers an event, or awaits the result if a job is already handling it.
@@ -324,9 +327,9 @@ impl EventSender {
     /// As [`EventSender::send`].
     pub async fn send_again(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         if let Some(delivery) = &event.delivery
-            && let Some(answer) = self.result(&event.component, delivery).await?
+            && let Some(response) = self.result(&event.component, delivery).await?
         {
-            return Ok(answer);
+            return Ok(response);
         }
         self.send(event, keep).await
     }
@@ -339,7 +342,7 @@ impl EventSender {
     /// The response was missing or incomplete; see [`Failure`].
     pub async fn send(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         let (component, delivery) = (event.component.clone(), event.delivery.clone());
-        let sent = self.held(self.exchange(event, keep)).await;
+        let sent = self.unless_detached(self.exchange(event, keep)).await;
         let (Err(failure), Some(delivery)) = (&sent, delivery) else {
             return sent;
         };
@@ -364,7 +367,7 @@ impl EventSender {
         let end_grace = definition.map_or(Duration::ZERO, |found| found.kind.end_grace());
         let exchange = async {
             let run = event.event_headers.get(RUN_ID).cloned();
-            let began = self.now();
+            let started_at = self.now();
             let response = self.open(event).await?;
             let timing = response.extensions().get::<Timing>().cloned();
             let exit_code = response.extensions().get().map(|ExitCode(code)| *code);
@@ -372,7 +375,7 @@ impl EventSender {
             let body = read(body, keep).await;
             if let (Some(Ok(run)), Some(timing)) = (run.as_ref().map(HeaderValue::to_str), &timing)
             {
-                let took = self.now().since(began).saturating_sub(timing.wait);
+                let took = self.now().since(started_at).saturating_sub(timing.wait);
                 self.logs.run(run, &timing.instance, took);
             }
             let (body, is_cut) = body.map_err(|reason| Failure::Upstream {
@@ -428,7 +431,7 @@ impl EventSender {
         {
             event_headers.insert(DELIVERY_ID, id);
         }
-        let target = Target {
+        let target = RouteTarget {
             guards: None,
             source: Some(source),
             component: component.clone(),
@@ -470,9 +473,9 @@ async fn read(mut body: Body, keep: usize) -> Result<(Bytes, bool), BodyError> {
         let Ok(data) = frame?.into_data() else {
             continue;
         };
-        let room = keep - kept.len();
-        is_cut |= data.len() > room;
-        kept.extend_from_slice(&data[..data.len().min(room)]);
+        let remaining = keep - kept.len();
+        is_cut |= data.len() > remaining;
+        kept.extend_from_slice(&data[..data.len().min(remaining)]);
     }
     Ok((kept.freeze(), is_cut))
 }

@@ -29,25 +29,26 @@ const STALE_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum delay for a first attempt to count as new. A longer delay implies a restart or failover,
 /// so a job may already be handling the event.
-const ON_TIME: Duration = Duration::from_secs(1);
+const ON_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Retry backoff: spares a failing component, yet resumes soon after it recovers.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Slower backoff for limited retries, so that a one-minute outage does not exhaust them.
-const FEW_RETRIES: Backoff = Backoff::new(Duration::from_secs(90), Duration::from_secs(3600));
+const LIMITED_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(90), Duration::from_secs(3600));
 
 /// Retry period for dead-letter delivery; matches the maximum SQS retention.
-const DEAD_LETTER_FOR: Duration = Duration::from_secs(14 * 24 * 3600);
+const DEAD_LETTER_RETRY_PERIOD: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// Source worker for one-off events.
 #[derive(Debug)]
-pub struct OneShot {
+pub struct OneShotWorker {
     event_sender: EventSender,
     wall: fn() -> Wall,
 }
 
-impl OneShot {
+impl OneShotWorker {
     pub fn new(event_sender: EventSender, wall: fn() -> Wall) -> Self {
         Self { event_sender, wall }
     }
@@ -76,11 +77,11 @@ impl OneShot {
             if partition.stop.is_cancelled() {
                 return;
             }
-            let is_new = failures > 0 || (self.wall)() <= once.at.after(ON_TIME);
+            let is_new = failures > 0 || (self.wall)() <= once.at.after(ON_TIME_TOLERANCE);
             let sent = self.send(&source, once, is_new).await;
             let Err(AttemptFailure {
                 problem,
-                answer,
+                response,
                 is_last,
             }) = sent
             else {
@@ -94,19 +95,19 @@ impl OneShot {
                     "gave up on an event for {}: {problem}",
                     source.component
                 ));
-                let delivered = self.send_dead_letter(&source, once, answer, failures + 1);
+                let delivered = self.send_dead_letter(&source, once, response, failures + 1);
                 if let Some(()) = partition.stop.run_until_cancelled(delivered).await {
                     let _ = partition.finished.set(source);
                 }
                 return;
             }
             failures += 1;
-            let pauses = if once.retries.is_some() {
-                FEW_RETRIES
+            let backoff = if once.retries.is_some() {
+                LIMITED_RETRY_BACKOFF
             } else {
                 RETRY
             };
-            let pause = pauses.pause(failures, self.event_sender.random());
+            let pause = backoff.pause(failures, self.event_sender.random());
             tracing::info!(
                 source = %source.name, component = %source.component, problem, again_in = ?pause,
                 "an event failed and will be retried"
@@ -125,29 +126,29 @@ impl OneShot {
 
     /// Delivers a failed event to the dead-letter component. If this node stops meanwhile, the next
     /// owner retries the original event.
-    async fn send_dead_letter(&self, source: &Source, once: &Once, answer: Value, attempts: u32) {
+    async fn send_dead_letter(&self, source: &Source, once: &Once, response: Value, attempts: u32) {
         let failed = self.event_sender.component(&source.component);
-        let usual = failed.and_then(|component| component.dead_letter.clone());
-        let Some(component) = once.dead_letter.clone().or(usual) else {
+        let default_target = failed.and_then(|component| component.dead_letter.clone());
+        let Some(component) = once.dead_letter.clone().or(default_target) else {
             return;
         };
-        let given_up = DeadLetter {
+        let dead_letter = DeadLetter {
             id: source.name.as_str(),
             component: &source.component,
             body: once.request.body.as_deref(),
-            answer,
+            response,
             attempts,
         };
-        let request = given_up.request((self.wall)());
+        let request = dead_letter.request((self.wall)());
         let to = Source {
             component: component.clone(),
             ..source.clone()
         };
-        let (mut failures, until) = (0, (self.wall)().after(DEAD_LETTER_FOR));
+        let (mut failures, until) = (0, (self.wall)().after(DEAD_LETTER_RETRY_PERIOD));
         while (self.wall)() < until {
             let event = Event::of(&to, &request, source.name.as_str(), HeaderMap::new());
             let problem = match self.event_sender.send(event, 0).await {
-                Ok(answer) => answer.problem(),
+                Ok(response) => response.problem(),
                 Err(failure) => Some(failure.to_string()),
             };
             let Some(problem) = problem else {
@@ -182,16 +183,16 @@ impl OneShot {
             self.event_sender.send_again(event, RESPONSE_MAX).await
         };
         let problem = match &result {
-            Ok(answer) => answer.problem(),
+            Ok(response) => response.problem(),
             Err(failure) => Some(failure.to_string()),
         };
         let Some(problem) = problem else {
             return Ok(());
         };
-        let answer = last_response(&result, &problem);
+        let response = last_response(&result, &problem);
         Err(AttemptFailure {
             problem,
-            answer,
+            response,
             is_last: matches!(result, Err(Failure::Ended(_))),
         })
     }
@@ -202,12 +203,12 @@ struct AttemptFailure {
     /// Human-readable reason.
     problem: String,
     /// The component's response, for the dead letter.
-    answer: Value,
+    response: Value,
     /// Whether an operator stopped the attempt, which disables retries.
     is_last: bool,
 }
 
-impl SourceWorker for OneShot {
+impl SourceWorker for OneShotWorker {
     fn takes(&self, source: &Source) -> bool {
         matches!(source.trigger, Trigger::Once(_))
     }

@@ -20,7 +20,7 @@ pub trait SourceWorker: fmt::Debug + Send + Sync + 'static {
 
     /// Processes a partition until `partition.stop`, then drains or releases any work that must not
     /// overlap with the next owner. Another node takes over on return, or after
-    /// `placement::assignments::HANDOVER` at the latest. Returning early releases the partition
+    /// `placement::assignments::HANDOVER_TIMEOUT` at the latest. Returning early releases the partition
     /// temporarily.
     ///
     /// Work that may overlap, such as a recorded cron run, must not delay the handover: spawn it on
@@ -32,9 +32,9 @@ type ReportFn = dyn Fn(EventKind, &str) + Send + Sync;
 
 /// Writes entries about one event source to the cluster's event log, which `maelctl events` shows.
 #[derive(Clone)]
-pub struct Reporter(Arc<ReportFn>);
+pub struct EventLogReporter(Arc<ReportFn>);
 
-impl Reporter {
+impl EventLogReporter {
     /// Creates a reporter that passes each event log entry to `write`.
     pub fn new(write: impl Fn(EventKind, &str) + Send + Sync + 'static) -> Self {
         Self(Arc::new(write))
@@ -51,7 +51,7 @@ impl Reporter {
     }
 }
 
-impl fmt::Debug for Reporter {
+impl fmt::Debug for EventLogReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Reporter")
     }
@@ -76,7 +76,7 @@ pub struct Partition {
     /// released.
     pub finished: Arc<OnceLock<Arc<Source>>>,
     /// Reports failures and recoveries to the event log.
-    pub reporter: Reporter,
+    pub reporter: EventLogReporter,
     /// Tracks work that outlives the partition. Drained at shutdown, like requests.
     pub background: TaskTracker,
 }

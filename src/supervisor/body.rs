@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
 /// Chunks buffered for a slow reader: 256 KiB at 16 KiB each.
-const PARTS_MAX: usize = 16;
+const BUFFERED_CHUNKS_MAX: usize = 16;
 
 /// The body was truncated.
 #[derive(Debug, thiserror::Error)]
@@ -56,16 +56,16 @@ pub(super) enum BodyChunk {
 
 #[derive(Debug)]
 pub(super) enum ResponseBody {
-    Whole(Bytes),
-    Parts(mpsc::Receiver<BodyChunk>),
+    Full(Bytes),
+    Streaming(mpsc::Receiver<BodyChunk>),
     Ended,
 }
 
 impl ResponseBody {
     /// Creates a channel-backed streaming body.
     pub(super) fn parts() -> (mpsc::Sender<BodyChunk>, Self) {
-        let (sender, receiver) = mpsc::channel(PARTS_MAX);
-        (sender, Self::Parts(receiver))
+        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+        (sender, Self::Streaming(receiver))
     }
 }
 
@@ -79,12 +79,12 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, IncompleteBody>>> {
         let frame = match &mut *self {
             Self::Ended => return Poll::Ready(None),
-            Self::Whole(bytes) => {
+            Self::Full(bytes) => {
                 let bytes = std::mem::take(bytes);
                 *self = Self::Ended;
                 (!bytes.is_empty()).then(|| Ok(Frame::data(bytes)))
             }
-            Self::Parts(parts) => match std::task::ready!(parts.poll_recv(context)) {
+            Self::Streaming(parts) => match std::task::ready!(parts.poll_recv(context)) {
                 Some(BodyChunk::Data(bytes)) => Some(Ok(Frame::data(bytes))),
                 Some(BodyChunk::End(trailers)) => {
                     *self = Self::Ended;
@@ -101,16 +101,16 @@ impl Body for ResponseBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Whole(bytes) => bytes.is_empty(),
-            Self::Parts(_) => false,
+            Self::Full(bytes) => bytes.is_empty(),
+            Self::Streaming(_) => false,
             Self::Ended => true,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Parts(_) => SizeHint::default(),
+            Self::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Streaming(_) => SizeHint::default(),
             Self::Ended => SizeHint::with_exact(0),
         }
     }

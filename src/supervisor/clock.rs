@@ -19,7 +19,7 @@ pub(super) fn now() -> Instant {
 pub(super) struct Timestamp(pub(super) u64);
 
 /// A UTC date and time, broken down into calendar fields.
-struct Date {
+struct UtcDateTime {
     year: u64,
     month: usize,
     day: u64,
@@ -40,7 +40,7 @@ impl Timestamp {
         }))
     }
 
-    fn date(self) -> Date {
+    fn date(self) -> UtcDateTime {
         let seconds = self.0 / 1000;
         // Years begin in March here, so that a leap day is the last day of its year.
         let days = seconds / 86_400 + 719_468;
@@ -50,7 +50,7 @@ impl Timestamp {
         let month = (5 * day + 2) / 153;
         let day = day - (153 * month + 2) / 5 + 1;
         let month = if month < 10 { month + 3 } else { month - 9 };
-        Date {
+        UtcDateTime {
             year: era * 400 + year + u64::from(month <= 2),
             month: usize::try_from(month).unwrap_or(1),
             day,
@@ -68,7 +68,7 @@ impl Timestamp {
 
     /// Formats as ISO 8601 with whole seconds, such as `2026-07-10T19:19:06Z`.
     pub(super) fn iso_seconds(self) -> String {
-        let Date {
+        let UtcDateTime {
             year,
             month,
             day,
@@ -81,7 +81,7 @@ impl Timestamp {
 
     /// Formats as in the Common Log Format, such as `10/Jul/2026:19:19:06 +0000`.
     pub(super) fn access_log(self) -> String {
-        let Date {
+        let UtcDateTime {
             year,
             month,
             day,

@@ -19,43 +19,45 @@ use rustix::pty::OpenptFlags;
 use rustix::termios::Winsize;
 
 use super::process::exit_code;
-use super::{FAULT, VARIABLE, start_failure};
-use crate::model::session::{CHUNK, Exec, Frame, HEARTBEAT, TerminalSize, WINDOW};
+use super::{SUPERVISOR_ERROR_CODE, VARIABLE, start_failure};
+use crate::model::session::{CHUNK, Exec, Frame, HEARTBEAT, INPUT_WINDOW, TerminalSize};
 
 /// The first argument of a supervisor that serves a session. The second one is an [`Exec`] as JSON.
-pub const SESSION: &str = "--exec-session";
+pub const SESSION_ARG: &str = "--exec-session";
 
 /// The first argument of a supervisor that only keeps a temporary instance running.
-pub const IDLE: &str = "--exec-idle";
+pub const IDLE_ARG: &str = "--exec-idle";
 
 /// First argument of the trampoline process that execs the command. Avoids `unsafe` code for
 /// setting the controlling terminal.
-const BECOME: &str = "--exec-become";
+const TRAMPOLINE_ARG: &str = "--exec-become";
 
 /// Grace period after SIGHUP, so shells can save history and database clients can disconnect.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
 
 /// Maximum kill rounds. Each round finds the processes orphaned by the previous one.
 const KILL_ROUNDS: u32 = 100;
-const KILL_PAUSE: Duration = Duration::from_millis(5);
+const KILL_ROUND_DELAY: Duration = Duration::from_millis(5);
 
 /// Whether `argument` selects one of this module's modes.
 pub fn is_role(argument: &OsString) -> bool {
-    [SESSION, IDLE, BECOME].iter().any(|role| argument == role)
+    [SESSION_ARG, IDLE_ARG, TRAMPOLINE_ARG]
+        .iter()
+        .any(|role| argument == role)
 }
 
 /// Runs the exec mode selected by the first argument, and returns this process's exit code.
 pub(super) fn run(arguments: &[OsString]) -> u8 {
     match arguments {
-        [role, command @ ..] if role == BECOME => become_command(command),
-        [role, exec] if role == SESSION => {
+        [role, command @ ..] if role == TRAMPOLINE_ARG => become_command(command),
+        [role, exec] if role == SESSION_ARG => {
             let exec = serde_json::from_slice(exec.as_encoded_bytes()).map_err(io::Error::from);
             let Err(error) = exec.and_then(|exec| serve(&exec)) else {
                 return 0;
             };
             // The node shows this error to the user in place of the first frame.
             _ = write!(io::stdout(), "{error}");
-            FAULT
+            SUPERVISOR_ERROR_CODE
         }
         _ => loop {
             thread::park();
@@ -64,7 +66,7 @@ pub(super) fn run(arguments: &[OsString]) -> u8 {
 }
 
 /// Events sent from helper threads to the main thread.
-enum Event {
+enum SessionEvent {
     Exited(u8),
     /// All output of the command was sent.
     Drained,
@@ -82,49 +84,49 @@ struct ChildStdio {
 /// Runs a session. Can fail only before the first frame is sent.
 fn serve(exec: &Exec) -> io::Result<()> {
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-    let (child, ends) = start(exec)?;
+    let (child, stdio) = start(exec)?;
     send(&Frame::Started);
     // The channel has one slot for each of the three events, which are sent once each.
-    let (events, happened) = sync_channel(3);
-    let tell = |work: Box<dyn FnOnce() -> Event + Send>| {
+    let (events, event_rx) = sync_channel(3);
+    let spawn_reporting = |work: Box<dyn FnOnce() -> SessionEvent + Send>| {
         let events = events.clone();
         thread::spawn(move || events.send(work()));
     };
     // Buffer a full flow control window of input, plus one slot for EOF.
-    let (input, waiting) = sync_channel(WINDOW + 1);
-    let is_terminal = ends.terminal.is_some();
-    thread::spawn(move || write_input(&waiting, ends.input, is_terminal));
+    let (input, waiting) = sync_channel(INPUT_WINDOW + 1);
+    let is_terminal = stdio.terminal.is_some();
+    thread::spawn(move || write_input(&waiting, stdio.input, is_terminal));
     thread::spawn(|| {
         loop {
             thread::sleep(HEARTBEAT);
             send(&Frame::Heartbeat);
         }
     });
-    tell(Box::new(move || {
-        read_client(&input, ends.terminal.as_ref());
-        Event::ClientGone
+    spawn_reporting(Box::new(move || {
+        read_client(&input, stdio.terminal.as_ref());
+        SessionEvent::ClientGone
     }));
-    tell(Box::new(move || {
+    spawn_reporting(Box::new(move || {
         thread::scope(|scope| {
-            if let Some(stderr) = ends.stderr {
+            if let Some(stderr) = stdio.stderr {
                 scope.spawn(|| send_output(stderr, Frame::Stderr));
             }
-            send_output(ends.stdout, Frame::Stdout);
+            send_output(stdio.stdout, Frame::Stdout);
         });
-        Event::Drained
+        SessionEvent::Drained
     }));
-    tell(Box::new(move || Event::Exited(wait_for(child))));
+    spawn_reporting(Box::new(move || SessionEvent::Exited(wait_for(child))));
 
     let (mut code, mut is_drained) = (None, false);
     loop {
-        match happened.recv() {
-            Ok(Event::Exited(exited)) => {
+        match event_rx.recv() {
+            Ok(SessionEvent::Exited(exited)) => {
                 code = Some(exited);
                 // Kill remaining child processes, which would otherwise keep the output pipes open.
                 kill_children();
             }
-            Ok(Event::Drained) => is_drained = true,
-            Ok(Event::ClientGone) | Err(_) => break,
+            Ok(SessionEvent::Drained) => is_drained = true,
+            Ok(SessionEvent::ClientGone) | Err(_) => break,
         }
         // Stay alive until the client has the exit frame: Docker discards output soon after a
         // process exits.
@@ -136,7 +138,7 @@ fn serve(exec: &Exec) -> io::Result<()> {
         for signal in [Signal::HUP, Signal::CONT] {
             _ = rustix::process::kill_process_group(child, signal);
         }
-        while let Ok(Event::Drained) = happened.recv_timeout(HANGUP_GRACE) {}
+        while let Ok(SessionEvent::Drained) = event_rx.recv_timeout(HANGUP_GRACE) {}
         kill_children();
     }
     Ok(())
@@ -144,12 +146,12 @@ fn serve(exec: &Exec) -> io::Result<()> {
 
 fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
     let mut command = Command::new("/proc/self/exe");
-    command.arg(BECOME).args(&exec.command);
+    command.arg(TRAMPOLINE_ARG).args(&exec.command);
     // Do not pass on the supervisor configuration variable, which is set in job containers.
     command.env_remove(VARIABLE);
     command.envs(exec.term.iter().map(|term| ("TERM", term)));
     let file = |end: OwnedFd| File::from(end);
-    let ends = if let Some(size) = exec.terminal {
+    let stdio = if let Some(size) = exec.terminal {
         let (ours, theirs) = open_terminal(size)
             .map_err(|error| io::Error::other(format!("cannot open a terminal: {error}")))?;
         command.stdin(theirs.try_clone()?);
@@ -170,7 +172,7 @@ fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
             terminal: None,
         }
     };
-    Ok((Pid::from_child(&command.spawn()?), ends))
+    Ok((Pid::from_child(&command.spawn()?), stdio))
 }
 
 /// Opens a PTY pair.
@@ -246,8 +248,8 @@ fn write_input(waiting: &Receiver<Bytes>, input: File, is_terminal: bool) {
     for bytes in waiting {
         // An empty chunk signals EOF and closes the command's stdin, unless stdin is a terminal.
         // Input is discarded once stdin is closed.
-        let is_over = bytes.is_empty() && !is_terminal;
-        input.take_if(|input| is_over || input.write_all(&bytes).is_err());
+        let is_eof = bytes.is_empty() && !is_terminal;
+        input.take_if(|input| is_eof || input.write_all(&bytes).is_err());
         if input.is_some() {
             send(&Frame::InputAck);
         }
@@ -268,7 +270,7 @@ fn wait_for(child: Pid) -> u8 {
         match rustix::process::wait(WaitOptions::empty()) {
             Ok(Some((pid, status))) if pid == child => return exit_code(status),
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(_) => return FAULT,
+            Err(_) => return SUPERVISOR_ERROR_CODE,
         }
     }
 }
@@ -290,6 +292,6 @@ fn kill_children() {
                 Err(_) => return,
             }
         }
-        thread::sleep(KILL_PAUSE);
+        thread::sleep(KILL_ROUND_DELAY);
     }
 }

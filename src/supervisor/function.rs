@@ -29,7 +29,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use super::process::{Reaper, Signals};
 use super::settings::Settings;
 use super::{SupervisorError, log, server};
-use instance::Instance;
+use instance::FunctionInstance;
 pub use runtime_process::NOT_STARTED;
 
 /// Listen backlog.
@@ -48,7 +48,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let address = api
         .local_addr()
         .map_err(|error| SupervisorError::Listen(any_port, error))?;
-    let instance = Rc::new(Instance::new(settings.function.clone()));
+    let instance = Rc::new(FunctionInstance::new(settings.function.clone()));
     let calls = Rc::clone(&instance);
     // Restrict the Runtime API to the function's own user.
     let user = settings
@@ -97,7 +97,11 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 /// Accepts events from the node once the function has initialized.
-async fn serve(instance: &Rc<Instance>, socket: TcpSocket, user: Option<u32>) -> io::Result<u8> {
+async fn serve(
+    instance: &Rc<FunctionInstance>,
+    socket: TcpSocket,
+    user: Option<u32>,
+) -> io::Result<u8> {
     instance.ready().await;
     let listener = socket.listen(BACKLOG)?;
     let connection = |stream| events::connection(Rc::clone(instance), stream);

@@ -25,21 +25,21 @@ use super::body::{IncompleteBody, ResponseBody};
 use super::log::{self, Stream};
 use super::process::{CHUNK, DRAIN_CHUNKS_MAX, Process, ProcessGroup, Reaper, Signals};
 use super::settings::{self, Settings};
-use super::{FAULT, SupervisorError, server, start_failure};
+use super::{SUPERVISOR_ERROR_CODE, SupervisorError, server, start_failure};
 use counting_stream::CountingStream;
-use response::{Outcome, ResponseWriter};
+use response::{JobResult, ResponseWriter};
 
 /// Header that marks a status query, used by restarted nodes. In the response it is `yes` or `no`,
 /// depending on whether the job has received its event. If the query's value matches the event's
 /// [`DELIVERY_ID`], the response is 202 while the job runs, and the job's result afterwards.
-const TAKEN: HeaderName = HeaderName::from_static("maelstrom-taken");
+const STATUS_QUERY_HEADER: HeaderName = HeaderName::from_static("maelstrom-taken");
 
 /// Identifies a delivery, so that a restarted daemon or another node can await its result. Echoed
 /// in status responses.
 const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 
-/// Sent with [`TAKEN`] to terminate the job with the given signal.
-const END: HeaderName = HeaderName::from_static("maelstrom-end");
+/// Sent with [`STATUS_QUERY_HEADER`] to terminate the job with the given signal.
+const TERMINATE_HEADER: HeaderName = HeaderName::from_static("maelstrom-end");
 
 /// A JSON array of strings that are appended to the command.
 const ARGUMENTS: &str = "maelstrom-arguments";
@@ -53,33 +53,33 @@ const EVENT_WAIT: Duration = Duration::from_secs(600);
 /// How long a job keeps running, or retains its result, while no node polls it. Long enough for a
 /// daemon restart or upgrade. Nodes search one second longer (`SEARCH_TIMEOUT` in
 /// `src/source/delivery.rs`).
-const NODE_AWAY: Duration = Duration::from_secs(15);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Grace period between the stop signal and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// An event passed from the HTTP connection to the job.
-struct Event {
+struct JobEvent {
     headers: HeaderMap,
     arguments: Vec<String>,
     body: Incoming,
-    answer: oneshot::Sender<Response<ResponseBody>>,
+    reply: oneshot::Sender<Response<ResponseBody>>,
 }
 
 /// One-shot gate that admits the first event and rejects the rest.
 struct EventGate {
-    event: RefCell<Option<oneshot::Sender<Event>>>,
+    event: RefCell<Option<oneshot::Sender<JobEvent>>>,
     /// The [`DELIVERY_ID`] of the event.
     delivery: RefCell<Option<HeaderValue>>,
     /// Notified when the event's connection closes.
     closed: Notify,
     is_closed: Cell<bool>,
     /// Notified when the result is polled.
-    asked: Notify,
-    is_asked: Cell<bool>,
+    polled: Notify,
+    was_polled: Cell<bool>,
     /// Notified when a poller has fetched the result.
     fetched: Notify,
-    result: RefCell<Option<Outcome>>,
+    result: RefCell<Option<JobResult>>,
     /// Notified when termination is requested.
     end: Notify,
     end_signal: Cell<Signal>,
@@ -102,20 +102,20 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let listener = listen(settings).await;
     let listener = listener.map_err(|error| SupervisorError::Listen(settings.listen, error))?;
     let (sender, event) = oneshot::channel();
-    let door = Rc::new(EventGate {
+    let gate = Rc::new(EventGate {
         event: RefCell::new(Some(sender)),
         delivery: RefCell::default(),
         closed: Notify::new(),
         is_closed: Cell::new(false),
-        asked: Notify::new(),
-        is_asked: Cell::new(false),
+        polled: Notify::new(),
+        was_polled: Cell::new(false),
         fetched: Notify::new(),
         result: RefCell::default(),
         end: Notify::new(),
         end_signal: Cell::new(Signal::TERM),
         sent: Rc::default(),
     });
-    let (opened, user) = (Rc::clone(&door), settings.node_user);
+    let (opened, user) = (Rc::clone(&gate), settings.node_user);
     tokio::task::spawn_local(async move {
         let connection = |stream| Rc::clone(&opened).connection(stream);
         let _: Infallible = server::accept(listener, user, connection).await;
@@ -125,8 +125,8 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         () = signals.next_end() => return Ok(0),
         () = tokio::time::sleep(EVENT_WAIT) => return Ok(0),
     };
-    let limits = Limits::of(&event.headers);
-    let mut answer = ResponseWriter::new(&event.headers, event.answer);
+    let limits = TerminationPolicy::of(&event.headers);
+    let mut reply = ResponseWriter::new(&event.headers, event.reply);
     let mut job = Command::new(&command[0]);
     job.args(&command[1..])
         .args(&event.arguments)
@@ -136,8 +136,8 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let code = match reaper.spawn(&mut job, true) {
         Ok(process) => {
             let group = process.group;
-            let ending = tokio::task::spawn_local(end_early(group, limits, Rc::clone(&door)));
-            let code = run_to_completion(process, event.body, signals, &mut answer).await;
+            let ending = tokio::task::spawn_local(end_early(group, limits, Rc::clone(&gate)));
+            let code = run_to_completion(process, event.body, signals, &mut reply).await;
             ending.abort();
             code
         }
@@ -145,18 +145,18 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
             let command = command[0].display();
             let line = log::note_line(&format!("cannot start {command}: {error}"));
             log::write(Stream::Stderr, line.as_bytes());
-            answer.push(Stream::Stderr, line.as_bytes()).await;
+            reply.push(Stream::Stderr, line.as_bytes()).await;
             start_failure(&error)
         }
     };
     // Store the exit code before responding, so that an observed result is never lost.
     settings.store_exit_code(code);
-    let is_alone = door.is_closed.get();
-    let result = answer.finish(code).await;
-    door.result.replace(Some(result));
-    door.response_sent().await;
-    if limits.has_id && (is_alone || door.is_asked.get()) {
-        _ = tokio::time::timeout(NODE_AWAY, door.fetched.notified()).await;
+    let is_disconnected = gate.is_closed.get();
+    let result = reply.finish(code).await;
+    gate.result.replace(Some(result));
+    gate.response_sent().await;
+    if limits.has_id && (is_disconnected || gate.was_polled.get()) {
+        _ = tokio::time::timeout(ORPHAN_TIMEOUT, gate.fetched.notified()).await;
     }
     Ok(code)
 }
@@ -173,33 +173,33 @@ async fn listen(settings: &Settings) -> io::Result<TcpListener> {
 
 /// Conditions for terminating a job early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Limits {
+struct TerminationPolicy {
     time: Option<Duration>,
     /// Signal to send if the caller disconnects; `None` to keep running.
-    without_caller: Option<Signal>,
+    disconnect_signal: Option<Signal>,
     /// Whether a delivery ID allows the result to be fetched after a disconnect.
     has_id: bool,
 }
 
-impl Limits {
+impl TerminationPolicy {
     /// Reads the job's timeout and disconnect behavior from the event's headers.
     fn of(headers: &HeaderMap) -> Self {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let time = text("maelstrom-deadline-ms").and_then(|time| time.parse().ok());
         let has_id = headers.contains_key(DELIVERY_ID);
-        let is_repeated = text("maelstrom-delivery") != Some("at-most-once");
+        let is_retried = text("maelstrom-delivery") != Some("at-most-once");
         Self {
             time: time.map(Duration::from_millis),
-            without_caller: match text("maelstrom-event") {
+            disconnect_signal: match text("maelstrom-event") {
                 None | Some("http") => None,
                 // Keep the job running: this invocation is not retried, and its client can stop the
                 // job by delivery ID.
-                Some("call") if has_id && !is_repeated => None,
+                Some("call") if has_id && !is_retried => None,
                 // Treat a disconnect as Ctrl-C.
                 Some("call") => Some(Signal::INT),
                 // Terminate the job if its event source will redeliver the event, so that the two
                 // runs do not overlap.
-                Some(_) => is_repeated.then_some(Signal::TERM),
+                Some(_) => is_retried.then_some(Signal::TERM),
             },
             has_id,
         }
@@ -207,29 +207,29 @@ impl Limits {
 }
 
 /// Terminates the job on timeout, on request, or when abandoned.
-async fn end_early(group: ProcessGroup, limits: Limits, door: Rc<EventGate>) {
-    let time_is_over = async {
+async fn end_early(group: ProcessGroup, limits: TerminationPolicy, gate: Rc<EventGate>) {
+    let timed_out = async {
         match limits.time {
             Some(time) => tokio::time::sleep(time).await,
             None => std::future::pending().await,
         }
     };
     let caller_is_gone = async {
-        let Some(signal) = limits.without_caller else {
+        let Some(signal) = limits.disconnect_signal else {
             return std::future::pending().await;
         };
-        door.closed.notified().await;
+        gate.closed.notified().await;
         // Re-arm the notification for the task awaiting response completion.
-        door.closed.notify_one();
+        gate.closed.notify_one();
         // Keep the job running while some node polls for its result, allowing time for a daemon
         // restart between polls.
-        let asked = || tokio::time::timeout(NODE_AWAY, door.asked.notified());
-        while limits.has_id && asked().await.is_ok() {}
+        let polled = || tokio::time::timeout(ORPHAN_TIMEOUT, gate.polled.notified());
+        while limits.has_id && polled().await.is_ok() {}
         signal
     };
     let (signal, why) = tokio::select! {
-        () = time_is_over => (Signal::TERM, "its time limit is over"),
-        () = door.end.notified() => (door.end_signal.get(), "somebody asked for its end"),
+        () = timed_out => (Signal::TERM, "its time limit is over"),
+        () = gate.end.notified() => (gate.end_signal.get(), "somebody asked for its end"),
         signal = caller_is_gone => (signal, "nobody waits for its result any more"),
     };
     log::note(&format!("the job is ended: {why}"));
@@ -243,7 +243,7 @@ async fn run_to_completion(
     process: Process,
     body: Incoming,
     mut signals: Signals,
-    answer: &mut ResponseWriter,
+    reply: &mut ResponseWriter,
 ) -> u8 {
     let Process {
         group,
@@ -265,9 +265,9 @@ async fn run_to_completion(
         tokio::select! {
             (stream, count) = outputs.next(&mut buffer) => {
                 log::write(stream, &buffer[..count]);
-                answer.push(stream, &buffer[..count]).await;
+                reply.push(stream, &buffer[..count]).await;
             }
-            code = &mut ended => break code.unwrap_or(FAULT),
+            code = &mut ended => break code.unwrap_or(SUPERVISOR_ERROR_CODE),
         }
     };
     // Drain without waiting for EOF, since orphaned children may hold the pipes open.
@@ -276,11 +276,15 @@ async fn run_to_completion(
             break;
         };
         log::write(stream, &buffer[..count]);
-        answer.push(stream, &buffer[..count]).await;
+        reply.push(stream, &buffer[..count]).await;
     }
     forwarding.abort();
     group.signal(Signal::KILL);
-    if incomplete.get() { FAULT } else { code }
+    if incomplete.get() {
+        SUPERVISOR_ERROR_CODE
+    } else {
+        code
+    }
 }
 
 /// Maps `maelstrom-*` headers to environment variables: `maelstrom-run-id: 7` becomes
@@ -330,17 +334,17 @@ impl EventGate {
     /// Handles a status query and records that the result is still awaited.
     fn handle_status_query(
         &self,
-        question: &HeaderMap,
+        query: &HeaderMap,
         purpose: &Cell<RequestKind>,
     ) -> Response<ResponseBody> {
         let is_taken = self.event.borrow().is_none();
-        let id = question.get(TAKEN).cloned();
+        let id = query.get(STATUS_QUERY_HEADER).cloned();
         if id.is_none() || id != *self.delivery.borrow() {
             return taken(StatusCode::OK, if is_taken { "yes" } else { "no" });
         }
-        self.is_asked.set(true);
-        self.asked.notify_one();
-        if let Some(signal) = question.get(END) {
+        self.was_polled.set(true);
+        self.polled.notify_one();
+        if let Some(signal) = query.get(TERMINATE_HEADER) {
             let signal = if signal == "INT" {
                 Signal::INT
             } else {
@@ -368,7 +372,7 @@ impl EventGate {
         purpose: &Cell<RequestKind>,
     ) -> Result<Response<ResponseBody>, IncompleteBody> {
         let (head, body) = request.into_parts();
-        if head.headers.contains_key(TAKEN) {
+        if head.headers.contains_key(STATUS_QUERY_HEADER) {
             return Ok(self.handle_status_query(&head.headers, purpose));
         }
         let arguments = match head.headers.get(ARGUMENTS) {
@@ -385,26 +389,26 @@ impl EventGate {
         purpose.set(RequestKind::Event);
         self.delivery
             .replace(head.headers.get(DELIVERY_ID).cloned());
-        let (answer, answered) = oneshot::channel();
-        _ = sender.send(Event {
+        let (reply, reply_rx) = oneshot::channel();
+        _ = sender.send(JobEvent {
             headers: head.headers,
             arguments,
             body,
-            answer,
+            reply,
         });
-        answered.await.map_err(|_| IncompleteBody)
+        reply_rx.await.map_err(|_| IncompleteBody)
     }
 }
 
 fn taken(status: StatusCode, is_taken: &'static str) -> Response<ResponseBody> {
     let mut response = rejection(status, format!("this job has its event: {is_taken}\n"));
     let value = HeaderValue::from_static(is_taken);
-    response.headers_mut().insert(TAKEN, value);
+    response.headers_mut().insert(STATUS_QUERY_HEADER, value);
     response
 }
 
 fn rejection(status: StatusCode, text: String) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Whole(Bytes::from(text)));
+    let mut response = Response::new(ResponseBody::Full(Bytes::from(text)));
     *response.status_mut() = status;
     response
 }
@@ -414,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_headers_of_the_node_become_variables() {
+    fn only_maelstrom_headers_become_env_vars() {
         let mut headers = HeaderMap::new();
         headers.insert("maelstrom-run-id", HeaderValue::from_static("r-7"));
         headers.insert(ARGUMENTS, HeaderValue::from_static("[]"));

@@ -24,12 +24,12 @@ const TMP: &str = "/tmp";
 /// # Errors
 /// The host forbids it. The process must then exit, since the change may be partial.
 pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
-    let folder = std::env::current_dir()?;
-    if folder == Path::new(TMP) {
+    let dir = std::env::current_dir()?;
+    if dir == Path::new(TMP) {
         return Ok(());
     }
     separate_mounts()?;
-    let kept: Vec<(OsString, File)> = entries(parts.iter().chain([&folder]))
+    let kept: Vec<(OsString, File)> = entries(parts.iter().chain([&dir]))
         .into_iter()
         .filter_map(|name| {
             let path = Path::new(TMP).join(&name);
@@ -49,7 +49,7 @@ pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
         }
         mount_bind_recursive(format!("/proc/self/fd/{}", file.as_raw_fd()), &target)?;
     }
-    std::env::set_current_dir(folder)
+    std::env::set_current_dir(dir)
 }
 
 /// Bind-mounts `file` over `/etc/hosts` for this process and its descendants. Must be called while
@@ -103,15 +103,15 @@ mod tests {
 
     #[test]
     fn instance_files_stay_visible_including_symlink_targets() {
-        let folder = tempfile::tempdir_in(TMP).expect("a directory");
-        let link = folder.path().join("python");
+        let dir = tempfile::tempdir_in(TMP).expect("a directory");
+        let link = dir.path().join("python");
         std::os::unix::fs::symlink("/bin/sh", &link).expect("a link");
         let paths = ["/usr/bin/env", "/tmp", "relative", "/tmp/fn/app/bootstrap"];
         let mut paths: Vec<PathBuf> = paths.map(PathBuf::from).into();
         paths.push(link);
         let expected = [
             "fn".into(),
-            folder.path().file_name().expect("a name").to_owned(),
+            dir.path().file_name().expect("a name").to_owned(),
         ];
         assert_eq!(entries(paths.iter()), BTreeSet::from(expected));
     }

@@ -68,14 +68,14 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> io::Result<(u8, u32, u32)> {
     )?;
     net::send(&socket, &parts.concat(), SendFlags::empty())?;
     // A non-blocking read suffices, because the kernel queues its response before `send` returns.
-    let mut answer = [0; 88];
-    let (length, _) = net::recv(&socket, &mut answer, RecvFlags::DONTWAIT)?;
-    if length < answer.len() || answer[4..6] != BY_FAMILY.to_ne_bytes() {
+    let mut response = [0; 88];
+    let (length, _) = net::recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
+    if length < response.len() || response[4..6] != BY_FAMILY.to_ne_bytes() {
         return Err(io::ErrorKind::NotFound.into());
     }
     // Field offsets include the 16-byte `nlmsghdr` that precedes `inet_diag_msg`.
-    let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|step| answer[at + step]));
-    Ok((answer[17], number(80), number(84)))
+    let number = |at: usize| u32::from_ne_bytes(std::array::from_fn(|step| response[at + step]));
+    Ok((response[17], number(80), number(84)))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub(super) const DRAIN_CHUNKS_MAX: usize = 2 * 1024 * 1024 / CHUNK;
 
 /// Maximum rounds of killing orphans.
 const ORPHAN_ROUNDS: u32 = 20;
-const ORPHAN_PAUSE: Duration = Duration::from_millis(10);
+const ORPHAN_ROUND_DELAY: Duration = Duration::from_millis(10);
 
 /// A process group, identified by its leader's PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,8 +41,11 @@ impl ProcessGroup {
 
     /// Whether the leader has exited or is exiting.
     pub(super) fn has_ended(self) -> bool {
-        let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        let is_running = matches!(rustix::process::waitid(WaitId::Pid(self.0), look), Ok(None));
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let is_running = matches!(
+            rustix::process::waitid(WaitId::Pid(self.0), options),
+            Ok(None)
+        );
         !is_running || {
             let path = format!("/proc/{}/stat", self.0.as_raw_pid());
             std::fs::read_to_string(path).is_ok_and(|stat| is_ending(&stat))
@@ -134,7 +137,7 @@ impl Reaper {
                 for orphan in orphans.into_iter().filter_map(Pid::from_raw) {
                     _ = rustix::process::kill_process(orphan, Signal::KILL);
                 }
-                tokio::time::sleep(ORPHAN_PAUSE).await;
+                tokio::time::sleep(ORPHAN_ROUND_DELAY).await;
             }
         });
     }
@@ -181,10 +184,10 @@ pub(super) fn exit_code(status: WaitStatus) -> u8 {
 
 /// Standard output and error of a process.
 #[derive(Debug)]
-pub(super) struct OutputPipes([Output; 2]);
+pub(super) struct OutputPipes([OutputPipe; 2]);
 
 #[derive(Debug)]
-struct Output {
+struct OutputPipe {
     stream: Stream,
     pipe: pipe::Receiver,
     is_open: Cell<bool>,
@@ -193,7 +196,7 @@ struct Output {
 impl OutputPipes {
     fn new(stdout: impl Into<OwnedFd>, stderr: impl Into<OwnedFd>) -> io::Result<Self> {
         let output = |stream, pipe| {
-            Ok::<_, io::Error>(Output {
+            Ok::<_, io::Error>(OutputPipe {
                 stream,
                 pipe: pipe::Receiver::from_owned_fd(pipe)?,
                 is_open: Cell::new(true),
@@ -234,7 +237,7 @@ impl OutputPipes {
     }
 }
 
-impl Output {
+impl OutputPipe {
     async fn readable(&self) {
         if self.is_open.get() {
             // Any error will surface on the next read.

@@ -39,22 +39,22 @@ pub(super) async fn accept<F>(
 where
     F: Future<Output = ()> + 'static,
 {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let only = user.zip(
         listener
             .local_addr()
             .ok()
             .filter(|local| peer::is_supported(*local)),
     );
-    let is_stranger = |from| {
+    let is_unauthorized = |from| {
         only.is_some_and(|(user, local)| {
             !peer::user_of(from, local).is_ok_and(|found| [0, user].contains(&found))
         })
     };
     loop {
-        let permit = Arc::clone(&room).acquire_owned().await;
+        let permit = Arc::clone(&slots).acquire_owned().await;
         match listener.accept().await {
-            Ok((_, from)) if is_stranger(from) => {}
+            Ok((_, from)) if is_unauthorized(from) => {}
             Ok((stream, _)) => {
                 _ = stream.set_nodelay(true);
                 let connection = connection(stream);
@@ -73,7 +73,7 @@ where
 pub(super) async fn serve<F>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     keep_alive: bool,
-    answer: impl Fn(Request<Incoming>) -> F,
+    handler: impl Fn(Request<Incoming>) -> F,
 ) where
     F: Future<Output = Result<Response<ResponseBody>, IncompleteBody>>,
 {
@@ -84,6 +84,6 @@ pub(super) async fn serve<F>(
         .max_buf_size(HEAD_MAX)
         .max_headers(FIELDS_MAX)
         .header_read_timeout(None)
-        .serve_connection(TokioIo::new(stream), service_fn(answer))
+        .serve_connection(TokioIo::new(stream), service_fn(handler))
         .await;
 }

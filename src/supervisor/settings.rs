@@ -12,7 +12,7 @@ pub const VARIABLE: &str = "MAELSTROM_SUPERVISOR";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub(super) enum SupervisorMode {
     /// One process per event.
     Job,
     /// An AWS Lambda function.
@@ -31,7 +31,7 @@ pub(super) enum Kind {
 /// Supervisor configuration. Unknown fields are ignored, since the node may be newer.
 #[derive(Debug, Deserialize)]
 pub(super) struct Settings {
-    pub(super) kind: Kind,
+    pub(super) kind: SupervisorMode,
     /// Address on which to receive events.
     #[serde(default = "nowhere")]
     pub(super) listen: SocketAddr,
@@ -49,10 +49,10 @@ pub(super) struct Settings {
     pub(super) function: FunctionSettings,
     #[serde(default)]
     pub(super) calls: Option<MeshSettings>,
-    /// `argv[0]` override for [`Kind::Exec`].
+    /// `argv[0]` override for [`SupervisorMode::Exec`].
     #[serde(default)]
     pub(super) arg0: Option<String>,
-    /// User to switch to for [`Kind::Exec`].
+    /// User to switch to for [`SupervisorMode::Exec`].
     #[serde(default)]
     pub(super) user: Option<super::user::Account>,
     /// The daemon's UID, set if other local users can reach `listen`.
@@ -158,27 +158,27 @@ mod tests {
 
     #[test]
     fn an_exit_code_replaces_the_one_before_and_leaves_no_other_file() {
-        let folder = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a directory");
         let settings = Settings {
             calls: None,
             arg0: None,
             user: None,
             node_user: None,
-            kind: Kind::Job,
+            kind: SupervisorMode::Job,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             is_listening: false,
-            exit_file: Some(folder.path().join("exit")),
+            exit_file: Some(dir.path().join("exit")),
             own_tmp: None,
             function: FunctionSettings::default(),
         };
         settings.store_exit_code(125);
         settings.store_exit_code(3);
-        let files: Vec<_> = std::fs::read_dir(folder.path())
+        let files: Vec<_> = std::fs::read_dir(dir.path())
             .expect("a directory")
             .map(|entry| entry.expect("an entry").file_name())
             .collect();
         assert_eq!(files, ["exit"]);
-        let text = std::fs::read_to_string(folder.path().join("exit"));
+        let text = std::fs::read_to_string(dir.path().join("exit"));
         assert_eq!(text.expect("the file"), "3");
     }
 }

@@ -50,61 +50,58 @@ pub enum Message {
     Go = b'G',
 }
 
-/// Returns a short path to the Unix socket in `folder`, valid while the returned descriptor is
+/// Returns a short path to the Unix socket in `dir`, valid while the returned descriptor is
 /// open. Avoids the 108-byte `sun_path` limit.
 ///
 /// # Errors
 /// The directory cannot be opened.
-pub fn socket_path(folder: &Path) -> io::Result<(PathBuf, OwnedFd)> {
-    let folder = rustix::fs::open(folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let path = format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd());
-    Ok((path.into(), folder))
+pub fn socket_path(dir: &Path) -> io::Result<(PathBuf, OwnedFd)> {
+    let dir = rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let path = format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd());
+    Ok((path.into(), dir))
 }
 
 /// Starts the socket holder as a thread. Returns once the command may start.
-pub(super) fn start_thread(folder: &Path, calls: &MeshSettings) -> io::Result<()> {
-    let invoke_api = calls.invoke_api.map(TcpListener::bind).transpose()?;
+pub(super) fn start_thread(dir: &Path, mesh: &MeshSettings) -> io::Result<()> {
+    let invoke_api = mesh.invoke_api.map(TcpListener::bind).transpose()?;
     let held = invoke_api.into_iter().map(OwnedFd::from).collect();
-    let (folder, (go, may_go)) = (folder.to_owned(), std::sync::mpsc::sync_channel(1));
+    let (dir, (ready, ready_rx)) = (dir.to_owned(), std::sync::mpsc::sync_channel(1));
     let thread = std::thread::Builder::new().stack_size(STACK);
-    thread.spawn(move || keep(&folder, held, || _ = go.try_send(())))?;
-    if calls.has_names {
-        may_go.recv().map_err(io::Error::other)?;
+    thread.spawn(move || keep(&dir, held, || _ = ready.try_send(())))?;
+    if mesh.has_names {
+        ready_rx.recv().map_err(io::Error::other)?;
     }
     Ok(())
 }
 
 /// Starts the socket holder as a process, so that it survives `exec`. Returns once the command may
 /// start.
-pub(super) fn start_process(folder: &Path) -> io::Result<()> {
+pub(super) fn start_process(dir: &Path) -> io::Result<()> {
     // Double-fork, because some programs wait for all their children.
-    let mut parent = command(folder)
-        .arg("detach")
-        .stdout(Stdio::piped())
-        .spawn()?;
+    let mut parent = command(dir).arg("detach").stdout(Stdio::piped()).spawn()?;
     let output = parent.stdout.take();
     parent.wait()?;
     output.map_or(Ok(()), |mut output| output.read_exact(&mut [0]))
 }
 
-fn command(folder: &Path) -> Command {
-    let mut keeper = Command::new("/proc/self/exe");
-    keeper.arg0("maelstrom-keeper").arg(folder);
-    keeper
+fn command(dir: &Path) -> Command {
+    let mut holder = Command::new("/proc/self/exe");
+    holder.arg0("maelstrom-keeper").arg(dir);
+    holder
         .env(VARIABLE, r#"{"kind":"keeper"}"#)
         .current_dir("/");
     // Use a separate process group, so that the socket holder is not killed by the instance's stop
     // signal.
-    keeper.process_group(0);
-    keeper.stdin(Stdio::null()).stderr(Stdio::null());
-    keeper
+    holder.process_group(0);
+    holder.stdin(Stdio::null()).stderr(Stdio::null());
+    holder
 }
 
 /// Entry point for the processes spawned by [`start_process`]. The holder runs until its instance
 /// exits.
-pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
+pub(super) fn run_process(dir: &Path, detaches: bool) -> io::Result<()> {
     if detaches {
-        return command(folder).spawn().map(drop);
+        return command(dir).spawn().map(drop);
     }
     // Ignore termination signals, which scripts and init programs send to all processes. The
     // handlers stay installed after their streams are dropped.
@@ -121,26 +118,26 @@ pub(super) fn run_process(folder: &Path, detaches: bool) -> io::Result<()> {
     }
     // Signal readiness to the parent on stdout. Only the first write has a reader; later writes
     // fail harmlessly.
-    let go = || _ = rustix::io::write(io::stdout(), &[Message::Go as u8]);
-    keep(folder, Vec::new(), go)
+    let ready = || _ = rustix::io::write(io::stdout(), &[Message::Go as u8]);
+    keep(dir, Vec::new(), ready)
 }
 
 /// Serves the daemon, reconnecting across restarts.
-fn keep(folder: &Path, mut held: Vec<OwnedFd>, mut go: impl FnMut()) -> ! {
-    let mut pause = RECONNECT_BACKOFF.0;
+fn keep(dir: &Path, mut held: Vec<OwnedFd>, mut ready: impl FnMut()) -> ! {
+    let mut delay = RECONNECT_BACKOFF.0;
     loop {
-        let daemon = socket_path(folder).and_then(|(path, _folder)| UnixStream::connect(path));
+        let daemon = socket_path(dir).and_then(|(path, _dir)| UnixStream::connect(path));
         // On any error, reconnect and resend all sockets.
-        let _ = daemon.and_then(|daemon| serve(&daemon, &mut held, &mut go));
-        std::thread::sleep(pause);
-        pause = RECONNECT_BACKOFF.1.min(pause * 2);
+        let _ = daemon.and_then(|daemon| serve(&daemon, &mut held, &mut ready));
+        std::thread::sleep(delay);
+        delay = RECONNECT_BACKOFF.1.min(delay * 2);
     }
 }
 
 fn serve(
     mut daemon: &UnixStream,
     held: &mut Vec<OwnedFd>,
-    go: &mut impl FnMut(),
+    ready: &mut impl FnMut(),
 ) -> io::Result<()> {
     for socket in &*held {
         send(daemon, Some(socket))?;
@@ -150,13 +147,13 @@ fn serve(
         let mut message = [0];
         daemon.read_exact(&mut message)?;
         if message[0] == Message::Go as u8 {
-            go();
+            ready();
         } else if message[0] == Message::New as u8 {
             let flags = SocketFlags::CLOEXEC;
-            let made = net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None);
-            let made = made.ok().filter(|_| held.len() < SOCKETS_MAX);
-            let sent = send(daemon, made.as_ref());
-            held.extend(made);
+            let created = net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None);
+            let created = created.ok().filter(|_| held.len() < SOCKETS_MAX);
+            let sent = send(daemon, created.as_ref());
+            held.extend(created);
             sent?;
         }
     }

@@ -4,18 +4,18 @@ use bytes::Bytes;
 
 /// The last bytes of an output.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct TailBuffer {
     bytes: Vec<u8>,
     max: usize,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Tail {
+impl TailBuffer {
     pub(super) fn new(max: usize) -> Self {
         Self {
             bytes: Vec::new(),
             max,
-            is_cut: false,
+            is_truncated: false,
         }
     }
 
@@ -33,7 +33,7 @@ impl Tail {
 
     fn cut(&mut self) {
         let excess = self.bytes.len().saturating_sub(self.max);
-        self.is_cut |= excess > 0;
+        self.is_truncated |= excess > 0;
         self.bytes.drain(..excess);
     }
 
@@ -43,7 +43,7 @@ impl Tail {
         let bytes = Bytes::from(std::mem::take(&mut self.bytes));
         let is_inside = |byte: &&u8| **byte & 0b1100_0000 == 0b1000_0000;
         let inside = bytes.iter().take(3).take_while(is_inside).count();
-        bytes.slice(if self.is_cut { inside } else { 0 }..)
+        bytes.slice(if self.is_truncated { inside } else { 0 }..)
     }
 
     /// Takes the tail, dropping a truncated first line unless it is the only one.
@@ -51,7 +51,7 @@ impl Tail {
         let bytes = self.take();
         let first = bytes.iter().position(|byte| *byte == b'\n');
         match first {
-            Some(end) if self.is_cut && end + 1 < bytes.len() => bytes.slice(end + 1..),
+            Some(end) if self.is_truncated && end + 1 < bytes.len() => bytes.slice(end + 1..),
             _ => bytes,
         }
     }
@@ -63,15 +63,15 @@ mod tests {
 
     #[test]
     fn tail_starts_at_character_or_line_boundary() {
-        let mut tail = Tail::new(8);
+        let mut tail = TailBuffer::new(8);
         tail.push("one\ntwo\n".as_bytes());
         assert_eq!(tail.take_lines(), "one\ntwo\n");
         tail.push("one\ntwo\nthree".as_bytes());
         assert_eq!(tail.take_lines(), "three");
-        let mut tail = Tail::new(4);
+        let mut tail = TailBuffer::new(4);
         tail.push("€€".as_bytes());
         assert_eq!(tail.take(), "€");
-        let mut tail = Tail::new(4);
+        let mut tail = TailBuffer::new(4);
         tail.push(&[0x80; 4]);
         assert_eq!(tail.take(), [0x80; 4].as_slice());
     }

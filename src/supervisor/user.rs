@@ -31,7 +31,7 @@ pub struct Account {
 impl Account {
     /// Permanently switches to this user. Must be called while single-threaded.
     pub(super) fn enter(&self, program: &Path) -> io::Result<()> {
-        let folder = std::env::current_dir()?;
+        let dir = std::env::current_dir()?;
         let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
         thread::set_thread_groups(&Vec::from_iter(
             self.groups.iter().copied().map(Gid::from_raw),
@@ -46,7 +46,7 @@ impl Account {
         let program = program
             .canonicalize()
             .unwrap_or_else(|_| program.to_owned());
-        let closed = [&folder, &program]
+        let closed = [&dir, &program]
             .into_iter()
             .find_map(|path| first_inaccessible(path, is_closed));
         closed.map_or(Ok(()), |path| {

@@ -17,11 +17,11 @@ pub(super) enum CloseCode {
     /// The node was removed from the cluster.
     Banned = 3,
     /// The node dialed itself, under another address.
-    Myself = 4,
+    SelfConnection = 4,
     /// Another process uses the same node id.
     Copied = 5,
     /// The peer violated the protocol.
-    Misbehaved = 6,
+    ProtocolViolation = 6,
     /// The peer stopped reading.
     Stalled = 7,
     /// The connection is no longer needed.
@@ -212,12 +212,12 @@ impl DialError {
                 .unwrap_or_else(|| Self::Failed(printable(error.to_string().as_bytes()))),
             ConnectionError::ApplicationClosed(close) => match CloseCode::of(close.error_code) {
                 Some(CloseCode::Banned) => Self::BannedLocally,
-                Some(CloseCode::Myself) => Self::SelfConnection,
+                Some(CloseCode::SelfConnection) => Self::SelfConnection,
                 Some(CloseCode::Copied) => Self::DuplicateNodeId,
                 Some(CloseCode::Goodbye) => Self::Failed("it is stopping".to_owned()),
                 Some(
                     CloseCode::Duplicate
-                    | CloseCode::Misbehaved
+                    | CloseCode::ProtocolViolation
                     | CloseCode::Stalled
                     | CloseCode::Unused,
                 )

@@ -155,7 +155,7 @@ fn dial_in_background(
     let (inner, dials) = (Arc::clone(inner), Arc::clone(dials));
     telemetry::spawn("peer data dial", async move {
         let dialled = tokio::time::timeout(
-            settings::DATA_SILENCE,
+            settings::DATA_LIVENESS_TIMEOUT,
             dial_unless_gone(&inner, &dials, node, kind, address),
         );
         // Discard the result: on success the connection is registered, and on failure the next
@@ -176,7 +176,7 @@ pub(super) struct DialState {
     /// Notified when the node is known to be gone.
     gone: Notify,
     /// Relay policy, used when the node is not directly reachable.
-    pub(super) detour: Arc<Mutex<RelayPolicy>>,
+    pub(super) relay_policy: Arc<Mutex<RelayPolicy>>,
 }
 
 pub(super) fn dials(inner: &Inner, node: NodeId, kind: ConnectionKind) -> Arc<DialState> {
@@ -281,7 +281,7 @@ pub(super) fn register(
         ConnectionKind::Control | ConnectionKind::Data => settings::DATA_STREAMS_OPEN,
         ConnectionKind::Relay => settings::RELAYED_OPEN,
     };
-    let most = streams * settings::STREAMS_GROWTH;
+    let max = streams * settings::STREAMS_GROWTH;
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
     connection.set_receive_window(VarInt::from_u32(settings::DATA_WINDOW));
     dials(inner, node, kind)
@@ -304,7 +304,7 @@ pub(super) fn register(
             let stream = DataStream::new(halves, &own);
             // Double the stream limit once about half is in use. The reference count approximates
             // usage, since each open stream holds one or two references.
-            if Arc::strong_count(&own) > streams as usize / 2 && streams < most {
+            if Arc::strong_count(&own) > streams as usize / 2 && streams < max {
                 streams *= 2;
                 connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
             }

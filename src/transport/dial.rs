@@ -15,7 +15,7 @@ use super::close::{CloseCode, CloseReason, DialError};
 use super::hello::{self, PeerInfo};
 use super::link::{self, Link};
 use super::table::DialWatch;
-use super::trust::{DATA, JOIN, RELAY, SERVER_NAME};
+use super::trust::{ALPN_DATA, ALPN_JOIN, ALPN_RELAY, SERVER_NAME};
 use super::{ConnectionKind, Inner, Transport, TransportEvent, data, join};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
@@ -31,10 +31,10 @@ const HANDSHAKES_MAX: usize = 256;
 
 /// Delay before the first closed-port probe of an unresponsive address; longer than any LAN round
 /// trip.
-const PROBE_FIRST: Duration = Duration::from_millis(60);
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(60);
 
 /// Interval between closed-port probes.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a redundant connection stays open for messages in transit. Only the slowest messages
 /// take longer; they are sent again.
@@ -45,7 +45,7 @@ const LINGER: Duration = Duration::from_secs(5);
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Broadcasts a dial's result to all waiters.
-type Outcome = watch::Sender<Option<Result<(), DialError>>>;
+type DialResultSender = watch::Sender<Option<Result<(), DialError>>>;
 
 impl Inner {
     /// The connection to a node; dials if there is none.
@@ -110,17 +110,17 @@ impl Inner {
         self: Arc<Self>,
         node: NodeId,
         address: SocketAddr,
-        outcome: Outcome,
+        outcome: DialResultSender,
     ) {
         let dialled = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.dial(address, Some(node))).await;
         let result = dialled.unwrap_or(Err(DialError::TimedOut)).map(|_| ());
-        let pause = self
+        let delay = self
             .table
             .lock()
             .dialled(node, result.as_ref().err(), self.random());
         let _ = outcome.send(Some(result));
-        if let Some(pause) = pause {
-            tokio::time::sleep(pause).await;
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
             self.table.lock().end_backoff(node);
         }
     }
@@ -159,7 +159,7 @@ impl Inner {
                 why: error.to_string(),
             },
         };
-        let made = async {
+        let connected = async {
             let connecting = self
                 .endpoint
                 .connect_with(config, address, SERVER_NAME)
@@ -174,11 +174,11 @@ impl Inner {
                 peer => Ok((connection, peer?)),
             }
         };
-        let made = tokio::select! {
-            made = made => made,
-            () = self.rejecting.until_closed(address, PROBE_FIRST, PROBE_EVERY) => Err(DialError::PortClosed),
+        let connected = tokio::select! {
+            connected = connected => connected,
+            () = self.port_prober.until_closed(address, FIRST_PROBE_DELAY, PROBE_INTERVAL) => Err(DialError::PortClosed),
         };
-        made.inspect_err(|error| {
+        connected.inspect_err(|error| {
             self.log_failure(address, "cannot connect to", error);
             self.report_rejection(error, address);
         })
@@ -212,9 +212,9 @@ impl Inner {
         let link = Arc::new(Link::new(connection, peer, dialled));
         let node = link.peer.node;
         // Reserve queue capacity first, so that events are ordered like the table updates.
-        let mut room = self.events.reserve_many(2).await.ok();
+        let mut capacity = self.events.reserve_many(2).await.ok();
         let mut report = |incoming| {
-            if let Some(permit) = room.as_mut().and_then(Iterator::next) {
+            if let Some(permit) = capacity.as_mut().and_then(Iterator::next) {
                 Permit::send(permit, incoming);
             }
         };
@@ -285,19 +285,19 @@ impl Inner {
         let (inner, seen) = (Arc::clone(&self), link.peer.seen);
         telemetry::spawn(
             "peer probe",
-            async move { inner.rejecting.learn(seen).await },
+            async move { inner.port_prober.learn(seen).await },
         );
-        link::serve(&link, &self.events, &self.rejecting).await;
+        link::serve(&link, &self.events, &self.port_prober).await;
         if let Some(reason) = link.connection.close_reason() {
             self.report_rejection(&DialError::of(&reason), link.peer.seen);
         }
-        let room = self.events.reserve().await.ok();
+        let capacity = self.events.reserve().await.ok();
         let mut table = self.table.lock();
         if table.remove(&link) {
             let how = link.ending();
             tracing::debug!(node = %link.peer.node, "no connection any more: {how}");
-            if let Some(room) = room {
-                room.send(TransportEvent::Closed {
+            if let Some(capacity) = capacity {
+                capacity.send(TransportEvent::Closed {
                     node: link.peer.node,
                     address: link.peer.address,
                     how,
@@ -309,18 +309,18 @@ impl Inner {
     /// Accepts connections until the endpoint is closed.
     pub(super) async fn accept(self: Arc<Self>) {
         let mut guard = telemetry::TaskGuard::critical("transport");
-        let room = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let capacity = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         while let Some(incoming) = self.endpoint.accept().await {
             // Under load, require address validation (QUIC Retry) so that spoofed clients cannot
             // exhaust the handshake slots.
-            if room.available_permits() < HANDSHAKES_MAX / 2 && incoming.may_retry() {
+            if capacity.available_permits() < HANDSHAKES_MAX / 2 && incoming.may_retry() {
                 // Retry is stateless, so a failed send is harmless.
                 let _ = incoming.retry();
                 continue;
             }
             // Ignore the connection attempt if all handshake slots are in use. The client will
             // retransmit its Initial packet.
-            let Ok(permit) = Arc::clone(&room).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&capacity).try_acquire_owned() else {
                 incoming.ignore();
                 continue;
             };
@@ -361,15 +361,15 @@ impl Inner {
             return false;
         };
         // An empty call is a ping that every release supports.
-        let question = bytes::Bytes::new();
+        let request = bytes::Bytes::new();
         let transport = Transport(Arc::clone(self));
-        let answer = transport.call(claimant.node, address, question, HOLDER_TIMEOUT);
-        let is_alive = answer.await.is_ok();
+        let response = transport.call(claimant.node, address, request, HOLDER_TIMEOUT);
+        let is_alive = response.await.is_ok();
         // The ping response counts only if it came from the existing process, not from the new
         // process claiming the same ID.
         let table = self.table.lock();
-        let answering = table.current(claimant.node);
-        is_alive && answering.is_none_or(|link| link.peer.start != claimant.start)
+        let responder = table.current(claimant.node);
+        is_alive && responder.is_none_or(|link| link.peer.start != claimant.start)
     }
 
     /// Completes the handshake of an accepted connection. `None` for a join request.
@@ -377,7 +377,7 @@ impl Inner {
         self: &Arc<Self>,
         incoming: quinn::Incoming,
     ) -> Result<Option<(Connection, PeerInfo, ConnectionKind)>, DialError> {
-        let began = (self.clock)();
+        let started_at = (self.clock)();
         let connecting = incoming.accept().map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
         let handshake = connection
@@ -385,10 +385,10 @@ impl Inner {
             .and_then(|any| any.downcast::<HandshakeData>().ok());
         let protocol = handshake.and_then(|handshake| handshake.protocol);
         let kind = match protocol.as_deref() {
-            Some(DATA) => ConnectionKind::Data,
-            Some(RELAY) => ConnectionKind::Relay,
-            Some(JOIN) => {
-                if let Ok(_place) = self.joining.try_acquire() {
+            Some(ALPN_DATA) => ConnectionKind::Data,
+            Some(ALPN_RELAY) => ConnectionKind::Relay,
+            Some(ALPN_JOIN) => {
+                if let Ok(_permit) = self.joining.try_acquire() {
                     join::handle_join(&connection, &self.joins).await;
                 }
                 return Ok(None);
@@ -397,10 +397,16 @@ impl Inner {
         };
         let is_banned = |node| self.table.lock().banned.contains(&node);
         let own = self.hello();
-        let is_asking = self.asking.load(Ordering::Relaxed) > 0;
-        let heard =
-            hello::receive_hello(&connection, &own, is_banned, is_asking, began, &*self.clock);
-        let (peer, reply) = heard.await?;
+        let is_checking_identity = self.identity_checks.load(Ordering::Relaxed) > 0;
+        let received = hello::receive_hello(
+            &connection,
+            &own,
+            is_banned,
+            is_checking_identity,
+            started_at,
+            &*self.clock,
+        );
+        let (peer, reply) = received.await?;
         if self.is_taken(&peer).await {
             return Err(hello::reject_duplicate(&connection));
         }

@@ -16,7 +16,7 @@ pub const MESSAGE_MAX: usize = 4 << 20;
 
 /// Transfer timeout of a message. 4 MiB in 10 s is 3.4 Mbit/s, below the slowest link a cluster
 /// runs on.
-pub(super) const MESSAGE_TIME: Duration = Duration::from_secs(10);
+pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes per semaphore permit in memory budgets. Keeps permit counts within 32 bits; a small
 /// message costs one permit.
@@ -29,9 +29,9 @@ pub(super) enum FrameError {
     TooLong(usize),
     #[error("a message was cut short or has bytes after its end")]
     Malformed,
-    #[error("a message was not complete within {} s", MESSAGE_TIME.as_secs())]
+    #[error("a message was not complete within {} s", MESSAGE_TIMEOUT.as_secs())]
     TooSlow,
-    #[error("the other side took nothing for {} s", MESSAGE_TIME.as_secs())]
+    #[error("the other side took nothing for {} s", MESSAGE_TIMEOUT.as_secs())]
     Stalled,
     /// The stream or its connection was closed. The connection's close reason has the details.
     #[error("the stream ended")]
@@ -50,10 +50,10 @@ pub(super) async fn read(
     stream: &mut RecvStream,
     limit: usize,
     budget: &Arc<Semaphore>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Bytes, FrameError> {
     let mut head = [0; 4];
-    let first = tokio::time::timeout(patience, stream.read_exact(&mut head)).await;
+    let first = tokio::time::timeout(timeout, stream.read_exact(&mut head)).await;
     first
         .map_err(|_| FrameError::TooSlow)?
         .map_err(|error| ended(&error))?;
@@ -61,11 +61,11 @@ pub(super) async fn read(
     if length > limit {
         return Err(FrameError::TooLong(length));
     }
-    let room = Arc::clone(budget)
+    let capacity = Arc::clone(budget)
         .acquire_many_owned(budget_units(length))
         .await
         .map_err(|_| FrameError::Ended)?;
-    let body = tokio::time::timeout(MESSAGE_TIME, async {
+    let body = tokio::time::timeout(MESSAGE_TIMEOUT, async {
         let mut body = BytesMut::zeroed(length);
         stream
             .read_exact(&mut body)
@@ -81,7 +81,7 @@ pub(super) async fn read(
     .map_err(|_| FrameError::TooSlow)??;
     Ok(Bytes::from_owner(BudgetedBytes {
         bytes: body,
-        _room: room,
+        _permit: capacity,
     }))
 }
 
@@ -90,7 +90,7 @@ pub(super) async fn write(stream: &mut SendStream, bytes: &Bytes) -> Result<(), 
     let length = u32::try_from(bytes.len()).map_err(|_| FrameError::TooLong(bytes.len()))?;
     let head = Bytes::copy_from_slice(&length.to_be_bytes());
     let written = tokio::time::timeout(
-        MESSAGE_TIME,
+        MESSAGE_TIMEOUT,
         stream.write_all_chunks(&mut [head, bytes.clone()]),
     )
     .await;
@@ -112,7 +112,7 @@ fn ended(error: &quinn::ReadExactError) -> FrameError {
 /// Message bytes that hold their memory budget permit.
 struct BudgetedBytes {
     bytes: BytesMut,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for BudgetedBytes {

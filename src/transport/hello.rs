@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::close::{CloseCode, DialError};
-use super::frame::{self, FrameError, MESSAGE_TIME};
+use super::frame::{self, FrameError, MESSAGE_TIMEOUT};
 use super::trust;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::time::Wall;
@@ -69,9 +69,9 @@ impl Deref for PeerInfo {
 /// process may have stalled during that interval, which the RTT does not reveal, so only the
 /// distance from the interval counts as skew.
 #[must_use]
-pub fn clock_offset_ms(sent: Wall, began: Wall, received: Wall) -> i64 {
+pub fn clock_offset_ms(sent: Wall, started_at: Wall, received: Wall) -> i64 {
     // Avoid `clamp`, which would panic if our clock was set back.
-    let nearest = sent.max(began).min(received);
+    let nearest = sent.max(started_at).min(received);
     let offset = i128::from(sent.0) - i128::from(nearest.0);
     i64::try_from(offset).unwrap_or(if offset < 0 { i64::MIN } else { i64::MAX })
 }
@@ -95,11 +95,11 @@ pub(super) async fn greet(
         .open_bi()
         .await
         .map_err(|error| DialError::of(&error))?;
-    let began = clock();
-    write(connection, &mut send, own, began).await?;
+    let started_at = clock();
+    write(connection, &mut send, own, started_at).await?;
     let hello = read(connection, &mut receive).await?;
     check(connection, found, own, &hello)?;
-    Ok(info(connection, hello, began, clock()))
+    Ok(info(connection, hello, started_at, clock()))
 }
 
 /// Reads the hello on an inbound connection, and returns the reply stream for [`welcome`]. Banned
@@ -109,8 +109,8 @@ pub(super) async fn receive_hello(
     connection: &Connection,
     own: &Hello,
     is_banned: impl FnOnce(NodeId) -> bool,
-    is_asking: bool,
-    began: Wall,
+    is_checking_identity: bool,
+    started_at: Wall,
     clock: &(dyn Fn() -> Wall + Send + Sync),
 ) -> Result<(PeerInfo, SendStream), DialError> {
     let found = certified(connection)?;
@@ -127,13 +127,13 @@ pub(super) async fn receive_hello(
         .map_err(|error| DialError::of(&error))?;
     let hello = read(connection, &mut receive).await?;
     let received = clock();
-    if is_asking && hello.node == own.node && hello.start != own.start {
-        let why = "it has just started with the ID of this node, and asks the others who has it";
-        connection.close(CloseCode::Unused.number(), why.as_bytes());
-        return Err(DialError::Failed(why.to_owned()));
+    if is_checking_identity && hello.node == own.node && hello.start != own.start {
+        let reason = "it has just started with the ID of this node, and asks the others who has it";
+        connection.close(CloseCode::Unused.number(), reason.as_bytes());
+        return Err(DialError::Failed(reason.to_owned()));
     }
     check(connection, found, own, &hello)?;
-    Ok((info(connection, hello, began, received), send))
+    Ok((info(connection, hello, started_at, received), send))
 }
 
 /// Replies to an inbound hello, admitting the peer.
@@ -167,7 +167,7 @@ fn certified(connection: &Connection) -> Result<NodeId, DialError> {
     node.ok_or_else(|| {
         reject(
             connection,
-            CloseCode::Misbehaved,
+            CloseCode::ProtocolViolation,
             "its certificate has no node ID",
         )
     })
@@ -180,25 +180,25 @@ fn check(
     hello: &Hello,
 ) -> Result<(), DialError> {
     if hello.node != found {
-        let why = format!(
+        let reason = format!(
             "it calls itself node {}, but its certificate is that of node {found}",
             hello.node
         );
-        return Err(reject(connection, CloseCode::Misbehaved, &why));
+        return Err(reject(connection, CloseCode::ProtocolViolation, &reason));
     }
     let is_version = (1..=VERSION_MAX).contains(&hello.version.len())
         && hello.version.bytes().all(|b| b.is_ascii_graphic());
     if !is_version {
-        let why = format!(
+        let reason = format!(
             "its version is invalid: it must have 1 to {VERSION_MAX} printable ASCII characters"
         );
-        return Err(reject(connection, CloseCode::Misbehaved, &why));
+        return Err(reject(connection, CloseCode::ProtocolViolation, &reason));
     }
     if hello.node != own.node {
         return Ok(());
     }
     let (code, error) = if hello.start == own.start {
-        (CloseCode::Myself, DialError::SelfConnection)
+        (CloseCode::SelfConnection, DialError::SelfConnection)
     } else {
         (CloseCode::Copied, DialError::DuplicateNodeId)
     };
@@ -206,8 +206,8 @@ fn check(
     Err(error)
 }
 
-fn info(connection: &Connection, hello: Hello, began: Wall, received: Wall) -> PeerInfo {
-    let clock_offset_ms = clock_offset_ms(hello.wall, began, received);
+fn info(connection: &Connection, hello: Hello, started_at: Wall, received: Wall) -> PeerInfo {
+    let clock_offset_ms = clock_offset_ms(hello.wall, started_at, received);
     PeerInfo {
         clock_offset_ms,
         seen: seen(connection),
@@ -242,10 +242,10 @@ async fn read(
     receive: &mut quinn::RecvStream,
 ) -> Result<Hello, DialError> {
     let budget = Arc::new(Semaphore::new(HELLO_MAX));
-    let bytes = frame::read(receive, HELLO_MAX, &budget, MESSAGE_TIME).await;
+    let bytes = frame::read(receive, HELLO_MAX, &budget, MESSAGE_TIMEOUT).await;
     let bytes = bytes.map_err(|error| failed(connection, &error))?;
     wire::decode::<_, HELLO_MAX>(&bytes)
-        .map_err(|error| reject(connection, CloseCode::Misbehaved, &error.to_string()))
+        .map_err(|error| reject(connection, CloseCode::ProtocolViolation, &error.to_string()))
 }
 
 /// Converts a framing error during the hello exchange to a dial error, preferring the connection's
@@ -253,19 +253,21 @@ async fn read(
 fn failed(connection: &Connection, error: &FrameError) -> DialError {
     match (connection.close_reason(), error) {
         (Some(reason), _) => DialError::of(&reason),
-        (None, FrameError::Ended) => {
-            reject(connection, CloseCode::Misbehaved, "the connection was lost")
-        }
+        (None, FrameError::Ended) => reject(
+            connection,
+            CloseCode::ProtocolViolation,
+            "the connection was lost",
+        ),
         (None, FrameError::TooSlow | FrameError::Stalled) => DialError::TimedOut,
         (None, FrameError::TooLong(_) | FrameError::Malformed) => {
-            reject(connection, CloseCode::Misbehaved, &error.to_string())
+            reject(connection, CloseCode::ProtocolViolation, &error.to_string())
         }
     }
 }
 
-fn reject(connection: &Connection, code: CloseCode, why: &str) -> DialError {
-    connection.close(code.number(), why.as_bytes());
-    DialError::Introduction(why.to_owned())
+fn reject(connection: &Connection, code: CloseCode, reason: &str) -> DialError {
+    connection.close(code.number(), reason.as_bytes());
+    DialError::Introduction(reason.to_owned())
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use crate::model::authority::CaPublicKey;
 const PREFIX: &str = "mael2-";
 
 /// Encoded ticket size: three `u64`s, a flag and the signature.
-const TICKET: usize = 3 * 8 + 1 + 32;
+const TICKET_LEN: usize = 3 * 8 + 1 + 32;
 
 /// Maximum response size in bytes: a secret or an error message.
 const RESPONSE_MAX: usize = 1024;
@@ -67,11 +67,11 @@ impl fmt::Debug for JoinTicket {
 
 impl JoinTicket {
     /// Creates an unsigned ticket, to be signed by [`JoinToken::new`].
-    pub fn new(id: u64, issued: Wall, life: Duration, is_single_use: bool) -> Self {
+    pub fn new(id: u64, issued: Wall, lifetime: Duration, is_single_use: bool) -> Self {
         Self {
             id,
             issued,
-            expires: issued.after(life),
+            expires: issued.after(lifetime),
             is_single_use,
             signature: [0; 32],
         }
@@ -150,7 +150,7 @@ impl JoinToken {
         };
         let endpoint = quinn::Endpoint::client(own).map_err(|error| failed(&error))?;
         let tls = trust::joining(self.cluster, self.authority).map_err(|error| failed(&error))?;
-        let ask = async {
+        let exchange = async {
             let connecting =
                 endpoint.connect_with(quinn::ClientConfig::new(tls), address, SERVER_NAME);
             let connection = connecting.map_err(|error| failed(&error))?.await;
@@ -166,15 +166,15 @@ impl JoinToken {
                 connection.open_bi().await.map_err(|error| failed(&error))?;
             let sent = frame::write(&mut send, &self.ticket.to_bytes().into()).await;
             sent.map_err(|error| failed(&error))?;
-            let answer = read(&mut receive, RESPONSE_MAX).await;
+            let response = read(&mut receive, RESPONSE_MAX).await;
             connection.close(CloseCode::Unused.number(), b"");
-            let answer = answer.map_err(|error| failed(&error))?;
-            wire::decode::<Result<[u8; 32], JoinError>, RESPONSE_MAX>(&answer)
+            let response = response.map_err(|error| failed(&error))?;
+            wire::decode::<Result<[u8; 32], JoinError>, RESPONSE_MAX>(&response)
                 .map_err(|error| failed(&error))
         };
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, ask).await;
-        let answer = answer.map_err(|_| failed(&DialError::TimedOut))??;
-        answer.map(Secret::from_bytes)
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
+        let response = response.map_err(|_| failed(&DialError::TimedOut))??;
+        response.map(Secret::from_bytes)
     }
 }
 
@@ -202,7 +202,7 @@ impl FromStr for AnyToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let (bytes, seeds) = match token::unpack(PREFIX, text, 8 + 32 + TICKET) {
+        let (bytes, seeds) = match token::unpack(PREFIX, text, 8 + 32 + TICKET_LEN) {
             Err(TokenError::NotAToken) => return text.parse().map(Self::Secret),
             unpacked => unpacked?,
         };
@@ -235,8 +235,8 @@ pub(super) async fn handle_join(
     requests: &mpsc::Sender<JoinRequest>,
 ) -> Option<()> {
     let (mut send, mut receive) = connection.accept_bi().await.ok()?;
-    let ticket = JoinTicket::from_bytes(&read(&mut receive, TICKET).await.ok()?)?;
-    let (from, (reply, answer)) = (super::hello::seen(connection), oneshot::channel());
+    let ticket = JoinTicket::from_bytes(&read(&mut receive, TICKET_LEN).await.ok()?)?;
+    let (from, (reply, response)) = (super::hello::seen(connection), oneshot::channel());
     requests
         .try_send(JoinRequest {
             ticket,
@@ -244,8 +244,8 @@ pub(super) async fn handle_join(
             reply,
         })
         .ok()?;
-    let answer = answer.await.ok()?.map(|secret| *secret.as_bytes());
-    frame::write(&mut send, &wire::encode(&answer).ok()?.into())
+    let response = response.await.ok()?.map(|secret| *secret.as_bytes());
+    frame::write(&mut send, &wire::encode(&response).ok()?.into())
         .await
         .ok()?;
     connection.closed().await;

@@ -13,15 +13,15 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::TransportEvent;
 use super::close::{CloseCode, CloseReason, is_duplicate};
-use super::frame::{self, BUDGET_UNIT, FrameError, MESSAGE_MAX, MESSAGE_TIME};
+use super::frame::{self, BUDGET_UNIT, FrameError, MESSAGE_MAX, MESSAGE_TIMEOUT};
 use super::hello::PeerInfo;
 use super::probe::PortProber;
-use super::settings::DATAGRAMS;
+use super::settings::DATAGRAM_BUFFER_BYTES;
 use super::usage::LinkActivity;
 use crate::base::telemetry;
 
 /// Per-peer limit on received bytes still held by the daemon: four maximum-size messages.
-pub(super) const BUDGET: usize = 4 * MESSAGE_MAX;
+pub(super) const RECEIVE_BUDGET: usize = 4 * MESSAGE_MAX;
 
 /// Number of consecutive datagrams dropped on a full event queue after which a peer is disconnected
 /// for flooding. The queue holds about 1,000 messages, and a healthy peer sends a few datagrams per
@@ -58,7 +58,7 @@ impl Link {
             dialled,
             ended: Mutex::new(None),
             retired: AtomicBool::new(false),
-            budget: Arc::new(Semaphore::new(BUDGET / BUDGET_UNIT)),
+            budget: Arc::new(Semaphore::new(RECEIVE_BUDGET / BUDGET_UNIT)),
             awaits_ack: AtomicBool::new(false),
             received: AtomicU64::new(0),
             wake: Notify::new(),
@@ -121,12 +121,12 @@ impl Link {
     /// Sends a message on its own stream and waits until the peer has received all of it.
     pub(super) async fn push(&self, bytes: &Bytes) -> Result<(), FrameError> {
         self.expect_ack();
-        let opened = tokio::time::timeout(MESSAGE_TIME, self.connection.open_uni()).await;
+        let opened = tokio::time::timeout(MESSAGE_TIMEOUT, self.connection.open_uni()).await;
         let mut stream = opened
             .map_err(|_| FrameError::Stalled)?
             .map_err(|_| FrameError::Ended)?;
         frame::write(&mut stream, bytes).await?;
-        match tokio::time::timeout(MESSAGE_TIME, stream.stopped()).await {
+        match tokio::time::timeout(MESSAGE_TIMEOUT, stream.stopped()).await {
             Ok(Ok(None)) => Ok(()),
             Ok(Ok(Some(_)) | Err(_)) => Err(FrameError::Ended),
             Err(_) => Err(FrameError::Stalled),
@@ -135,11 +135,7 @@ impl Link {
 
     /// Sends a request and reads the response. The timeout bounds the wait for the response to
     /// start.
-    pub(super) async fn call(
-        &self,
-        bytes: &Bytes,
-        patience: Duration,
-    ) -> Result<Bytes, FrameError> {
+    pub(super) async fn call(&self, bytes: &Bytes, timeout: Duration) -> Result<Bytes, FrameError> {
         self.expect_ack();
         let (mut send, mut receive) = self
             .connection
@@ -149,15 +145,15 @@ impl Link {
         frame::write(&mut send, bytes).await?;
         // Use a separate memory budget, so that responses to this node's requests do not count
         // against the peer's budget.
-        let room = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
-        frame::read(&mut receive, MESSAGE_MAX, &room, patience).await
+        let capacity = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
+        frame::read(&mut receive, MESSAGE_MAX, &capacity, timeout).await
     }
 
     /// Closes the connection if the peer is at fault.
     pub(super) fn close_if_at_fault(&self, error: &FrameError) {
         let code = match error {
             FrameError::TooLong(_) | FrameError::Malformed | FrameError::TooSlow => {
-                CloseCode::Misbehaved
+                CloseCode::ProtocolViolation
             }
             FrameError::Stalled => CloseCode::Stalled,
             FrameError::Ended => return,
@@ -168,7 +164,7 @@ impl Link {
 
     /// Whether all datagrams have been put into packets.
     pub(super) fn has_sent_datagrams(&self) -> bool {
-        self.connection.datagram_send_buffer_space() >= DATAGRAMS
+        self.connection.datagram_send_buffer_space() >= DATAGRAM_BUFFER_BYTES
     }
 
     fn packets(&self) -> u64 {
@@ -177,14 +173,14 @@ impl Link {
 
     /// Checks whether the peer's port is closed whenever a packet goes unacknowledged. So the next
     /// packet to a dead process reveals the crash, and an idle connection costs nothing.
-    async fn watch(&self, rejecting: &PortProber) {
+    async fn watch(&self, port_prober: &PortProber) {
         loop {
             self.wake.notified().await;
             tokio::time::sleep(ACK_TIMEOUT + 2 * self.connection.rtt().min(Duration::from_secs(1)))
                 .await;
             let silent = self.packets() == self.received.load(Ordering::Acquire);
             self.awaits_ack.store(false, Ordering::Release);
-            if silent && rejecting.is_closed(self.peer.seen).await {
+            if silent && port_prober.is_closed(self.peer.seen).await {
                 self.end(CloseCode::Unused, CloseReason::Reset);
                 return;
             }
@@ -196,14 +192,14 @@ impl Link {
 pub(super) async fn serve(
     link: &Arc<Link>,
     events: &Sender<TransportEvent>,
-    rejecting: &PortProber,
+    port_prober: &PortProber,
 ) {
     let work = async {
         tokio::join!(
             datagrams(link, events),
             pushes(link, events),
             calls(link, events),
-            link.watch(rejecting)
+            link.watch(port_prober)
         );
     };
     tokio::select! {
@@ -226,7 +222,7 @@ async fn datagrams(link: &Link, events: &Sender<TransportEvent>) {
         if dropped > FLOOD_LIMIT {
             tracing::warn!(node = %link.peer.node, seen = %link.peer.seen, "connection to a peer ended: it floods");
             link.end(
-                CloseCode::Misbehaved,
+                CloseCode::ProtocolViolation,
                 CloseReason::Failed("it sends datagrams faster than they are read".to_owned()),
             );
         }
@@ -243,7 +239,7 @@ async fn pushes(link: &Arc<Link>, events: &Sender<TransportEvent>) {
 }
 
 async fn take_push(link: Arc<Link>, mut stream: RecvStream, events: Sender<TransportEvent>) {
-    match frame::read(&mut stream, MESSAGE_MAX, &link.budget, MESSAGE_TIME).await {
+    match frame::read(&mut stream, MESSAGE_MAX, &link.budget, MESSAGE_TIMEOUT).await {
         // Fails only if the daemon has dropped the receiver.
         Ok(bytes) => drop(
             events
@@ -276,7 +272,7 @@ async fn take_call(
         stream: Some(send),
         carrier: ReplyPath::Link(Arc::clone(&link)),
     };
-    match frame::read(&mut receive, MESSAGE_MAX, &link.budget, MESSAGE_TIME).await {
+    match frame::read(&mut receive, MESSAGE_MAX, &link.budget, MESSAGE_TIMEOUT).await {
         Ok(bytes) => drop(
             events
                 .send(TransportEvent::Call {

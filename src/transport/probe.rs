@@ -18,11 +18,11 @@ use tokio::net::UdpSocket;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum tracked addresses; exceeds any cluster size.
-const REJECTING_MAX: usize = 10_000;
+const FALSE_POSITIVES_MAX: usize = 10_000;
 
 /// Probe retransmit interval. A dying process's UDP port may briefly outlive its other connections
 /// and swallow a probe.
-const SEND_EVERY: Duration = Duration::from_millis(10);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Closed-port detector that tracks false positives: open ports that a router reports as closed.
 /// Results for those IP addresses are ignored.
@@ -35,7 +35,7 @@ impl PortProber {
         let is_rejecting = is_closed(open).await;
         let port = (open.ip().to_canonical(), open.port());
         let mut all = self.0.lock();
-        if is_rejecting && all.len() < REJECTING_MAX {
+        if is_rejecting && all.len() < FALSE_POSITIVES_MAX {
             all.insert(port);
         } else if !is_rejecting {
             all.remove(&port);
@@ -53,10 +53,15 @@ impl PortProber {
     }
 
     /// Probes the port periodically, and completes only once it is known to be closed.
-    pub(super) async fn until_closed(&self, address: SocketAddr, first: Duration, every: Duration) {
+    pub(super) async fn until_closed(
+        &self,
+        address: SocketAddr,
+        first: Duration,
+        interval: Duration,
+    ) {
         tokio::time::sleep(first).await;
         while !self.is_closed(address).await {
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(interval).await;
         }
     }
 }
@@ -68,19 +73,21 @@ async fn is_closed(address: SocketAddr) -> bool {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let asked = async {
+    let probe = async {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(address).await?;
         loop {
             socket.send(&[0]).await?;
             let mut byte = [0; 1];
-            if let Ok(answer) = tokio::time::timeout(SEND_EVERY, socket.recv(&mut byte)).await {
-                return answer;
+            if let Ok(response) =
+                tokio::time::timeout(RETRANSMIT_INTERVAL, socket.recv(&mut byte)).await
+            {
+                return response;
             }
         }
     };
-    let answer = tokio::time::timeout(PROBE_TIMEOUT, asked).await;
-    matches!(answer, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    let response = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
+    matches!(response, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]
@@ -88,7 +95,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_that_closes_while_it_is_asked_is_found_closed() {
+    async fn port_closed_during_probe_is_detected() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("loopback");
         let address = socket.local_addr().expect("bound");
         let closing = async move {
@@ -106,12 +113,12 @@ mod tests {
         // A live node's port that the router reports as closed.
         let rejected = rejected.and_then(|socket| socket.local_addr());
         let rejected = rejected.expect("bound");
-        let rejecting = PortProber::default();
-        rejecting.learn(rejected).await;
-        rejecting
+        let port_prober = PortProber::default();
+        port_prober.learn(rejected).await;
+        port_prober
             .learn(forwarded.local_addr().expect("bound"))
             .await;
-        assert!(!rejecting.is_closed(rejected).await);
+        assert!(!port_prober.is_closed(rejected).await);
     }
 
     #[tokio::test]

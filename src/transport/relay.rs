@@ -32,16 +32,16 @@ const SEARCH_FANOUT: usize = 8;
 
 /// Relay search timeout; allows two WAN handshakes. Requests do not wait this long, but later ones
 /// reuse the result.
-const SEARCH_TIME: Duration = Duration::from_secs(3);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for a stream's header, which fits in one packet.
-const HEAD_TIME: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Response timeout for a relayed call. The caller has its own deadline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stream header size: type, node ID, IPv6 address and port.
-const HEAD: usize = 1 + 8 + 16 + 2;
+const HEADER_LEN: usize = 1 + 8 + 16 + 2;
 
 /// Type of a stream on a relay connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ enum RelayStreamKind {
     /// Forward the following call to the named node.
     CallTo = 1,
     /// The following call was relayed from the named node.
-    CallOf = 2,
+    CallFrom = 2,
 }
 
 fn head(purpose: RelayStreamKind, node: NodeId, address: SocketAddr) -> Vec<u8> {
@@ -59,7 +59,7 @@ fn head(purpose: RelayStreamKind, node: NodeId, address: SocketAddr) -> Vec<u8> 
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
     };
-    let mut head = Vec::with_capacity(HEAD);
+    let mut head = Vec::with_capacity(HEADER_LEN);
     head.put_u8(purpose as u8);
     head.put_u64(node.0);
     head.put_u128(ip.to_bits());
@@ -72,7 +72,7 @@ fn read_head(mut head: &[u8]) -> Option<(RelayStreamKind, NodeId, SocketAddr)> {
     let purpose = match head.get_u8() {
         0 => RelayStreamKind::Stream,
         1 => RelayStreamKind::CallTo,
-        2 => RelayStreamKind::CallOf,
+        2 => RelayStreamKind::CallFrom,
         _ => return None,
     };
     let node = NodeId(head.get_u64());
@@ -84,8 +84,8 @@ fn read_head(mut head: &[u8]) -> Option<(RelayStreamKind, NodeId, SocketAddr)> {
 /// time out.
 pub(super) fn is_in_use(inner: &Inner, node: NodeId) -> bool {
     let dials = data::dials(inner, node, ConnectionKind::Data);
-    let detour = dials.detour.try_lock();
-    detour.is_ok_and(|detour| detour.is_in_use(inner.began.elapsed()))
+    let relay_policy = dials.relay_policy.try_lock();
+    relay_policy.is_ok_and(|relay_policy| relay_policy.is_in_use(inner.started_at.elapsed()))
 }
 
 /// Opens a relayed stream to a node, if any peer can reach it.
@@ -118,12 +118,12 @@ async fn through(
         TrafficClass::Request => RelayStreamKind::Stream,
         TrafficClass::Call => RelayStreamKind::CallTo,
     };
-    let detour = &data::dials(inner, node, ConnectionKind::Data).detour;
+    let relay_policy = &data::dials(inner, node, ConnectionKind::Data).relay_policy;
     // Retry once with a new relay if the current one fails.
     for _ in 0..2 {
         let relay = {
-            let known = Arc::clone(detour).lock_owned().await;
-            match known.select_route(traffic, inner.began.elapsed()) {
+            let known = Arc::clone(relay_policy).lock_owned().await;
+            match known.select_route(traffic, inner.started_at.elapsed()) {
                 RelayRoute::Through(relay) => relay,
                 RelayRoute::None => return None,
                 RelayRoute::Search => {
@@ -136,7 +136,7 @@ async fn through(
         if let Some(stream) = to_relay(inner, relay, purpose, node, address).await {
             return Some(stream);
         }
-        detour.lock().await.handle_lost();
+        relay_policy.lock().await.handle_lost();
     }
     None
 }
@@ -146,7 +146,7 @@ async fn search(
     inner: Arc<Inner>,
     node: NodeId,
     address: SocketAddr,
-    mut detour: OwnedMutexGuard<RelayPolicy>,
+    mut relay_policy: OwnedMutexGuard<RelayPolicy>,
 ) -> Option<NodeId> {
     let mut peers = inner.table.lock().connected();
     peers.retain(|peer| *peer != node);
@@ -155,19 +155,19 @@ async fn search(
         peers.rotate_left(first);
         peers.truncate(SEARCH_FANOUT);
     }
-    let answers: FuturesUnordered<_> = peers
+    let probes: FuturesUnordered<_> = peers
         .into_iter()
         .map(|peer| probe_relay(&inner, peer, node, address))
         .collect();
-    let mut reached = answers.filter_map(std::future::ready);
+    let mut reached = probes.filter_map(std::future::ready);
     // Serialize searches: during a mass startup, many nodes are briefly unreachable.
     let first = async {
         let _searching = inner.searching.lock().await;
         reached.next().await
     };
-    let relay = tokio::time::timeout(SEARCH_TIME, first).await;
+    let relay = tokio::time::timeout(SEARCH_TIMEOUT, first).await;
     let relay = relay.ok().flatten();
-    if detour.handle_search(relay, inner.began.elapsed()) {
+    if relay_policy.handle_search(relay, inner.started_at.elapsed()) {
         tracing::warn!(
             %node, %address,
             "requests do not reach a node that is alive, neither directly nor through another one; \
@@ -216,9 +216,15 @@ async fn begin(
 /// Sends a request and awaits the response.
 async fn exchange(mut stream: DataStream, bytes: &Bytes) -> Option<Bytes> {
     frame::write(&mut stream.send, bytes).await.ok()?;
-    let room = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
-    let answer = frame::read(&mut stream.receive, MESSAGE_MAX, &room, RESPONSE_TIMEOUT).await;
-    answer.ok()
+    let capacity = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
+    let response = frame::read(
+        &mut stream.receive,
+        MESSAGE_MAX,
+        &capacity,
+        RESPONSE_TIMEOUT,
+    )
+    .await;
+    response.ok()
 }
 
 /// Serves a stream that a peer has opened on a relay connection, in its own task.
@@ -228,35 +234,37 @@ pub(super) fn serve(inner: &Arc<Inner>, peer: NodeId, stream: DataStream) {
 }
 
 async fn relay(inner: Arc<Inner>, peer: NodeId, mut from: DataStream) {
-    let mut head = [0; HEAD];
-    let read = tokio::time::timeout(HEAD_TIME, from.receive.read_exact(&mut head)).await;
+    let mut head = [0; HEADER_LEN];
+    let read = tokio::time::timeout(HEADER_TIMEOUT, from.receive.read_exact(&mut head)).await;
     let head = read_head(&head).filter(|_| matches!(read, Ok(Ok(()))));
     match head {
         Some((RelayStreamKind::Stream, node, address)) => {
             let opened = data::open_direct(&inner, node, ConnectionKind::Data, address);
-            let Ok(Ok(to)) = tokio::time::timeout(HEAD_TIME, opened).await else {
+            let Ok(Ok(to)) = tokio::time::timeout(HEADER_TIMEOUT, opened).await else {
                 return reject(from);
             };
             let _usages = (from.usage, to.usage);
             tokio::join!(
-                pass_on(from.receive, to.send),
-                pass_on(to.receive, from.send)
+                copy_stream(from.receive, to.send),
+                copy_stream(to.receive, from.send)
             );
         }
         Some((RelayStreamKind::CallTo, node, address)) => {
             let stopped = from.send.stopped();
-            let answered = tokio::select! {
-                answered = relay_call(&inner, peer, &mut from, (node, address)) => answered,
+            let responded = tokio::select! {
+                responded = relay_call(&inner, peer, &mut from, (node, address)) => responded,
                 _ = stopped => None,
             };
-            if answered.is_none() {
+            if responded.is_none() {
                 reject(from);
             }
         }
-        Some((RelayStreamKind::CallOf, node, _)) if !inner.table.lock().banned.contains(&node) => {
+        Some((RelayStreamKind::CallFrom, node, _))
+            if !inner.table.lock().banned.contains(&node) =>
+        {
             take_call(&inner, node, from).await
         }
-        Some((RelayStreamKind::CallOf, ..)) | None => reject(from),
+        Some((RelayStreamKind::CallFrom, ..)) | None => reject(from),
     }
 }
 
@@ -272,16 +280,28 @@ async fn relay_call(
     from: &mut DataStream,
     to: (NodeId, SocketAddr),
 ) -> Option<()> {
-    let call = frame::read(&mut from.receive, MESSAGE_MAX, &inner.relayed, HEAD_TIME).await;
+    let call = frame::read(
+        &mut from.receive,
+        MESSAGE_MAX,
+        &inner.relayed,
+        HEADER_TIMEOUT,
+    )
+    .await;
     let call = call.ok()?;
-    let stream = begin(inner, to, &head(RelayStreamKind::CallOf, caller, to.1)).await?;
-    let answer = exchange(stream, &call).await?;
-    frame::write(&mut from.send, &answer).await.ok()
+    let stream = begin(inner, to, &head(RelayStreamKind::CallFrom, caller, to.1)).await?;
+    let response = exchange(stream, &call).await?;
+    frame::write(&mut from.send, &response).await.ok()
 }
 
 /// Reads a relayed call and delivers it to the daemon.
 async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
-    let call = frame::read(&mut from.receive, MESSAGE_MAX, &inner.relayed, HEAD_TIME).await;
+    let call = frame::read(
+        &mut from.receive,
+        MESSAGE_MAX,
+        &inner.relayed,
+        HEADER_TIMEOUT,
+    )
+    .await;
     let reply = Reply::relayed(from.send, from.usage);
     if let Ok(bytes) = call {
         let call = TransportEvent::Call {
@@ -295,7 +315,7 @@ async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
 }
 
 /// Copies one direction, propagating finish, reset and stop.
-async fn pass_on(mut from: RecvStream, mut to: SendStream) {
+async fn copy_stream(mut from: RecvStream, mut to: SendStream) {
     let stopped = to.stopped();
     tokio::pin!(stopped);
     let mut chunks = [const { Bytes::new() }; 16];
@@ -333,13 +353,13 @@ mod tests {
             for purpose in [
                 RelayStreamKind::Stream,
                 RelayStreamKind::CallTo,
-                RelayStreamKind::CallOf,
+                RelayStreamKind::CallFrom,
             ] {
                 let node = NodeId(u64::MAX - 5);
                 let read = read_head(&head(purpose, node, address));
                 assert_eq!(read, Some((purpose, node, address)));
             }
         }
-        assert_eq!(read_head(&[9; HEAD]), None);
+        assert_eq!(read_head(&[9; HEADER_LEN]), None);
     }
 }

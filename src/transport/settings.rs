@@ -14,11 +14,11 @@ use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::report::ConnectionKind;
-use super::trust::{CONTROL, DATA, RELAY, TlsClock, TlsIdentity, TrustError};
+use super::trust::{ALPN_CONTROL, ALPN_DATA, ALPN_RELAY, TlsClock, TlsIdentity, TrustError};
 use crate::base::time::Wall;
 
 /// Maximum concurrent streams of each kind per peer. Each costs a task and at most one message.
-const STREAMS: u32 = 64;
+const STREAMS_MAX: u32 = 64;
 
 /// Initial limit on a peer's concurrent streams (requests or WebSockets) per data connection: twice
 /// the peak measured between two nodes. quinn allocates about 50 bytes per permitted stream.
@@ -43,7 +43,7 @@ const WINDOW: u32 = 4 << 20;
 pub(super) const DATA_WINDOW: u32 = STREAM_WINDOW * 1024;
 
 /// Datagram buffer size per connection and direction, enough for about 200 maximum-size datagrams.
-pub(super) const DATAGRAMS: usize = 256 << 10;
+pub(super) const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
 
 /// The initial RTT estimate. quinn's default of 333 ms targets the internet; with 100 ms, a lost
 /// first packet is retransmitted after 0.3 s.
@@ -51,7 +51,7 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 
 /// The minimum interval between two stateless resets. With quinn's 20 ms, twenty peers of a
 /// restarted node would wait up to 0.4 s.
-const RESET_EVERY: Duration = Duration::from_millis(2);
+const RESET_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
 /// How long a data connection without streams stays open.
 pub(super) const DATA_IDLE: Duration = Duration::from_secs(30);
@@ -59,13 +59,13 @@ pub(super) const DATA_IDLE: Duration = Duration::from_secs(30);
 /// QUIC idle timeout for data connections; tolerates four consecutive lost packets. Without it, a
 /// request sent during a network failure would wait for its deadline or an exponentially backed-off
 /// retransmission.
-pub(super) const DATA_SILENCE: Duration = Duration::from_secs(5);
+pub(super) const DATA_LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keepalive interval for data connections, since responses can take a long time.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// The accept backlog for incoming data streams.
-pub(super) const DATA_STREAMS: usize = 64;
+pub(super) const DATA_ACCEPT_BACKLOG: usize = 64;
 
 /// The requested size of the socket buffers; the system may grant less (`net.core.rmem_max`).
 const SOCKET_BUFFER: usize = 4 << 20;
@@ -82,7 +82,7 @@ const LOG_REPEAT_MS: u64 = 60_000;
 
 /// Idle timeout of control connections. It only reclaims memory, since failure detection finds dead
 /// hosts much earlier.
-const IDLE: Duration = Duration::from_secs(60);
+const CONTROL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keepalive interval for control connections; below the common 30 s NAT timeout. In clusters under
 /// about 50 nodes, probes are more frequent, so it adds no traffic.
@@ -105,13 +105,13 @@ impl QuicConfigs {
         let mut server = quinn::ServerConfig::with_crypto(trust.server(Arc::clone(&clock))?);
         // Only the dialing side sends keepalives, since the accepting side learns the connection
         // kind only after the handshake.
-        server.transport_config(Arc::new(transport(IDLE, None)));
-        let mut control = quinn::ClientConfig::new(trust.client(CONTROL, Arc::clone(&clock))?);
-        control.transport_config(Arc::new(transport(IDLE, Some(KEEP_ALIVE))));
-        let streams = Arc::new(transport(DATA_SILENCE, Some(DATA_KEEP_ALIVE)));
-        let mut data = quinn::ClientConfig::new(trust.client(DATA, Arc::clone(&clock))?);
+        server.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, None)));
+        let mut control = quinn::ClientConfig::new(trust.client(ALPN_CONTROL, Arc::clone(&clock))?);
+        control.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, Some(KEEP_ALIVE))));
+        let streams = Arc::new(transport(DATA_LIVENESS_TIMEOUT, Some(DATA_KEEP_ALIVE)));
+        let mut data = quinn::ClientConfig::new(trust.client(ALPN_DATA, Arc::clone(&clock))?);
         data.transport_config(Arc::clone(&streams));
-        let mut relay = quinn::ClientConfig::new(trust.client(RELAY, clock)?);
+        let mut relay = quinn::ClientConfig::new(trust.client(ALPN_RELAY, clock)?);
         relay.transport_config(streams);
         Ok(Self {
             server,
@@ -134,13 +134,13 @@ impl QuicConfigs {
 fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
     let mut config = TransportConfig::default();
     config
-        .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS))
-        .max_concurrent_uni_streams(VarInt::from_u32(STREAMS))
+        .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
+        .max_concurrent_uni_streams(VarInt::from_u32(STREAMS_MAX))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(WINDOW))
         .send_window(u64::from(WINDOW))
-        .datagram_receive_buffer_size(Some(DATAGRAMS))
-        .datagram_send_buffer_size(DATAGRAMS)
+        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
+        .datagram_send_buffer_size(DATAGRAM_BUFFER_BYTES)
         .initial_rtt(INITIAL_RTT)
         .keep_alive_interval(keep_alive)
         // The conversion fails only above 2^62 ms, in which case the idle timeout is disabled.
@@ -153,8 +153,8 @@ fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
 pub(super) fn endpoint(key: &hmac::Key) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(key.clone()));
     config
-        .cid_generator(|| Box::new(RandomIds(SystemRandom::new())))
-        .min_reset_interval(RESET_EVERY);
+        .cid_generator(|| Box::new(RandomCidGenerator(SystemRandom::new())))
+        .min_reset_interval(RESET_INTERVAL_MIN);
     config
 }
 
@@ -162,9 +162,9 @@ pub(super) fn endpoint(key: &hmac::Key) -> EndpointConfig {
 /// node would silently drop packets for old connections. With random IDs it sends a stateless
 /// reset, and peers detect the restart immediately.
 #[derive(Debug)]
-struct RandomIds(SystemRandom);
+struct RandomCidGenerator(SystemRandom);
 
-impl ConnectionIdGenerator for RandomIds {
+impl ConnectionIdGenerator for RandomCidGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut id = [0; ID_LENGTH];
         // Ignore RNG errors: the RNG just worked for the TLS keys, and quinn retries on an ID

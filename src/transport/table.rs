@@ -47,7 +47,7 @@ pub(super) struct Peer {
     failures: u32,
     waiting: VecDeque<Bytes>,
     /// The budget for pushed bytes in flight.
-    pub(super) room: Arc<Semaphore>,
+    pub(super) capacity: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ pub(super) struct PeerTable {
 
 /// Result of adding a connection to the peer table.
 #[derive(Debug)]
-pub(super) struct AddOutcome {
+pub(super) struct AddLinkOutcome {
     /// Whether this is the only connection to the peer's process.
     pub(super) first: bool,
     /// Connections to an earlier process of the node, which were removed from the table.
@@ -89,7 +89,7 @@ impl PeerTable {
             backing_off: false,
             failures: 0,
             waiting: VecDeque::new(),
-            room: Arc::new(Semaphore::new(IN_FLIGHT)),
+            capacity: Arc::new(Semaphore::new(IN_FLIGHT)),
         })
     }
 
@@ -136,7 +136,7 @@ impl PeerTable {
         is_different_process((start, seen), (claimant.start, claimant.seen)).then_some(address)
     }
 
-    pub(super) fn add(&mut self, link: &Arc<Link>) -> AddOutcome {
+    pub(super) fn add(&mut self, link: &Arc<Link>) -> AddLinkOutcome {
         let start = link.peer.start;
         let peer = self.peer(link.peer.node);
         let (same, stale) = std::mem::take(&mut peer.links)
@@ -147,7 +147,7 @@ impl PeerTable {
         peer.links.push(Arc::clone(link));
         peer.failures = 0;
         peer.backing_off = false;
-        AddOutcome {
+        AddLinkOutcome {
             first,
             stale,
             waiting: std::mem::take(&mut peer.waiting),
@@ -176,7 +176,7 @@ impl PeerTable {
         };
         self.peers
             .values()
-            .all(|peer| peer.room.available_permits() == IN_FLIGHT && links(peer))
+            .all(|peer| peer.capacity.available_permits() == IN_FLIGHT && links(peer))
     }
 
     /// Buffers a datagram until the connection is established. Drops the oldest when full.
@@ -198,7 +198,7 @@ impl PeerTable {
     ) -> Option<Duration> {
         let peer = self.peer(node);
         peer.dial = None;
-        let pause = failed.filter(|_| peer.links.is_empty()).map(|error| {
+        let delay = failed.filter(|_| peer.links.is_empty()).map(|error| {
             peer.waiting.clear();
             peer.backing_off = true;
             peer.failures = peer.failures.saturating_add(1);
@@ -209,10 +209,10 @@ impl PeerTable {
             };
             backoff.pause(peer.failures, random)
         });
-        if pause.is_none() {
+        if delay.is_none() {
             self.remove_idle(node);
         }
-        pause
+        delay
     }
 
     /// Allows dialing again after a backoff.
@@ -245,8 +245,8 @@ mod tests {
             (NodeId(3), DialError::OtherCluster, REJECTED_BACKOFF),
         ] {
             for failures in 1..100 {
-                let pause = table.dialled(node, Some(&error), 7);
-                assert_eq!(pause, Some(backoff.pause(failures, 7)), "{error}");
+                let delay = table.dialled(node, Some(&error), 7);
+                assert_eq!(delay, Some(backoff.pause(failures, 7)), "{error}");
             }
         }
     }

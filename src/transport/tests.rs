@@ -263,9 +263,9 @@ async fn stream_to_unreachable_peer_is_relayed_until_direct_route_exists() {
     let opened = one.open_data(NodeId(2), at, TEST_TIMEOUT).await;
     let (receive, mut send) = opened.expect("a stream").into_halves();
     send.write_all(b"?").await.expect("written");
-    let (_, _request, mut answer, _) = accept(&two).await;
+    let (_, _request, mut response, _) = accept(&two).await;
     drop(receive);
-    let ended = async { while answer.write_all(&[0; 1000]).await.is_ok() {} };
+    let ended = async { while response.write_all(&[0; 1000]).await.is_ok() {} };
     tokio::time::timeout(TEST_TIMEOUT, ended)
         .await
         .expect("ended");
@@ -317,9 +317,9 @@ async fn relayed_call_preserves_caller_identity() {
             }
         }
     });
-    let question = Bytes::from_static(b"well?");
+    let request = Bytes::from_static(b"well?");
     let at = unused_address();
-    let ask = || one.call(NodeId(2), at, question.clone(), TEST_TIMEOUT);
+    let ask = || one.call(NodeId(2), at, request.clone(), TEST_TIMEOUT);
     ask().await.expect_err("nobody is there");
     // A data stream discovers the relay; calls then reuse it.
     drop(
@@ -327,6 +327,6 @@ async fn relayed_call_preserves_caller_identity() {
             .await
             .expect("a stream"),
     );
-    assert_eq!(ask().await, Ok(question.clone()));
+    assert_eq!(ask().await, Ok(request.clone()));
     assert_eq!(asked_by.recv().await, Some(NodeId(1)));
 }

@@ -28,7 +28,7 @@ pub const SEED_MAX: usize = 255;
 
 /// Length of the trailing checksum in bytes. A truncated or mistyped token passes with probability
 /// 2^-32.
-const CHECKSUM: usize = 4;
+const CHECKSUM_LEN: usize = 4;
 
 /// The secret of a cluster. Anyone who has it can join as a node, so it is never logged: `Debug`
 /// hides it.
@@ -157,7 +157,7 @@ pub(super) fn unpack(
 }
 
 fn split(bytes: &[u8], length: usize) -> Option<(Vec<u8>, Vec<String>)> {
-    let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM)?)?;
+    let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM_LEN)?)?;
     if sum != checksum(body) {
         return None;
     }
@@ -171,7 +171,7 @@ fn split(bytes: &[u8], length: usize) -> Option<(Vec<u8>, Vec<String>)> {
     (seeds.len() <= SEEDS_MAX).then(|| (head.to_vec(), seeds))
 }
 
-fn checksum(bytes: &[u8]) -> [u8; CHECKSUM] {
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     let [a, b, c, d, ..] = hash64(bytes).to_be_bytes();
     [a, b, c, d]
 }

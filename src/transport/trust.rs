@@ -46,19 +46,19 @@ const VALID_BEFORE: Duration = Duration::from_hours(2 * 24);
 const VALID_AFTER: Duration = Duration::from_hours(30 * 24);
 
 /// The ALPN protocol name of control connections.
-pub(super) const CONTROL: &[u8] = b"maelstrom-control/3";
+pub(super) const ALPN_CONTROL: &[u8] = b"maelstrom-control/3";
 
 /// The ALPN protocol name of data connections.
-pub(super) const DATA: &[u8] = b"maelstrom-data/3";
+pub(super) const ALPN_DATA: &[u8] = b"maelstrom-data/3";
 
 /// The ALPN protocol name of connections whose streams are relayed to a third node.
-pub(super) const RELAY: &[u8] = b"maelstrom-relay/3";
+pub(super) const ALPN_RELAY: &[u8] = b"maelstrom-relay/3";
 
 /// The ALPN protocol name of connections that redeem a join token.
-pub(super) const JOIN: &[u8] = b"maelstrom-join/1";
+pub(super) const ALPN_JOIN: &[u8] = b"maelstrom-join/1";
 
 /// Serial number that marks a cross-certificate issued by an expired secret. All others have 1.
-const ENDED_SERIAL: &[u8] = &[2];
+const EXPIRED_SERIAL: &[u8] = &[2];
 
 /// The DER encoding of an Ed25519 private key (RFC 8410), up to the 32 bytes of its seed.
 const ED25519_PKCS8: [u8; 16] = [
@@ -84,7 +84,7 @@ pub struct TlsIdentity {
     /// Root certificate of each earlier live secret, and its cross-certificate for `authority`.
     earlier: Vec<[CertificateDer<'static>; 2]>,
     /// Cross-certificates for `authority` issued by expired secrets.
-    ended: Vec<CertificateDer<'static>>,
+    expired: Vec<CertificateDer<'static>>,
     cluster: ClusterId,
     node: NodeId,
     reset: [u8; 32],
@@ -118,7 +118,7 @@ impl TlsIdentity {
         Ok(Self {
             authority,
             earlier: Vec::new(),
-            ended: Vec::new(),
+            expired: Vec::new(),
             cluster,
             node,
             reset,
@@ -132,7 +132,7 @@ impl TlsIdentity {
     ///
     /// # Errors
     /// A certificate cannot be created.
-    pub fn with_earlier(mut self, live: &[Secret], ended: &[Secret]) -> Result<Self, TrustError> {
+    pub fn with_earlier(mut self, live: &[Secret], expired: &[Secret]) -> Result<Self, TrustError> {
         let mut params = authority_params(&authority_name(self.cluster))?;
         for secret in live {
             let earlier = node_authority(self.cluster, secret)?;
@@ -140,11 +140,11 @@ impl TlsIdentity {
             self.earlier
                 .push([earlier.der().clone(), signed.der().clone()]);
         }
-        params.serial_number = Some(SerialNumber::from_slice(ENDED_SERIAL));
-        for secret in ended {
+        params.serial_number = Some(SerialNumber::from_slice(EXPIRED_SERIAL));
+        for secret in expired {
             let earlier = node_authority(self.cluster, secret)?;
             let signed = params.signed_by(self.authority.key(), &earlier)?;
-            self.ended.push(signed.der().clone());
+            self.expired.push(signed.der().clone());
         }
         Ok(self)
     }
@@ -153,7 +153,7 @@ impl TlsIdentity {
     /// expired.
     pub(super) fn is_expired_for(&self, chain: &[CertificateDer<'static>], wall: Wall) -> bool {
         let is_ended = |der: &CertificateDer<'_>| {
-            webpki::EndEntityCert::try_from(der).is_ok_and(|one| one.serial() == ENDED_SERIAL)
+            webpki::EndEntityCert::try_from(der).is_ok_and(|one| one.serial() == EXPIRED_SERIAL)
         };
         let live = Vec::from_iter(chain.iter().filter(|der| !is_ended(der)).cloned());
         let verify = || {
@@ -206,7 +206,7 @@ impl TlsIdentity {
     /// The TLS configuration for accepting all protocols.
     pub(super) fn server(&self, clock: Arc<TlsClock>) -> Result<Arc<QuicServerConfig>, TrustError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider())
-            // Unauthenticated clients are allowed for `JOIN`. All other connections start with a
+            // Unauthenticated clients are allowed for `ALPN_JOIN`. All other connections start with a
             // hello, which requires a certificate.
             .allow_unauthenticated()
             .build()
@@ -216,15 +216,15 @@ impl TlsIdentity {
             .map_err(tls)?
             .with_client_cert_verifier(verifier)
             .with_single_cert(
-                [self.chain(), self.ended.clone()].concat(),
+                [self.chain(), self.expired.clone()].concat(),
                 self.private_key(),
             )
             .map_err(tls)?;
         config.alpn_protocols = vec![
-            CONTROL.to_vec(),
-            DATA.to_vec(),
-            RELAY.to_vec(),
-            JOIN.to_vec(),
+            ALPN_CONTROL.to_vec(),
+            ALPN_DATA.to_vec(),
+            ALPN_RELAY.to_vec(),
+            ALPN_JOIN.to_vec(),
         ];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -358,7 +358,7 @@ pub(super) fn joining(
         .map_err(tls)?
         .with_root_certificates(rustls::RootCertStore { roots })
         .with_no_client_auth();
-    config.alpn_protocols = vec![JOIN.to_vec()];
+    config.alpn_protocols = vec![ALPN_JOIN.to_vec()];
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(tls)?))
 }
 
@@ -369,7 +369,10 @@ pub(super) fn joining(
 /// # Errors
 /// The system random number generator fails.
 pub fn api_certificate(secret: &Secret) -> Result<(CaPublicKey, CertifiedKey), TrustError> {
-    let authority = authority(named::API, &derive(secret, b"maelstrom admin API", &[])?)?;
+    let authority = authority(
+        named::API_CA_NAME,
+        &derive(secret, b"maelstrom admin API", &[])?,
+    )?;
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let mut params = CertificateParams::new(vec![format!("*.{}", named::API_DOMAIN)])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -419,13 +422,13 @@ mod tests {
         let wall = Wall(1_800_000_000_000);
         let secrets =
             |bytes: &[u8]| Vec::from_iter(bytes.iter().map(|byte| Secret::from_bytes([*byte; 32])));
-        let trust = |newest: u8, live: &[u8], ended: &[u8]| {
+        let trust = |newest: u8, live: &[u8], expired: &[u8]| {
             TlsIdentity::new(ClusterId(1), &secrets(&[newest])[0], NodeId(1), wall)
-                .and_then(|trust| trust.with_earlier(&secrets(live), &secrets(ended)))
+                .and_then(|trust| trust.with_earlier(&secrets(live), &secrets(expired)))
                 .expect("certificates")
         };
         let peer = trust(4, &[3], &[1, 2]);
-        let chain = [peer.chain(), peer.ended].concat();
+        let chain = [peer.chain(), peer.expired].concat();
         assert!(trust(2, &[1], &[]).is_expired_for(&chain, wall));
         for own in [trust(3, &[2], &[1]), trust(4, &[], &[1, 2, 3])] {
             assert!(!own.is_expired_for(&chain, wall));

@@ -28,7 +28,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 
 /// Lifetime below which a closed connection means that the peer is exiting or rejecting
 /// connections. The HTTP server's idle timeout is at least 75 s.
-const SHORT_LIVED: Duration = Duration::from_secs(5);
+const SHORT_LIVED_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for the control connection. A LAN handshake is much shorter.
 const LINK_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,7 +59,10 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
         {
             let ended = until_ended(&stream);
             tokio::pin!(ended);
-            if tokio::time::timeout(SHORT_LIVED, &mut ended).await.is_err() {
+            if tokio::time::timeout(SHORT_LIVED_THRESHOLD, &mut ended)
+                .await
+                .is_err()
+            {
                 ended.await;
                 // A long-lived connection has closed. Reconnect immediately, which reveals whether
                 // the peer process is still alive.
@@ -102,7 +105,7 @@ async fn check_process(inner: &Inner, node: NodeId) {
         let Some(link) = inner.table.lock().current(node).cloned() else {
             return;
         };
-        if inner.rejecting.is_closed(link.peer.seen).await {
+        if inner.port_prober.is_closed(link.peer.seen).await {
             link.end(CloseCode::Unused, CloseReason::Reset);
             return;
         }

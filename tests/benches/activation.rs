@@ -35,21 +35,21 @@ fn main() {
         let api = std::env::var("AWS_LAMBDA_RUNTIME_API").expect("started as a function");
         function(&api).expect("the runtime API answers");
     }
-    let mut figures = Vec::new();
+    let mut measurements = Vec::new();
     let mut arguments = std::env::args().skip_while(|argument| argument != "--bursts");
     if arguments.next().is_some() {
         let rounds = arguments.next().and_then(|rounds| rounds.parse().ok());
-        bursts(&mut figures, rounds.expect("--bursts ROUNDS"));
+        bursts(&mut measurements, rounds.expect("--bursts ROUNDS"));
     } else if std::env::args().any(|argument| argument == "--events") {
-        events(&mut figures);
+        events(&mut measurements);
     } else {
-        everything(&mut figures);
+        everything(&mut measurements);
     }
     println!(
         "\n{:<44} {:>9} {:>9} {:>5}",
         "time to the answer, ms", "p50", "p90", "n"
     );
-    for (name, values) in &mut figures {
+    for (name, values) in &mut measurements {
         println!(
             "{name:<44} {:>9.2} {:>9.2} {:>5}",
             quantile(values, 0.5),
@@ -59,7 +59,7 @@ fn main() {
     }
     println!();
     let mut p50 = |name: &str| {
-        figures
+        measurements
             .iter_mut()
             .find(|(n, _)| n == name)
             .map(|(_, values)| quantile(values, 0.5))
@@ -69,7 +69,7 @@ fn main() {
             println!("activation.{name}={value:.2}");
         }
     };
-    let floor = p50("raw docker create + start");
+    let baseline = p50("raw docker create + start");
     let ours = p50("docker, cold, through maelstromd");
     let local = p50(LOCAL);
     let remote = p50(REMOTE);
@@ -83,11 +83,11 @@ fn main() {
         "across_extra_p50_ms",
         remote.zip(local).map(|(remote, local)| remote - local),
     );
-    print("docker_floor_p50_ms", floor);
+    print("docker_floor_p50_ms", baseline);
     print("docker_p50_ms", ours);
     print(
         "docker_over_floor_p50_ms",
-        ours.zip(floor).map(|(ours, floor)| ours - floor),
+        ours.zip(baseline).map(|(ours, baseline)| ours - baseline),
     );
     print("job_floor_p50_ms", p50(BARE_COMMAND));
     print("job_p50_ms", p50(JOB));
@@ -95,7 +95,7 @@ fn main() {
     print("event_p50_ms", p50(EVENT));
     print("docker_job_floor_p50_ms", p50(BARE_CONTAINER));
     print("docker_job_p50_ms", p50(JOB_IN_CONTAINER));
-    for max in BURSTS {
+    for max in BURST_INSTANCE_LIMITS {
         print(&format!("burst_max_{max}_ms"), p50(&burst_name(max)));
     }
     print("frozen_process_p50_ms", frozen_process);
@@ -104,25 +104,25 @@ fn main() {
 
 type Measurements = Vec<(String, Vec<f64>)>;
 
-fn everything(figures: &mut Measurements) {
-    process(figures);
-    job(figures);
-    events(figures);
-    bursts(figures, BURST_ROUNDS);
-    across_nodes(figures);
-    frozen(figures, "process");
+fn everything(measurements: &mut Measurements) {
+    process(measurements);
+    job(measurements);
+    events(measurements);
+    bursts(measurements, BURST_ROUNDS);
+    across_nodes(measurements);
+    frozen(measurements, "process");
     if !Docker::is_responsive() {
         println!("NOT RUN: docker (nothing answers on {SOCKET})");
     } else if let Err(error) = Docker::import() {
         println!("NOT RUN: docker (no image: {error})");
     } else {
-        docker(figures);
-        job_in_container(figures);
-        frozen(figures, "docker");
+        docker(measurements);
+        job_in_container(measurements);
+        frozen(measurements, "docker");
     }
 }
 
-fn process(figures: &mut Measurements) {
+fn process(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
     let this = std::env::current_exe()
         .expect("a path")
@@ -151,7 +151,7 @@ fn process(figures: &mut Measurements) {
             .spawn()
             .expect("the backend starts");
         first_200(SocketAddr::from(([127, 0, 0, 1], port)));
-        let floor = start.elapsed();
+        let baseline = start.elapsed();
         let _ = child.kill();
         let _ = child.wait();
         let start = Instant::now();
@@ -160,19 +160,19 @@ fn process(figures: &mut Measurements) {
         daemon.until("the instance stops", || daemon.states().is_empty());
         // The first round warms caches and is not counted.
         if round > 0 {
-            raw.push(millis(floor));
+            raw.push(millis(baseline));
             ours.push(millis(time));
         }
     }
-    figures.push(("raw spawn".into(), raw));
-    figures.push(("process, cold, through maelstromd".into(), ours));
+    measurements.push(("raw spawn".into(), raw));
+    measurements.push(("process, cold, through maelstromd".into(), ours));
 }
 
 const BARE_COMMAND: &str = "a command by itself";
 const JOB: &str = "the same command as a job";
 
 /// Measures a job against running its command directly.
-fn job(figures: &mut Measurements) {
+fn job(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
     daemon.put(
         "components",
@@ -190,17 +190,17 @@ fn job(figures: &mut Measurements) {
                 .expect("it runs")
                 .success()
         );
-        let floor = start.elapsed();
+        let baseline = start.elapsed();
         let start = Instant::now();
         assert_eq!(daemon.get("job.localhost"), 200);
         let time = start.elapsed();
         if round > 0 {
-            raw.push(millis(floor));
+            raw.push(millis(baseline));
             ours.push(millis(time));
         }
     }
-    figures.push((BARE_COMMAND.into(), raw));
-    figures.push((JOB.into(), ours));
+    measurements.push((BARE_COMMAND.into(), raw));
+    measurements.push((JOB.into(), ours));
 }
 
 const BARE_EVENT: &str = "an event of a function, sent to its instance";
@@ -218,7 +218,7 @@ fn put_function(daemon: &Daemon, more: serde_json::Value) {
 }
 
 /// Measures event latency of a function that is frozen between events.
-fn events(figures: &mut Measurements) {
+fn events(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
     put_function(&daemon, serde_json::json!({"max": 1}));
     assert_eq!(daemon.get("function.localhost"), 200);
@@ -231,24 +231,24 @@ fn events(figures: &mut Measurements) {
     for round in 0..=EVENT_ROUNDS {
         let start = Instant::now();
         assert_eq!(get(instance, "function.localhost"), 200);
-        let floor = start.elapsed();
+        let baseline = start.elapsed();
         let start = Instant::now();
         assert_eq!(daemon.get("function.localhost"), 200);
         let time = start.elapsed();
         if round > 0 {
-            raw.push(millis(floor));
+            raw.push(millis(baseline));
             ours.push(millis(time));
         }
     }
-    figures.push((BARE_EVENT.into(), raw));
-    figures.push((EVENT.into(), ours));
+    measurements.push((BARE_EVENT.into(), raw));
+    measurements.push((EVENT.into(), ours));
 }
 
 const BARE_CONTAINER: &str = "a command in a container by itself";
 const JOB_IN_CONTAINER: &str = "the same as a job in a container";
 
 /// Measures a containerized job against running the same container directly.
-fn job_in_container(figures: &mut Measurements) {
+fn job_in_container(measurements: &mut Measurements) {
     let daemon = Daemon::start("docker");
     let command = ["/bin/busybox", "true"];
     let component = serde_json::json!({
@@ -259,22 +259,22 @@ fn job_in_container(figures: &mut Measurements) {
     daemon.put("sources", "job", source);
     let (mut raw, mut ours) = (Vec::new(), Vec::new());
     for round in 0..=DOCKER_ROUNDS {
-        let floor = Docker::run(&command);
+        let baseline = Docker::run(&command);
         let start = Instant::now();
         assert_eq!(daemon.get("job.localhost"), 200);
         let time = start.elapsed();
         daemon.until("its container is removed", || daemon.states().is_empty());
         if round > 0 {
-            raw.push(millis(floor));
+            raw.push(millis(baseline));
             ours.push(millis(time));
         }
     }
-    figures.push((BARE_CONTAINER.into(), raw));
-    figures.push((JOB_IN_CONTAINER.into(), ours));
+    measurements.push((BARE_CONTAINER.into(), raw));
+    measurements.push((JOB_IN_CONTAINER.into(), ours));
 }
 
 /// Instance limits tested with a 20-event burst.
-const BURSTS: [u32; 4] = [20, 1, 2, 4];
+const BURST_INSTANCE_LIMITS: [u32; 4] = [20, 1, 2, 4];
 const BURST_ROUNDS: usize = 9;
 
 fn burst_name(max: u32) -> String {
@@ -282,11 +282,11 @@ fn burst_name(max: u32) -> String {
 }
 
 /// Measures a burst of 20 events to a cold function whose start takes 200 ms of CPU time.
-fn bursts(figures: &mut Measurements, rounds: usize) {
+fn bursts(measurements: &mut Measurements, rounds: usize) {
     let daemon = Daemon::start("process");
-    let mut times = BURSTS.map(|_| Vec::new());
+    let mut times = BURST_INSTANCE_LIMITS.map(|_| Vec::new());
     for round in 0..=rounds {
-        for (max, times) in BURSTS.iter().zip(&mut times) {
+        for (max, times) in BURST_INSTANCE_LIMITS.iter().zip(&mut times) {
             let env = serde_json::json!({"BUSY": "1"});
             let more = serde_json::json!({"max": max, "env": env, "idle": {"stop": "100ms"}});
             put_function(&daemon, more);
@@ -305,8 +305,8 @@ fn bursts(figures: &mut Measurements, rounds: usize) {
             }
         }
     }
-    for (max, times) in BURSTS.into_iter().zip(times) {
-        figures.push((burst_name(max), times));
+    for (max, times) in BURST_INSTANCE_LIMITS.into_iter().zip(times) {
+        measurements.push((burst_name(max), times));
     }
 }
 
@@ -314,7 +314,7 @@ const LOCAL: &str = "three nodes, cold, enters where it starts";
 const REMOTE: &str = "three nodes, cold, enters elsewhere";
 
 /// Measures the extra cold start latency when the instance starts on a node other than the ingress.
-fn across_nodes(figures: &mut Measurements) {
+fn across_nodes(measurements: &mut Measurements) {
     let cluster = Cluster::start_with("across", 3, &["--log", "info"]);
     let this = std::env::current_exe()
         .expect("a path")
@@ -360,11 +360,11 @@ fn across_nodes(figures: &mut Measurements) {
         "cold across nodes: {other} of {} rounds were not seen",
         PROCESS_ROUNDS * 2
     );
-    figures.push((LOCAL.into(), local));
-    figures.push((REMOTE.into(), remote));
+    measurements.push((LOCAL.into(), local));
+    measurements.push((REMOTE.into(), remote));
 }
 
-fn docker(figures: &mut Measurements) {
+fn docker(measurements: &mut Measurements) {
     let daemon = Daemon::start("docker");
     daemon.put(
         "components",
@@ -382,21 +382,21 @@ fn docker(figures: &mut Measurements) {
     );
     let (mut raw, mut ours) = (Vec::new(), Vec::new());
     for round in 0..=DOCKER_ROUNDS {
-        let floor = Docker::floor();
+        let baseline = Docker::floor();
         let start = Instant::now();
         assert_eq!(daemon.get("cold.localhost"), 200);
         let time = start.elapsed();
         daemon.until("the instance stops", || daemon.states().is_empty());
         if round > 0 {
-            raw.push(millis(floor));
+            raw.push(millis(baseline));
             ours.push(millis(time));
         }
     }
-    figures.push(("raw docker create + start".into(), raw));
-    figures.push(("docker, cold, through maelstromd".into(), ours));
+    measurements.push(("raw docker create + start".into(), raw));
+    measurements.push(("docker, cold, through maelstromd".into(), ours));
 }
 
-fn frozen(figures: &mut Measurements, runtime: &str) {
+fn frozen(measurements: &mut Measurements, runtime: &str) {
     let daemon = Daemon::start(runtime);
     let this = std::env::current_exe()
         .expect("a path")
@@ -426,7 +426,7 @@ fn frozen(figures: &mut Measurements, runtime: &str) {
         assert_eq!(daemon.get("frozen.localhost"), 200);
         times.push(millis(start.elapsed()));
     }
-    figures.push((format!("{runtime}, frozen, through maelstromd"), times));
+    measurements.push((format!("{runtime}, frozen, through maelstromd"), times));
 }
 
 /// A Lambda function that returns a string for each event.
@@ -436,16 +436,16 @@ fn function(api: &str) -> std::io::Result<()> {
     }
     let mut stream = std::net::TcpStream::connect(api)?;
     stream.set_nodelay(true)?;
-    let mut answers = BufReader::new(stream.try_clone()?);
+    let mut responses = BufReader::new(stream.try_clone()?);
     let path = "/2018-06-01/runtime/invocation";
     loop {
         write!(stream, "GET {path}/next HTTP/1.1\r\nHost: {api}\r\n\r\n")?;
-        let id = read_response(&mut answers)?;
+        let id = read_response(&mut responses)?;
         write!(
             stream,
             "POST {path}/{id}/response HTTP/1.1\r\nHost: {api}\r\nContent-Length: 4\r\n\r\n\"ok\""
         )?;
-        read_response(&mut answers)?;
+        read_response(&mut responses)?;
     }
 }
 
@@ -460,11 +460,11 @@ fn thread_cpu_time() -> Duration {
 }
 
 /// Reads a Runtime API response and returns its request id, if any.
-fn read_response(answers: &mut impl std::io::BufRead) -> std::io::Result<String> {
+fn read_response(responses: &mut impl std::io::BufRead) -> std::io::Result<String> {
     let (mut id, mut length) = (String::new(), 0);
     loop {
         let mut line = String::new();
-        if answers.read_line(&mut line)? == 0 {
+        if responses.read_line(&mut line)? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
         let Some((name, value)) = line.trim_end().split_once(": ") else {
@@ -480,7 +480,7 @@ fn read_response(answers: &mut impl std::io::BufRead) -> std::io::Result<String>
         }
     }
     std::io::copy(
-        &mut std::io::Read::take(answers, length),
+        &mut std::io::Read::take(responses, length),
         &mut std::io::sink(),
     )?;
     Ok(id)

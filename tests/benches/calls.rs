@@ -33,7 +33,7 @@ use bench::{
 const STREAM: u8 = b's';
 const PING: u8 = b'p';
 
-const SILENT: usize = 1000;
+const IDLE_CONNECTIONS: usize = 1000;
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -42,30 +42,30 @@ fn main() -> anyhow::Result<()> {
         return serve();
     }
     let time = Duration::from_secs(number(&arguments, "--seconds", 2)?);
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let server = free_address()?;
-    let (daemon, call) = start_ours(folder.path(), server)?;
+    let (daemon, call) = start_ours(dir.path(), server)?;
     ping(call)?;
 
     let mut lines = MetricLines::default();
     let before = anon_rss_mib(daemon.0.id());
-    let silent: Result<Vec<_>, _> = (0..SILENT).map(|_| ping(call)).collect();
+    let silent: Result<Vec<_>, _> = (0..IDLE_CONNECTIONS).map(|_| ping(call)).collect();
     let grown = (anon_rss_mib(daemon.0.id()) - before) * 1.048_576;
     lines.put("calls.silent_1000_mb", grown, 1);
     drop(silent?);
 
-    let (_haproxy, haproxy) = start_haproxy(folder.path(), server)?;
-    let ways = [("direct", server), ("haproxy", haproxy), ("call", call)];
+    let (_haproxy, haproxy) = start_haproxy(dir.path(), server)?;
+    let routes = [("direct", server), ("haproxy", haproxy), ("call", call)];
     let mut rounds = Vec::new();
     for round in 1..=number(&arguments, "--rounds", 5)? {
         eprintln!("round {round}");
-        let measured = ways.map(|(_, address)| measure(address, time));
+        let measured = routes.map(|(_, address)| measure(address, time));
         rounds.push(measured.into_iter().collect::<Result<Vec<_>, _>>()?);
     }
     for (column, name) in ["mb_per_s", "round_trip_us"].into_iter().enumerate() {
-        for (at, (way, _)) in ways.iter().enumerate() {
+        for (at, (route, _)) in routes.iter().enumerate() {
             let value = median(rounds.iter().map(|round| round[at][column]));
-            lines.put(&format!("calls.{way}_{name}"), value, 0);
+            lines.put(&format!("calls.{route}_{name}"), value, 0);
         }
         let ratios = rounds.iter().map(|one| one[2][column] / one[1][column]);
         lines.put(&format!("calls.{name}_vs_haproxy"), median(ratios), 2);
@@ -103,43 +103,43 @@ fn ping(address: SocketAddr) -> anyhow::Result<TcpStream> {
 /// Measures single-stream throughput in MB/s and round-trip time in microseconds.
 fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
     let mut stream = ping(address)?;
-    let (begun, mut trips) = (Instant::now(), 0.0);
-    while begun.elapsed() < time / 2 {
+    let (started_at, mut trips) = (Instant::now(), 0.0);
+    while started_at.elapsed() < time / 2 {
         stream.write_all(&[PING])?;
         stream.read_exact(&mut [0])?;
         trips += 1.0;
     }
-    let round_trip = begun.elapsed().as_secs_f64() * 1e6 / trips;
+    let round_trip = started_at.elapsed().as_secs_f64() * 1e6 / trips;
     stream.write_all(&[STREAM])?;
-    let (begun, mut bytes, mut buffer) = (Instant::now(), 0, vec![0; 128 * 1024]);
-    while begun.elapsed() < time {
+    let (started_at, mut bytes, mut buffer) = (Instant::now(), 0, vec![0; 128 * 1024]);
+    while started_at.elapsed() < time {
         let read = stream.read(&mut buffer)?;
         ensure!(read > 0, "the stream has ended");
         bytes += read;
     }
     Ok([
-        bytes as f64 / 1e6 / begun.elapsed().as_secs_f64(),
+        bytes as f64 / 1e6 / started_at.elapsed().as_secs_f64(),
         round_trip,
     ])
 }
 
 /// Starts a daemon with the benchmark server and a caller component. Returns the daemon and the
 /// service mesh address at which the caller reaches the server.
-fn start_ours(folder: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
+fn start_ours(dir: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
     let (http, api) = (free_address()?.to_string(), free_address()?);
     let mut command = Command::new(env!("CARGO_BIN_EXE_maelstromd"));
     command.args(["serve", "--runtime", "process", "--log", "error"]);
     command.args(["--http", &http, "--peer", &http, "--api", &api.to_string()]);
-    command.arg("--data-dir").arg(folder.join("data"));
+    command.arg("--data-dir").arg(dir.join("data"));
     let daemon = Process::start(command)?;
-    let program = std::env::current_exe()?;
-    let component = json!({"command": [program, "--server"], "port": server.port(), "min": 1});
+    let binary = std::env::current_exe()?;
+    let component = json!({"command": [binary, "--server"], "port": server.port(), "min": 1});
     bench::until(START, || put(api, "/v1/components/bench", &component))?;
-    Ok((daemon, start_caller(api, folder, "bench", START)?))
+    Ok((daemon, start_caller(api, dir, "bench", START)?))
 }
 
-fn start_haproxy(folder: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
-    let (address, file) = (free_address()?, folder.join("haproxy.cfg"));
+fn start_haproxy(dir: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
+    let (address, file) = (free_address()?, dir.join("haproxy.cfg"));
     let config = format!(
         "listen bench\n mode tcp\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n \
          bind {address}\n server one {server}\n"

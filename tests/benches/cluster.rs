@@ -26,16 +26,16 @@ use support::{Ports, exchange, free_port, quantile};
 /// Timeout for an event to reach all nodes.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time budget for a cluster's crash and leave rounds. The output shows if it cut them short.
-const ROUNDS: Duration = Duration::from_secs(150);
+const ROUNDS_TIME_BUDGET: Duration = Duration::from_secs(150);
 /// Measurement window for idle traffic.
-const IDLE: Duration = Duration::from_secs(20);
+const IDLE_WINDOW: Duration = Duration::from_secs(20);
 
-type Lines = Arc<Mutex<Vec<(Instant, String)>>>;
+type TimestampedLogLines = Arc<Mutex<Vec<(Instant, String)>>>;
 
 /// A process whose log lines are collected. Killed when dropped.
 struct Process {
     child: Child,
-    lines: Lines,
+    lines: TimestampedLogLines,
 }
 
 impl Drop for Process {
@@ -45,7 +45,7 @@ impl Drop for Process {
     }
 }
 
-fn follow(source: impl Read + Send + 'static, lines: &Lines) {
+fn follow(source: impl Read + Send + 'static, lines: &TimestampedLogLines) {
     let lines = Arc::clone(lines);
     std::thread::spawn(move || {
         for line in BufReader::new(source).lines().map_while(Result::ok) {
@@ -65,7 +65,7 @@ impl Process {
             .stderr(Stdio::piped())
             .spawn()
             .expect("it starts");
-        let lines = Lines::default();
+        let lines = TimestampedLogLines::default();
         follow(child.stdout.take().expect("piped"), &lines);
         follow(child.stderr.take().expect("piped"), &lines);
         Self { child, lines }
@@ -171,8 +171,8 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
     }
     std::thread::sleep(Duration::from_secs(3));
     let before = loopback();
-    std::thread::sleep(IDLE);
-    let idle = (loopback() - before) / IDLE.as_secs_f64() / count as f64;
+    std::thread::sleep(IDLE_WINDOW);
+    let idle = (loopback() - before) / IDLE_WINDOW.as_secs_f64() / count as f64;
     let rss = cluster.all().values().map(Process::rss_mb).sum::<f64>() / count as f64;
     let mut times = Vec::new();
     for number in 0..changes {
@@ -189,8 +189,8 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
     let mut crashes = Vec::new();
     let mut leaves = Vec::new();
     let mut tried = [0, 0];
-    let begun = Instant::now();
-    for round in (0..deaths * 2).take_while(|_| begun.elapsed() < ROUNDS) {
+    let started_at = Instant::now();
+    for round in (0..deaths * 2).take_while(|_| started_at.elapsed() < ROUNDS_TIME_BUDGET) {
         let index = 1 + round % (count - 1);
         let is_crash = round % 2 == 0;
         let parts = if is_crash {
@@ -318,11 +318,11 @@ impl Cluster for MaelstromCluster {
              \r\nConnection: close\r\n\r\n{body}",
             body.len()
         );
-        let (status, answer) = exchange(
+        let (status, response) = exchange(
             std::net::TcpStream::connect(api).expect("it accepts"),
             &request,
         );
-        assert_eq!(status, 201, "{answer}");
+        assert_eq!(status, 201, "{response}");
         vec!["in effect here".into(), name]
     }
 
@@ -447,7 +447,7 @@ fn main() {
         .stdout(Stdio::null())
         .status()
         .is_ok_and(|s| s.success());
-    let mut figures = Vec::new();
+    let mut measurements = Vec::new();
     for count in sizes {
         let dir = std::env::temp_dir().join(format!(
             "maelstrom-bench-cluster-{}-{count}",
@@ -479,8 +479,8 @@ fn main() {
             "serf",
             "ratio"
         );
-        for (place, (name, value)) in mine.iter().enumerate() {
-            let other = theirs.get(place).map_or(f64::NAN, |(_, value)| *value);
+        for (index, (name, value)) in mine.iter().enumerate() {
+            let other = theirs.get(index).map_or(f64::NAN, |(_, value)| *value);
             let label = name.rsplit('.').next().unwrap_or(name);
             println!(
                 "{label:<28} {value:>12.1} {other:>12.1} {:>10.3}",
@@ -488,9 +488,9 @@ fn main() {
             );
         }
         println!();
-        figures.extend(mine.into_iter().chain(theirs));
+        measurements.extend(mine.into_iter().chain(theirs));
     }
-    for (name, value) in figures {
+    for (name, value) in measurements {
         println!("{name}={value:.2}");
     }
 }

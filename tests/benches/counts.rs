@@ -34,9 +34,9 @@ mod bench;
 use backend::PIECE;
 use bench::{Process, exchange, free_address, put};
 
-const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
+const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
 /// Maximum allowed ratio of a count to its baseline.
-const ALLOWED: f64 = 1.05;
+const REGRESSION_RATIO_MAX: f64 = 1.05;
 /// Number of times each series of requests is repeated. The minimum cost is used.
 const ROUNDS: usize = 5;
 /// Timeout per step; the daemon runs under callgrind with a slowed clock.
@@ -44,7 +44,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
 /// Sends one request and reads its response.
-type Client = Box<dyn FnMut() -> anyhow::Result<()>>;
+type RequestFn = Box<dyn FnMut() -> anyhow::Result<()>>;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -73,14 +73,14 @@ fn run(arguments: &[String]) -> anyhow::Result<ExitCode> {
                 .iter()
                 .map(|(name, count)| format!("{name}={count}\n")),
         );
-        fs::write(RECORD, text)?;
+        fs::write(BASELINE_PATH, text)?;
     }
     compare(&counts, &compiler)
 }
 
 /// Prints the measured counts next to the recorded baseline, and fails on a regression.
 fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode> {
-    let text = fs::read_to_string(RECORD).context(RECORD)?;
+    let text = fs::read_to_string(BASELINE_PATH).context(BASELINE_PATH)?;
     let record: BTreeMap<_, _> = text
         .lines()
         .filter_map(|line| line.split_once('='))
@@ -88,7 +88,7 @@ fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode>
     let recorded = |name: &str| {
         record
             .get(name)
-            .with_context(|| format!("{RECORD} lacks {name}"))
+            .with_context(|| format!("{BASELINE_PATH} lacks {name}"))
     };
     let mut is_worse = false;
     println!(
@@ -102,7 +102,7 @@ fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode>
         } else {
             (count / before - 1.0) * 100.0
         };
-        let mark = if *count > before * ALLOWED {
+        let mark = if *count > before * REGRESSION_RATIO_MAX {
             "  !!!!"
         } else {
             ""
@@ -125,45 +125,50 @@ fn compare(counts: &[(String, f64)], compiler: &str) -> anyhow::Result<ExitCode>
 // ---- measurement ----
 
 fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
-    let folder = tempfile::Builder::new()
+    let dir = tempfile::Builder::new()
         .prefix("maelstrom-bench-")
         .tempdir()?;
-    let mut home = Node::start(daemon, folder.path(), "home", &[])?;
-    until_ok(home.api, "/v1/version")?;
+    let mut local = Node::start(daemon, dir.path(), "home", &[])?;
+    until_ok(local.api, "/v1/version")?;
     let component = serde_json::json!({
         "command": [std::env::current_exe()?, "--backend"],
         "instances": {"min": 1, "max": 1}, "constraints": ["node=home"], "protocol": "http",
     });
-    put(home.api, "/v1/components/bench", &component)?;
+    put(local.api, "/v1/components/bench", &component)?;
     let source = serde_json::json!({"component": "bench", "http": {"host": "localhost"}});
-    put(home.api, "/v1/sources/bench", &source)?;
-    let http = home.http;
+    put(local.api, "/v1/sources/bench", &source)?;
+    let http = local.http;
     until_ok(http, "/")?;
     let mut counts = Vec::new();
-    counts.extend(count("http1", &mut [&mut home], http1(http)?, 40)?);
-    counts.extend(count("http2", &mut [&mut home], http2(http)?, 40)?);
-    counts.extend(count("websocket", &mut [&mut home], websocket(http)?, 100)?);
+    counts.extend(count("http1", &mut [&mut local], http1(http)?, 40)?);
+    counts.extend(count("http2", &mut [&mut local], http2(http)?, 40)?);
+    counts.extend(count(
+        "websocket",
+        &mut [&mut local],
+        websocket(http)?,
+        100,
+    )?);
     // Disable request buffering, because the client waits for each body chunk to be echoed before
     // sending the next.
     let mut streaming = component.clone();
     streaming["buffer"] = false.into();
-    put(home.api, "/v1/components/bench", &streaming)?;
-    counts.extend(count("mebibyte", &mut [&mut home], mebibyte(http)?, 2)?);
-    put(home.api, "/v1/components/bench", &component)?;
+    put(local.api, "/v1/components/bench", &streaming)?;
+    counts.extend(count("mebibyte", &mut [&mut local], mebibyte(http)?, 2)?);
+    put(local.api, "/v1/components/bench", &component)?;
 
-    let callee = bench::start_caller(home.api, folder.path(), "bench", STEP_TIMEOUT)?;
-    counts.extend(count("call", &mut [&mut home], http1(callee)?, 40)?);
+    let callee = bench::start_caller(local.api, dir.path(), "bench", STEP_TIMEOUT)?;
+    counts.extend(count("call", &mut [&mut local], http1(callee)?, 40)?);
 
     let token = output(
         Command::new(daemon)
             .args(["token", "--data-dir"])
-            .arg(&home.data),
+            .arg(&local.data),
     )?;
     let join = ["--join", &http.to_string(), "--token", &token];
-    let mut away = Node::start(daemon, folder.path(), "away", &join)?;
-    until_ok(away.http, "/")?;
-    let client = http1(away.http)?;
-    counts.extend(count("hop", &mut [&mut home, &mut away], client, 40)?);
+    let mut remote = Node::start(daemon, dir.path(), "away", &join)?;
+    until_ok(remote.http, "/")?;
+    let client = http1(remote.http)?;
+    counts.extend(count("hop", &mut [&mut local, &mut remote], client, 40)?);
     Ok(counts)
 }
 
@@ -172,7 +177,7 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
 fn count(
     name: &str,
     nodes: &mut [&mut Node],
-    mut client: Client,
+    mut client: RequestFn,
     short: u32,
 ) -> anyhow::Result<[(String, f64); 2]> {
     eprintln!("counting {name}");
@@ -258,8 +263,8 @@ struct Node {
 }
 
 impl Node {
-    fn start(daemon: &Path, folder: &Path, name: &str, more: &[&str]) -> anyhow::Result<Self> {
-        let (data, http, api) = (folder.join(name), free_address()?, free_address()?);
+    fn start(daemon: &Path, dir: &Path, name: &str, more: &[&str]) -> anyhow::Result<Self> {
+        let (data, http, api) = (dir.join(name), free_address()?, free_address()?);
         let mut command = Command::new("valgrind");
         command
             .args(["--quiet", "--tool=callgrind", "--vgdb=no"])
@@ -327,10 +332,10 @@ impl Drop for Node {
 fn until_ok(address: SocketAddr, path: &str) -> anyhow::Result<()> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     bench::until(STEP_TIMEOUT, || {
-        let answer = exchange(address, &request).context(address)?;
+        let response = exchange(address, &request).context(address)?;
         ensure!(
-            answer.starts_with("HTTP/1.1 200"),
-            "{address}{path}: {answer}"
+            response.starts_with("HTTP/1.1 200"),
+            "{address}{path}: {response}"
         );
         Ok(())
     })
@@ -371,7 +376,7 @@ fn echo(stream: &mut TcpStream, bytes: &mut [u8]) -> anyhow::Result<()> {
     Ok(stream.read_exact(bytes)?)
 }
 
-fn http1(address: SocketAddr) -> anyhow::Result<Client> {
+fn http1(address: SocketAddr) -> anyhow::Result<RequestFn> {
     let mut stream = connect(address)?;
     Ok(Box::new(move || {
         send_request(&mut stream, "GET / HTTP/1.1", "200", "world\n")
@@ -379,7 +384,7 @@ fn http1(address: SocketAddr) -> anyhow::Result<Client> {
 }
 
 /// HTTP/2 client with hand-built frames, since a library's write timing is not deterministic.
-fn http2(address: SocketAddr) -> anyhow::Result<Client> {
+fn http2(address: SocketAddr) -> anyhow::Result<RequestFn> {
     const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
     const SETTINGS_ACK: &[u8] = b"\0\0\0\x04\x01\0\0\0\0";
     /// The header of a HEADERS frame that ends its stream, without the stream's id.
@@ -412,7 +417,7 @@ fn http2(address: SocketAddr) -> anyhow::Result<Client> {
 }
 
 /// Returns a WebSocket client for which each request is the round trip of one 64-byte frame.
-fn websocket(address: SocketAddr) -> anyhow::Result<Client> {
+fn websocket(address: SocketAddr) -> anyhow::Result<RequestFn> {
     let mut stream = connect(address)?;
     let head = "GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket";
     send_request(&mut stream, head, "101", "\r\n\r\n")?;
@@ -422,7 +427,7 @@ fn websocket(address: SocketAddr) -> anyhow::Result<Client> {
 }
 
 /// Returns a client that sends a 1 MiB request body and reads it back as the response.
-fn mebibyte(address: SocketAddr) -> anyhow::Result<Client> {
+fn mebibyte(address: SocketAddr) -> anyhow::Result<RequestFn> {
     const LENGTH: usize = 1 << 20;
     let (mut stream, mut piece) = (connect(address)?, vec![0; PIECE]);
     let head = format!("POST /echo HTTP/1.1\r\nContent-Length: {LENGTH}");

@@ -48,7 +48,7 @@ const CONNECTIONS: usize = 32;
 const SERIAL_REQUESTS: u64 = 3_000;
 const CONCURRENT_REQUESTS: u64 = 15_000;
 /// The size of the large body in bytes.
-const LARGE: u64 = 1 << 30;
+const LARGE_BODY_BYTES: u64 = 1 << 30;
 const SOCKETS: usize = 2_000;
 /// WebSocket idle time; long enough to expose an idle timeout on inter-node streams.
 const IDLE_TIME: Duration = Duration::from_secs(5);
@@ -75,25 +75,25 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let rig = Harness::start()?;
-    let folder = tempfile::Builder::new()
+    let harness = Harness::start()?;
+    let dir = tempfile::Builder::new()
         .prefix("maelstrom-bench-")
         .tempdir()?;
-    let peers = NginxChain::start(folder.path());
+    let peers = NginxChain::start(dir.path());
     if let Err(error) = &peers {
         println!("!!!! NOT MEASURED: nginx: {error:#}");
     }
     let mut lines = MetricLines::default();
-    let is_whole = runtime.block_on(rig.all_entrances(requests, &mut lines));
-    let cut = rig.cut_relayed();
+    let is_whole = runtime.block_on(harness.all_entrances(requests, &mut lines));
+    let cut = harness.cut_relayed();
     if let Err(error) = &cut {
         println!("!!!! NOT MEASURED: through a third node: {error:#}");
     }
     let has_relay = cut.is_ok();
-    runtime.block_on(rig.rounds(peers.as_ref().ok(), has_relay, rounds, &mut lines));
+    runtime.block_on(harness.rounds(peers.as_ref().ok(), has_relay, rounds, &mut lines));
     drop(cut);
-    rig.large_bodies(&mut lines)?;
-    let is_open = runtime.block_on(rig.sockets(&mut lines));
+    harness.large_bodies(&mut lines)?;
+    let is_open = runtime.block_on(harness.sockets(&mut lines));
     lines.print();
     let is_right = is_whole && is_open && peers.is_ok() && has_relay;
     Ok(if is_right {
@@ -131,7 +131,7 @@ impl Harness {
                 .any(|instance| instance["node"] == name)
         };
         let homes: Vec<usize> = (0..3)
-            .filter(|&place| is_home(&cluster.nodes[place]))
+            .filter(|&index| is_home(&cluster.nodes[index]))
             .collect();
         ensure!(
             homes.len() == 1,
@@ -156,7 +156,7 @@ impl Harness {
     /// Cuts the link between the third node and the node hosting the instance, until the returned
     /// guard is dropped.
     fn cut_relayed(&self) -> anyhow::Result<LinkCut> {
-        let ports = [self.home, self.relayed()].map(|place| self.cluster.nodes[place].peer.port());
+        let ports = [self.home, self.relayed()].map(|index| self.cluster.nodes[index].peer.port());
         let cut = LinkCut(ports);
         cut.change("-I")?;
         // Wait for the existing connections on the cut link to time out, which takes five seconds.
@@ -165,23 +165,23 @@ impl Harness {
         Ok(cut)
     }
 
-    fn address(&self, place: usize) -> SocketAddr {
-        self.cluster.nodes[place].http
+    fn address(&self, index: usize) -> SocketAddr {
+        self.cluster.nodes[index].http
     }
 
-    fn pid(&self, place: usize) -> u32 {
-        self.cluster.nodes[place].pid()
+    fn pid(&self, index: usize) -> u32 {
+        self.cluster.nodes[index].pid()
     }
 
     /// Total CPU time of all nodes. Those off the request path are idle.
     fn cpu(&self) -> f64 {
-        (0..3).map(|place| cpu_seconds(self.pid(place))).sum()
+        (0..3).map(|index| cpu_seconds(self.pid(index))).sum()
     }
 
     async fn all_entrances(&self, requests: u64, lines: &mut MetricLines) -> bool {
-        let entrances: Vec<SocketAddr> = self.cluster.nodes.iter().map(|node| node.http).collect();
+        let ingresses: Vec<SocketAddr> = self.cluster.nodes.iter().map(|node| node.http).collect();
         let all = load::closed(
-            &entrances,
+            &ingresses,
             CONNECTIONS,
             requests,
             &load::get(HOST, "/"),
@@ -301,9 +301,9 @@ impl Harness {
         let before = pids.map(bench::rss_mib);
         pids.into_iter().for_each(bench::reset_peak);
         for (name, is_up) in [("up", true), ("down", false)] {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             self.large(is_up).with_context(|| format!("1 GiB {name}"))?;
-            let rate = LARGE as f64 / 1e6 / begun.elapsed().as_secs_f64();
+            let rate = LARGE_BODY_BYTES as f64 / 1e6 / started_at.elapsed().as_secs_f64();
             println!("1 GiB {name}: {rate:.0} MB/s");
             lines.put(&format!("forward.large_{name}_mb_s"), rate, 0);
         }
@@ -323,17 +323,20 @@ impl Harness {
         let mut part = vec![0; 64 * 1024];
         if is_up {
             stream.write_all(
-                format!("POST /sink {common}Content-Length: {LARGE}\r\n\r\n").as_bytes(),
+                format!("POST /sink {common}Content-Length: {LARGE_BODY_BYTES}\r\n\r\n").as_bytes(),
             )?;
-            for _ in 0..LARGE / part.len() as u64 {
+            for _ in 0..LARGE_BODY_BYTES / part.len() as u64 {
                 stream.write_all(&part)?;
             }
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
-            ensure!(answer.ends_with(&format!("\r\n\r\n{LARGE}")), "{answer}");
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            ensure!(
+                response.ends_with(&format!("\r\n\r\n{LARGE_BODY_BYTES}")),
+                "{response}"
+            );
             return Ok(());
         }
-        stream.write_all(format!("GET /bytes?n={LARGE} {common}\r\n").as_bytes())?;
+        stream.write_all(format!("GET /bytes?n={LARGE_BODY_BYTES} {common}\r\n").as_bytes())?;
         let (mut total, mut head) = (0, 0);
         loop {
             let count = stream.read(&mut part)?;
@@ -348,7 +351,11 @@ impl Harness {
             }
             total += count as u64;
         }
-        ensure!(total - head == LARGE, "{} bytes came", total - head);
+        ensure!(
+            total - head == LARGE_BODY_BYTES,
+            "{} bytes came",
+            total - head
+        );
         Ok(())
     }
 
@@ -418,17 +425,17 @@ impl Drop for LinkCut {
     }
 }
 
-fn is_hello(answer: &HttpResponse) -> bool {
-    answer.body == "Hello, world\n"
+fn is_hello(response: &HttpResponse) -> bool {
+    response.body == "Hello, world\n"
 }
 
-async fn socket(entrance: SocketAddr) -> Result<tokio::net::TcpStream, String> {
+async fn socket(ingress: SocketAddr) -> Result<tokio::net::TcpStream, String> {
     let request = format!(
         "GET /socket HTTP/1.1\r\nHost: {HOST}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
          Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
     );
     let opened = async {
-        let mut connection = Connection::open(entrance)
+        let mut connection = Connection::open(ingress)
             .await
             .map_err(|error| error.to_string())?;
         let head = connection.upgrade(request.as_bytes()).await?;
@@ -449,12 +456,12 @@ async fn socket(entrance: SocketAddr) -> Result<tokio::net::TcpStream, String> {
 async fn echo(stream: &mut tokio::net::TcpStream) -> Result<(), String> {
     let echoed = async {
         stream.write_all(b"are you there?").await?;
-        let mut answer = [0; 14];
-        stream.read_exact(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = [0; 14];
+        stream.read_exact(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
     match tokio::time::timeout(Duration::from_secs(5), echoed).await {
-        Ok(Ok(answer)) if &answer == b"are you there?" => Ok(()),
+        Ok(Ok(response)) if &response == b"are you there?" => Ok(()),
         other => Err(format!("{other:?}")),
     }
 }
@@ -528,11 +535,11 @@ struct NginxChain {
 }
 
 impl NginxChain {
-    fn start(folder: &Path) -> anyhow::Result<Self> {
+    fn start(dir: &Path) -> anyhow::Result<Self> {
         let (backend_process, backend) = bench::start_backend(HOST)?;
         let (front_address, back_plain, back_tls) =
             (free_address()?, free_address()?, free_address()?);
-        let [back_home, front_home] = ["back", "front"].map(|name| folder.join(name));
+        let [back_home, front_home] = ["back", "front"].map(|name| dir.join(name));
         fs::create_dir_all(&back_home)?;
         let mut certificate = Command::new("openssl");
         certificate.args([

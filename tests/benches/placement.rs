@@ -14,17 +14,17 @@ use std::time::{Duration, Instant};
 use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::rng::Rng;
 use maelstrom::placement::{
-    Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Planner, ScaleReason, Singleton,
-    Targets, View,
+    Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Planner, PlannerInput, ScaleReason,
+    Singleton, Targets,
 };
 
 const MIB: u64 = 1 << 20;
 
 /// Number of changes to a component's desired instance count that are timed; enough for a p99.
-const CHANGES: usize = 200;
+const SCALE_SAMPLES: usize = 200;
 
 /// Node losses, returns and joins to sample. Each takes a few milliseconds.
-const NODES: usize = 60;
+const NODE_CHURN_SAMPLES: usize = 60;
 
 fn main() {
     // `cargo bench` adds a flag of its own, so ignore what is not a number.
@@ -40,16 +40,16 @@ fn main() {
     let mut rng = Rng::from_seed(1);
     let view = cluster(nodes, components, &mut rng);
     let instances: u64 = view.wants.values().map(|want| u64::from(want.wanted)).sum();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut planner = Planner::of(&view);
-    let whole = began.elapsed();
+    let whole = started_at.elapsed();
     println!("{nodes} nodes, {components} components, {instances} instances\n");
     println!("{:<44}{:>12}{:>12}{:>12}", "", "p50 ms", "p99 ms", "max ms");
     println!("{:<44}{:>12.1}", "a plan from nothing", millis(whole));
 
     let ids: Vec<NodeId> = view.nodes.keys().copied().collect();
     let (mut lost, mut back) = (ChurnStats::default(), ChurnStats::default());
-    for _ in 0..NODES {
+    for _ in 0..NODE_CHURN_SAMPLES {
         let id = ids[rng.below(ids.len() as u64) as usize];
         let node = view.nodes[&id].clone();
         let held = total(&planner.target(id));
@@ -62,23 +62,23 @@ fn main() {
                 }),
             )
         });
-        lost.least += held;
+        lost.min_moves += held;
         back.change(&mut planner, |planner| planner.handle_node(id, Some(node)));
-        back.least += total(&planner.target(id));
+        back.min_moves += total(&planner.target(id));
     }
     let mut added = ChurnStats::default();
-    for index in 0..NODES as u64 {
+    for index in 0..NODE_CHURN_SAMPLES as u64 {
         let id = NodeId(rng.next_u64());
         added.change(&mut planner, |planner| {
             planner.handle_node(id, Some(a_node(nodes + index)))
         });
-        added.least += total(&planner.target(id));
+        added.min_moves += total(&planner.target(id));
         planner.handle_node(id, None);
         planner.settle();
     }
     let names: Vec<&ComponentName> = view.wants.keys().collect();
     let mut counts = ChurnStats::default();
-    for _ in 0..CHANGES {
+    for _ in 0..SCALE_SAMPLES {
         let name = names[rng.below(names.len() as u64) as usize];
         let wanted = rng.below(6) as u32;
         let want = PlacementRequest {
@@ -104,18 +104,18 @@ fn main() {
 
 #[derive(Debug, Default)]
 struct ChurnStats {
-    took: Vec<Duration>,
+    durations: Vec<Duration>,
     moved: u64,
-    least: u64,
+    min_moves: u64,
 }
 
 impl ChurnStats {
     fn change(&mut self, planner: &mut Planner, change: impl FnOnce(&mut Planner)) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         change(planner);
         let before = planner.settle();
-        self.took.push(began.elapsed());
-        self.took.sort_unstable();
+        self.durations.push(started_at.elapsed());
+        self.durations.sort_unstable();
         self.moved += before
             .iter()
             .map(|(name, before)| moved(before, &planner.targets(name)))
@@ -123,21 +123,21 @@ impl ChurnStats {
     }
 
     fn percentile(&self, percent: usize) -> f64 {
-        self.took
-            .get((self.took.len() * percent / 100).min(self.took.len() - 1))
-            .map_or(f64::NAN, |took| millis(*took))
+        self.durations
+            .get((self.durations.len() * percent / 100).min(self.durations.len() - 1))
+            .map_or(f64::NAN, |durations| millis(*durations))
     }
 
     fn ratio(&self) -> f64 {
-        self.moved as f64 / self.least as f64
+        self.moved as f64 / self.min_moves as f64
     }
 
     fn print(&self, what: &str) {
-        let moves = if self.least > 0 {
+        let moves = if self.min_moves > 0 {
             format!(
                 "   moved {} of at least {}: {:.4}",
                 self.moved,
-                self.least,
+                self.min_moves,
                 self.ratio()
             )
         } else {
@@ -164,13 +164,13 @@ fn total(target: &BTreeMap<ComponentName, u32>) -> u64 {
     target.values().map(|count| u64::from(*count)).sum()
 }
 
-fn millis(took: Duration) -> f64 {
-    took.as_secs_f64() * 1000.0
+fn millis(durations: Duration) -> f64 {
+    durations.as_secs_f64() * 1000.0
 }
 
 /// Nodes of three sizes, and components of common sizes with one to three instances. About 60 % of
 /// the memory is reserved, more than in a usual cluster, so that capacity limits matter.
-fn cluster(nodes: u64, components: u64, rng: &mut Rng) -> View {
+fn cluster(nodes: u64, components: u64, rng: &mut Rng) -> PlannerInput {
     let sizes = [64, 128, 128, 256, 512];
     let want = |rng: &mut Rng| PlacementRequest {
         wanted: 1 + rng.below(3) as u32,
@@ -182,7 +182,7 @@ fn cluster(nodes: u64, components: u64, rng: &mut Rng) -> View {
         singleton: Singleton::No,
     };
     let name = |index: u64| format!("component-{index}").parse().ok();
-    View {
+    PlannerInput {
         nodes: (0..nodes)
             .map(|index| (NodeId(rng.next_u64()), a_node(index)))
             .collect(),

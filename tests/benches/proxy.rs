@@ -45,7 +45,7 @@ const OPEN: &str = "with_open";
 const RATIO_AT: u32 = 64;
 
 /// A wrk script that prints the results as one line that is easy to parse.
-const REPORT: &str = r#"
+const WRK_REPORT_SCRIPT: &str = r#"
 done = function(summary, latency, requests)
     local e = summary.errors
     print(string.format("REPORT %d %d %d %d %d", summary.requests, summary.duration, latency:percentile(50),
@@ -89,11 +89,11 @@ struct BenchTarget {
 fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let seconds = number(arguments, "--seconds", 3)?;
     let rounds = number(arguments, "--rounds", 5)?;
-    let folder = tempfile::Builder::new()
+    let dir = tempfile::Builder::new()
         .prefix("maelstrom-bench-")
         .tempdir()?;
-    let script = folder.path().join("report.lua");
-    fs::write(&script, REPORT)?;
+    let script = dir.path().join("report.lua");
+    fs::write(&script, WRK_REPORT_SCRIPT)?;
 
     let (_backend, backend) = start_backend(HOST).context("the backend did not start")?;
     let mut peers = vec![BenchTarget {
@@ -104,12 +104,11 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let mut absent = Vec::new();
     let this = std::env::current_exe()?;
     let mut started = vec![
-        ("nginx", start_nginx(folder.path(), backend)),
-        ("haproxy", start_haproxy(folder.path(), backend)),
+        ("nginx", start_nginx(dir.path(), backend)),
+        ("haproxy", start_haproxy(dir.path(), backend)),
         (
             OURS,
-            binary_beside(&this)
-                .and_then(|binary| start_ours(&folder.path().join("data"), &binary)),
+            binary_beside(&this).and_then(|binary| start_ours(&dir.path().join("data"), &binary)),
         ),
     ];
     if let Some(at) = arguments
@@ -121,7 +120,7 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
             .context("--against wants the path of another maelstromd")?;
         started.push((
             "other",
-            start_ours(&folder.path().join("other"), Path::new(binary)),
+            start_ours(&dir.path().join("other"), Path::new(binary)),
         ));
     }
     let open = if arguments.contains(&"--open".to_owned()) {
@@ -131,8 +130,8 @@ fn compare(arguments: &[String]) -> anyhow::Result<ExitCode> {
     };
     let mut sockets = Vec::new();
     if open > 0 {
-        let ours = binary_beside(&this)
-            .and_then(|binary| start_ours(&folder.path().join("open"), &binary));
+        let ours =
+            binary_beside(&this).and_then(|binary| start_ours(&dir.path().join("open"), &binary));
         if let Ok((_, address)) = &ours {
             sockets = open_websockets(*address, open)?;
         }
@@ -193,12 +192,12 @@ fn open_websockets(address: SocketAddr, count: u64) -> anyhow::Result<Vec<TcpStr
             "GET /socket HTTP/1.1\r\nHost: {HOST}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
         );
         socket.write_all(request.as_bytes())?;
-        let mut answer = [0; 12];
-        socket.read_exact(&mut answer)?;
+        let mut response = [0; 12];
+        socket.read_exact(&mut response)?;
         ensure!(
-            &answer == b"HTTP/1.1 101",
+            &response == b"HTTP/1.1 101",
             "{:?}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         // Let the rest of the response head arrive.
         std::thread::yield_now();
@@ -338,7 +337,7 @@ fn report(peers: &[BenchTarget], samples: &BTreeMap<(&str, u32), Vec<Sample>>) {
 
 // ---- the proxies ----
 
-fn start_nginx(folder: &Path, backend: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
+fn start_nginx(dir: &Path, backend: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
     let address = free_address()?;
     let blocks = format!(
         "    upstream backend {{ server {backend}; keepalive 128; keepalive_requests 1000000000; }}
@@ -353,12 +352,12 @@ fn start_nginx(folder: &Path, backend: SocketAddr) -> anyhow::Result<(Process, S
         }}
     }}"
     );
-    let process = bench::start_nginx(&folder.join("nginx"), &blocks)?;
+    let process = bench::start_nginx(&dir.join("nginx"), &blocks)?;
     wait_for_response(address, HOST)?;
     Ok((process, address))
 }
 
-fn start_haproxy(folder: &Path, backend: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
+fn start_haproxy(dir: &Path, backend: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
     let address = free_address()?;
     let config = format!(
         "global
@@ -380,7 +379,7 @@ backend back
     server one {backend}
 "
     );
-    let file = folder.join("haproxy.cfg");
+    let file = dir.join("haproxy.cfg");
     fs::write(&file, config)?;
     let mut command = Command::new("haproxy");
     command.arg("-db").arg("-f").arg(&file);

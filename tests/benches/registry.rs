@@ -97,10 +97,10 @@ fn main() {
     let start = |dir: &Path, name: &str, more: &[&str]| {
         let mut all = vec!["--name", name];
         all.extend(more);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let node = Daemon::start_at(dir.to_owned(), "process", Ports::free(), &all);
         node.until("it answers", || node.api("GET", "/v1/version", "").0 == 200);
-        (node, begun.elapsed())
+        (node, started_at.elapsed())
     };
     let (first, _) = start(&full, "full", &[]);
     let dir = first.kill_9();
@@ -109,7 +109,7 @@ fn main() {
 
     let token = node.token();
     let seed = format!("127.0.0.1:{}", node.ports.peer);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (joiner, _) = start(
         &base.join("new"),
         "new",
@@ -123,7 +123,7 @@ fn main() {
             .count()
             == 2
     };
-    while !all(&joiner) && begun.elapsed() < Duration::from_secs(60) {
+    while !all(&joiner) && started_at.elapsed() < Duration::from_secs(60) {
         std::thread::sleep(Duration::from_millis(20));
     }
     let join = serving.elapsed();
@@ -137,13 +137,13 @@ fn main() {
 
     let mut puts = Vec::new();
     for number in 0..PUTS {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         node.put(
             "components",
             &format!("put-{number}"),
             r#"{"command":["sleep","1"]}"#,
         );
-        puts.push(millis(begun.elapsed()));
+        puts.push(millis(started_at.elapsed()));
     }
     let last = format!("/v1/components/put-{}", PUTS - 1);
     joiner.until("the last put is there", || {

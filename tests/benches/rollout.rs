@@ -38,16 +38,16 @@ use load::{IngressPool, OpenLoop, RequestResult};
 const HOST: &str = "api.localhost";
 const RATE: u64 = 1_000;
 /// Handler latency in milliseconds, so that requests are always in flight.
-const WORK: u64 = 20;
+const HANDLER_LATENCY_MS: u64 = 20;
 /// Load duration before and after the disruption.
-const BEFORE: Duration = Duration::from_secs(3);
-const AFTER: Duration = Duration::from_secs(4);
+const LOAD_BEFORE: Duration = Duration::from_secs(3);
+const LOAD_AFTER: Duration = Duration::from_secs(4);
 /// Timeout for the disruption to complete.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Latency at which a response counts as affected: four times the baseline p99.
 const DISTURBED_MS: f64 = 100.0;
 /// The size of each phase's request ID range.
-const PHASE: u64 = 10_000_000;
+const IDS_PER_PHASE: u64 = 10_000_000;
 const PHASES: [&str; 4] = ["update", "drain", "sigterm", "kill"];
 
 fn main() -> ExitCode {
@@ -65,14 +65,14 @@ fn main() -> ExitCode {
     } else {
         wanted
     };
-    let mut rig = Harness::start(u32::try_from(rate).expect("a rate"));
+    let mut harness = Harness::start(u32::try_from(rate).expect("a rate"));
     let mut lines = MetricLines::default();
     println!(
         "{:<8} {:>8} {:>7} {:>11} {:>9} {:>9} {:>9} {:>9}",
         "phase", "requests", "failed", "duplicated", "p50 ms", "p99 ms", "max ms", "took ms"
     );
-    for (place, phase) in wanted.into_iter().enumerate() {
-        rig.phase(phase, PHASE * (place as u64 + 1), &mut lines);
+    for (index, phase) in wanted.into_iter().enumerate() {
+        harness.phase(phase, IDS_PER_PHASE * (index as u64 + 1), &mut lines);
     }
     lines.print();
     ExitCode::SUCCESS
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
 
 /// Builds the request with this id: a GET, which may be retried, or a POST, which must not.
 fn request(id: u64) -> Vec<u8> {
-    let target = format!("/once?id={id}&ms={WORK} HTTP/1.1\r\nHost: {HOST}\r\n");
+    let target = format!("/once?id={id}&ms={HANDLER_LATENCY_MS} HTTP/1.1\r\nHost: {HOST}\r\n");
     match id % 2 {
         0 => format!("GET {target}\r\n"),
         _ => format!("POST {target}Content-Length: 8\r\n\r\nabcdefgh"),
@@ -105,17 +105,17 @@ impl Harness {
     fn start(rate: u32) -> Self {
         let records = cluster::dir("rollout-records");
         std::fs::create_dir_all(&records).expect("a folder");
-        let mut rig = Self {
+        let mut harness = Self {
             cluster: Cluster::start_with("rollout", 3, &["--log", "info"]),
             rate,
             records,
             version: 0,
         };
-        rig.put();
+        harness.put();
         let source = json!({"component": "api", "http": {"host": HOST}});
-        rig.cluster.nodes[0].put("sources", "api", &source.to_string());
-        rig.cluster.everywhere("/v1/sources/api", 200);
-        rig
+        harness.cluster.nodes[0].put("sources", "api", &source.to_string());
+        harness.cluster.everywhere("/v1/sources/api", 200);
+        harness
     }
 
     /// Puts the component with an environment that differs each time, which triggers a rollout.
@@ -141,13 +141,13 @@ impl Harness {
 
     /// The instances of all live nodes, each as reported by its own node.
     fn instances(&self) -> Vec<(usize, serde_json::Value)> {
-        let own = |(place, node): (usize, &Daemon)| {
+        let own = |(index, node): (usize, &Daemon)| {
             let name = node.get_json("/v1/version")["node"].clone();
             let own = node
                 .instances()
                 .into_iter()
                 .filter(move |instance| instance["node"] == name);
-            own.map(move |instance| (place, instance))
+            own.map(move |instance| (index, instance))
                 .collect::<Vec<_>>()
         };
         self.cluster
@@ -160,21 +160,21 @@ impl Harness {
 
     /// The node and state of each instance.
     fn places(&self) -> Vec<(usize, String)> {
-        let place =
-            |(place, instance): (usize, serde_json::Value)| (place, instance["state"].to_string());
-        self.instances().into_iter().map(place).collect()
+        let index =
+            |(index, instance): (usize, serde_json::Value)| (index, instance["state"].to_string());
+        self.instances().into_iter().map(index).collect()
     }
 
     /// The node with the most instances.
     fn busiest_node(&self) -> usize {
         let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
-        for (place, _) in self.instances() {
-            *counts.entry(place).or_default() += 1;
+        for (index, _) in self.instances() {
+            *counts.entry(index).or_default() += 1;
         }
         counts
             .into_iter()
             .max_by_key(|(_, count)| *count)
-            .map_or(0, |(place, _)| place)
+            .map_or(0, |(index, _)| index)
     }
 
     /// Whether there are at least two instances, all ready, and every node serves the newest
@@ -195,12 +195,12 @@ impl Harness {
             println!("drain    NOT RUN: this build has no `maelctl node drain`");
             return;
         }
-        let entrances = IngressPool::new(&self.entrances());
+        let ingresses = IngressPool::new(&self.entrances());
         self.until("two instances serve", Self::is_current);
-        let load = OpenLoop::start(&entrances, self.rate, first, request);
-        std::thread::sleep(BEFORE);
-        let home = self.busiest_node();
-        let begun = Instant::now();
+        let load = OpenLoop::start(&ingresses, self.rate, first, request);
+        std::thread::sleep(LOAD_BEFORE);
+        let target = self.busiest_node();
+        let started_at = Instant::now();
         let gone = match phase {
             "update" => {
                 self.put();
@@ -208,37 +208,40 @@ impl Harness {
                 None
             }
             "drain" => {
-                self.node_command("drain", home);
-                self.until("nothing is left there", |rig| {
-                    rig.instances().iter().all(|(place, _)| *place != home)
+                self.node_command("drain", target);
+                self.until("nothing is left there", |harness| {
+                    harness
+                        .instances()
+                        .iter()
+                        .all(|(index, _)| *index != target)
                 });
                 None
             }
             "sigterm" => {
-                let node = self.cluster.nodes.remove(home);
+                let node = self.cluster.nodes.remove(target);
                 let site = node.site.clone();
                 Some((node.stop(), site))
             }
-            _ => Some(self.cluster.kill_9(home)),
+            _ => Some(self.cluster.kill_9(target)),
         };
-        let took = begun.elapsed();
-        std::thread::sleep(AFTER);
-        let shots = load.end();
+        let took = started_at.elapsed();
+        std::thread::sleep(LOAD_AFTER);
+        let results = load.end();
         if phase == "drain" {
-            self.node_command("uncordon", home);
+            self.node_command("uncordon", target);
         }
         if let Some(gone) = gone {
-            self.cluster.start_again(home, gone);
+            self.cluster.start_again(target, gone);
             self.cluster.all_alive();
         }
         let record = Record::read(&self.records).expect("a record");
-        report(phase, &shots, &record, (home, begun, took), lines);
+        report(phase, &results, &record, (target, started_at, took), lines);
     }
 
-    fn node_command(&self, command: &str, place: usize) {
+    fn node_command(&self, command: &str, index: usize) {
         // Send the command through a node other than its target.
-        let node = &self.cluster.nodes[(place + 1) % self.cluster.nodes.len()];
-        let name = self.cluster.nodes[place].get_json("/v1/version")["node"]
+        let node = &self.cluster.nodes[(index + 1) % self.cluster.nodes.len()];
+        let name = self.cluster.nodes[index].get_json("/v1/version")["node"]
             .as_str()
             .unwrap_or_default()
             .to_owned();
@@ -259,9 +262,9 @@ impl Harness {
     /// Waits until the condition holds. After [`PHASE_TIMEOUT`], prints a notice and returns
     /// instead of failing, because the results so far are still useful.
     fn until(&self, what: &str, is: impl Fn(&Self) -> bool) {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while !is(self) {
-            if begun.elapsed() > PHASE_TIMEOUT {
+            if started_at.elapsed() > PHASE_TIMEOUT {
                 println!(
                     "!!!! {what}: not within {PHASE_TIMEOUT:?}; {:?}",
                     self.places()
@@ -290,31 +293,37 @@ fn has_drain() -> bool {
 }
 
 /// A disruption: the affected node's index, the start time and the duration.
-type Event = (usize, Instant, Duration);
+type Disruption = (usize, Instant, Duration);
 
 fn report(
     phase: &str,
-    shots: &[RequestResult],
+    results: &[RequestResult],
     record: &Record,
-    event: Event,
+    event: Disruption,
     lines: &mut MetricLines,
 ) {
-    let (home, at, took) = event;
-    let failed: Vec<&RequestResult> = shots.iter().filter(|shot| shot.result.is_err()).collect();
-    let executed = |shot: &&RequestResult| record.executed.get(&shot.id).copied().unwrap_or(0);
-    let duplicated: Vec<&RequestResult> = shots.iter().filter(|shot| executed(shot) > 1).collect();
-    let unwritten = shots
+    let (target, at, took) = event;
+    let failed: Vec<&RequestResult> = results
         .iter()
-        .filter(|shot| shot.result.is_ok() && executed(shot) == 0)
+        .filter(|result| result.result.is_err())
+        .collect();
+    let executed = |result: &&RequestResult| record.executed.get(&result.id).copied().unwrap_or(0);
+    let duplicated: Vec<&RequestResult> = results
+        .iter()
+        .filter(|result| executed(result) > 1)
+        .collect();
+    let unwritten = results
+        .iter()
+        .filter(|result| result.result.is_ok() && executed(result) == 0)
         .count();
-    let mut latencies: Vec<f64> = shots
+    let mut latencies: Vec<f64> = results
         .iter()
-        .filter(|shot| shot.result.is_ok())
+        .filter(|result| result.result.is_ok())
         .map(RequestResult::latency_ms)
         .collect();
     println!(
         "{phase:<8} {:>8} {:>7} {:>11} {:>9.1} {:>9.1} {:>9.1} {:>9.0}",
-        shots.len(),
+        results.len(),
         failed.len(),
         duplicated.len(),
         quantile(&mut latencies, 0.5),
@@ -326,12 +335,12 @@ fn report(
         println!("!!!! {unwritten} answers without an execution: the record is wrong");
     }
     explain(&failed, at);
-    for shot in duplicated.iter().take(5) {
-        let method = if shot.id % 2 == 0 { "GET" } else { "POST" };
+    for result in duplicated.iter().take(5) {
+        let method = if result.id % 2 == 0 { "GET" } else { "POST" };
         println!(
             "    executed twice: {method} due {:+.0} ms: {:?}",
-            since(at, shot.planned),
-            shot.result
+            since(at, result.planned),
+            result.result
         );
     }
     if phase != "kill" {
@@ -349,24 +358,27 @@ fn report(
         return;
     }
     // Requests in flight on the killed node, received directly or forwarded to it.
-    let was_there = |shot: &RequestResult| {
-        let lost = shot
+    let was_there = |result: &RequestResult| {
+        let lost = result
             .result
             .as_ref()
             .is_err_and(|reason| reason.contains("the node that had the request was lost"));
-        shot.planned < at + took && (shot.entrance == Some(home) || lost)
+        result.planned < at + took && (result.entrance == Some(target) || lost)
     };
     let (in_flight, other): (Vec<&RequestResult>, Vec<&RequestResult>) =
-        failed.into_iter().partition(|shot| was_there(shot));
-    let posts_twice = duplicated.iter().filter(|shot| shot.id % 2 == 1).count();
-    let is_disturbed = |shot: &&RequestResult| {
-        shot.done > at && (shot.result.is_err() || shot.latency_ms() > DISTURBED_MS)
-    };
-    let disturbed = shots
+        failed.into_iter().partition(|result| was_there(result));
+    let posts_twice = duplicated
         .iter()
-        .filter(|shot| !was_there(shot))
+        .filter(|result| result.id % 2 == 1)
+        .count();
+    let is_disturbed = |result: &&RequestResult| {
+        result.done > at && (result.result.is_err() || result.latency_ms() > DISTURBED_MS)
+    };
+    let disturbed = results
+        .iter()
+        .filter(|result| !was_there(result))
         .filter(is_disturbed)
-        .map(|shot| shot.done)
+        .map(|result| result.done)
         .max();
     lines.put("rollout.kill_failed_in_flight", in_flight.len() as f64, 0);
     lines.put("rollout.kill_failed_other", other.len() as f64, 0);
@@ -381,21 +393,21 @@ fn report(
 /// Prints how many requests failed for each reason, and when they were due.
 fn explain(failed: &[&RequestResult], at: Instant) {
     let mut kinds: BTreeMap<String, (usize, f64, f64)> = BTreeMap::new();
-    for shot in failed {
-        let reason = shot.result.as_ref().err().cloned().unwrap_or_default();
-        let method = if shot.id % 2 == 0 { "GET" } else { "POST" };
+    for result in failed {
+        let reason = result.result.as_ref().err().cloned().unwrap_or_default();
+        let method = if result.id % 2 == 0 { "GET" } else { "POST" };
         // Remove instance ids, which would make every reason unique.
         let words = reason
             .split_whitespace()
             .filter(|word| !word.starts_with("api-"))
             .collect::<Vec<_>>()
             .join(" ");
-        let entrance = shot
+        let ingress = result
             .entrance
-            .map_or_else(|| "no".to_owned(), |place| place.to_string());
-        let due = since(at, shot.planned);
+            .map_or_else(|| "no".to_owned(), |index| index.to_string());
+        let due = since(at, result.planned);
         let kind = kinds
-            .entry(format!("{method} at entrance {entrance}: {words}"))
+            .entry(format!("{method} at entrance {ingress}: {words}"))
             .or_insert((0, due, due));
         *kind = (kind.0 + 1, kind.1.min(due), kind.2.max(due));
     }
@@ -404,10 +416,10 @@ fn explain(failed: &[&RequestResult], at: Instant) {
     }
 }
 
-/// Milliseconds from `at` to `moment`, negative if it was earlier.
-fn since(at: Instant, moment: Instant) -> f64 {
-    match moment.checked_duration_since(at) {
+/// Milliseconds from `at` to `instant`, negative if it was earlier.
+fn since(at: Instant, instant: Instant) -> f64 {
+    match instant.checked_duration_since(at) {
         Some(after) => after.as_secs_f64() * 1e3,
-        None => -(at - moment).as_secs_f64() * 1e3,
+        None => -(at - instant).as_secs_f64() * 1e3,
     }
 }

@@ -38,11 +38,11 @@ use load::{ClosedLoopResult, HttpResponse};
 const HOST: &str = "scale.localhost";
 /// Concurrent requests per instance.
 const CONCURRENCY: usize = 5;
-const NEEDED: usize = 20;
+const TARGET_INSTANCES: usize = 20;
 /// Handler latency in milliseconds.
 const WORK_MS: u64 = 250;
 /// Load duration: forty requests per connection.
-const STEP: Duration = Duration::from_secs(10);
+const LOAD_DURATION: Duration = Duration::from_secs(10);
 /// Instance idle timeout.
 const IDLE: &str = "3s";
 /// Timeout for scaling to zero.
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
         return backend::run().unwrap_or(ExitCode::FAILURE);
     }
     let rounds = number(&arguments, "--rounds", 3).expect("a number");
-    let rig = Harness::start();
+    let harness = Harness::start();
     let mut all = Measurements::default();
     println!(
         "{:<6} {:>12} {:>13} {:>13} {:>9} {:>7} {:>7} {:>12}",
@@ -68,9 +68,9 @@ fn main() -> ExitCode {
         "back to 0 ms"
     );
     for round in 1..=rounds {
-        rig.round(round, &mut all);
+        harness.round(round, &mut all);
     }
-    let over = all.most.saturating_sub(NEEDED) as f64;
+    let over = all.peak.saturating_sub(TARGET_INSTANCES) as f64;
     let mut lines = MetricLines::default();
     lines.put(
         "scale.reaction_p50_ms",
@@ -85,7 +85,11 @@ fn main() -> ExitCode {
     lines.put("scale.reaction_ms", quantile(&mut all.reactions, 1.0), 1);
     lines.put("scale.to_needed_ms", quantile(&mut all.to_needed, 0.5), 0);
     lines.put("scale.over", over, 0);
-    lines.put("scale.over_percent", over * 100.0 / NEEDED as f64, 1);
+    lines.put(
+        "scale.over_percent",
+        over * 100.0 / TARGET_INSTANCES as f64,
+        1,
+    );
     lines.put("scale.started_over", all.started_over as f64, 0);
     lines.put("scale.failed", all.failed as f64, 0);
     lines.put("scale.to_zero_ms", quantile(&mut all.to_zero, 0.5), 0);
@@ -101,7 +105,7 @@ struct Measurements {
     to_needed: Vec<f64>,
     to_zero: Vec<f64>,
     /// Peak number of concurrent instances.
-    most: usize,
+    peak: usize,
     /// Largest number of instance starts beyond the needed count in any round, whether or not those
     /// instances ran concurrently.
     started_over: usize,
@@ -140,7 +144,7 @@ impl Harness {
         let component = json!({
             "command": [this, "--backend"], "env": {"RECORD": records},
             "concurrency": {"limit": CONCURRENCY, "target": CONCURRENCY},
-            "instances": {"max": NEEDED * 2}, "idle": {"freeze": "never", "stop": IDLE}, "queue": 1_000,
+            "instances": {"max": TARGET_INSTANCES * 2}, "idle": {"freeze": "never", "stop": IDLE}, "queue": 1_000,
         });
         cluster.nodes[0].put("components", "scale", &component.to_string());
         let source = json!({"component": "scale", "http": {"host": HOST}});
@@ -168,14 +172,14 @@ impl Harness {
             .enable_all()
             .build()
             .expect("a runtime");
-        let entrances: Vec<SocketAddr> = self
+        let ingresses: Vec<SocketAddr> = self
             .cluster
             .nodes
             .iter()
             .zip(connections)
             .flat_map(|(node, count)| vec![node.http; *count])
             .collect();
-        runtime.block_on(load::closed(&entrances, 1, requests, &request, is_done))
+        runtime.block_on(load::closed(&ingresses, 1, requests, &request, is_done))
     }
 
     fn round(&self, round: u64, all: &mut Measurements) {
@@ -186,16 +190,16 @@ impl Harness {
             .first()
             .map_or(f64::NAN, |at| (*at - asked) as f64 / 1e3);
 
-        let (over, most) = (
+        let (over, peak) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicUsize::new(0)),
         );
-        let total = CONCURRENCY * NEEDED;
+        let total = CONCURRENCY * TARGET_INSTANCES;
         let connections = [total - total / 3 * 2, total / 3, total / 3];
-        let requests = total as u64 * (STEP.as_millis() as u64 / WORK_MS);
+        let requests = total as u64 * (LOAD_DURATION.as_millis() as u64 / WORK_MS);
         let asked = micros();
         let step = std::thread::scope(|scope| {
-            let (is_over, seen) = (Arc::clone(&over), Arc::clone(&most));
+            let (is_over, seen) = (Arc::clone(&over), Arc::clone(&peak));
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     seen.fetch_max(self.living(), Ordering::Relaxed);
@@ -215,8 +219,11 @@ impl Harness {
         starts.sort_by(f64::total_cmp);
         // Expect one start fewer than the needed count, because one instance was already running
         // before the load step.
-        let mut reactions: Vec<f64> = starts.iter().copied().take(NEEDED - 1).collect();
-        let to_needed = reactions.get(NEEDED - 2).copied().unwrap_or(f64::NAN);
+        let mut reactions: Vec<f64> = starts.iter().copied().take(TARGET_INSTANCES - 1).collect();
+        let to_needed = reactions
+            .get(TARGET_INSTANCES - 2)
+            .copied()
+            .unwrap_or(f64::NAN);
         while self.living() > 0 && ended.elapsed() < SCALE_DOWN_TIMEOUT {
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -225,10 +232,10 @@ impl Harness {
         } else {
             f64::NAN
         };
-        let most = most.load(Ordering::Relaxed);
+        let peak = peak.load(Ordering::Relaxed);
         let failed = first.failed + step.failed;
         println!(
-            "{round:<6} {reaction:>12.1} {:>13.1} {:>13.1} {to_needed:>9.0} {most:>7} {failed:>7} {to_zero:>12.0}",
+            "{round:<6} {reaction:>12.1} {:>13.1} {:>13.1} {to_needed:>9.0} {peak:>7} {failed:>7} {to_zero:>12.0}",
             quantile(&mut reactions, 0.5),
             quantile(&mut reactions, 1.0),
         );
@@ -241,16 +248,16 @@ impl Harness {
         }
         all.started_over = all
             .started_over
-            .max((starts.len() + 1).saturating_sub(NEEDED));
+            .max((starts.len() + 1).saturating_sub(TARGET_INSTANCES));
         all.reactions.push(reaction);
         all.reactions.extend(reactions);
         all.to_needed.push(to_needed);
         all.to_zero.push(to_zero);
-        all.most = all.most.max(most);
+        all.peak = all.peak.max(peak);
         all.failed += failed;
     }
 }
 
-fn is_done(answer: &HttpResponse) -> bool {
-    answer.body.starts_with('1')
+fn is_done(response: &HttpResponse) -> bool {
+    response.body.starts_with('1')
 }

@@ -62,7 +62,7 @@ fn main() -> ExitCode {
 struct ResourceUsage {
     memory_mib: f64,
     /// Anonymous memory, excluding file-backed pages.
-    own_mib: f64,
+    anon_mib: f64,
     descriptors: usize,
     threads: usize,
     disk_kib: u64,
@@ -76,7 +76,7 @@ impl ResourceUsage {
         };
         Self {
             memory_mib: bench::rss_mib(node.pid()),
-            own_mib: bench::anon_rss_mib(node.pid()),
+            anon_mib: bench::anon_rss_mib(node.pid()),
             descriptors: count("fd"),
             threads: count("task"),
             disk_kib: disk(&node.dir) / 1024,
@@ -85,9 +85,9 @@ impl ResourceUsage {
 }
 
 /// Disk usage of a directory tree in bytes.
-fn disk(folder: &Path) -> u64 {
+fn disk(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .map(|entry| match entry.metadata() {
             Ok(found) if found.is_dir() => disk(&entry.path()),
@@ -122,15 +122,15 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     for node in &cluster.nodes {
         wait_for_response(node.http, HOST)?;
     }
-    let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
-    let (began, mut failed, mut samples) = (Instant::now(), 0, Vec::new());
+    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let (started_at, mut failed, mut samples) = (Instant::now(), 0, Vec::new());
     println!(
         "minute, and for each node: MiB memory, without files, descriptors, threads, KiB on disk"
     );
     for minute in 0..=minutes {
         let sample: Vec<ResourceUsage> = cluster.nodes.iter().map(ResourceUsage::of).collect();
         let texts = sample.iter().map(|one| {
-            let (memory, own, disk) = (one.memory_mib, one.own_mib, one.disk_kib);
+            let (memory, own, disk) = (one.memory_mib, one.anon_mib, one.disk_kib);
             format!(
                 "{memory:>6.1} {own:>5.1} {:>4} {:>3} {disk:>6}",
                 one.descriptors, one.threads
@@ -139,15 +139,15 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         println!("{minute:>4}  {}", texts.collect::<Vec<_>>().join("  |"));
         samples.push(sample);
         cluster.nodes[minute as usize % 3].put("components", "changed", &component(minute)?);
-        while minute < minutes && began.elapsed().as_secs() < (minute + 1) * 60 {
+        while minute < minutes && started_at.elapsed().as_secs() < (minute + 1) * 60 {
             let second = Instant::now();
             let get = load::get(HOST, "/");
-            let answered = load::closed(&entrances, CONNECTIONS, RATE, &get, |answer| {
-                answer.body == "Hello, world\n"
+            let result = load::closed(&ingresses, CONNECTIONS, RATE, &get, |response| {
+                response.body == "Hello, world\n"
             });
-            let answered = runtime.block_on(answered);
-            failed += answered.failed;
-            for reason in &answered.reasons {
+            let result = runtime.block_on(result);
+            failed += result.failed;
+            for reason in &result.reasons {
                 println!("!!!! {reason}");
             }
             std::thread::sleep(Duration::from_secs(1).saturating_sub(second.elapsed()));
@@ -162,7 +162,7 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         growth.fold(f64::MIN, f64::max)
     };
     lines.put("soak.memory_growth_mib", growth(|one| one.memory_mib), 1);
-    lines.put("soak.own_memory_growth_mib", growth(|one| one.own_mib), 1);
+    lines.put("soak.own_memory_growth_mib", growth(|one| one.anon_mib), 1);
     lines.put(
         "soak.descriptors_growth",
         growth(|one| one.descriptors as f64),

@@ -46,7 +46,7 @@ const ROUNDS: u64 = 5;
 /// loop.
 const CONCURRENCY: u64 = 20;
 /// Handler latency in milliseconds, like a small database query.
-const WORK: u64 = 5;
+const HANDLER_LATENCY_MS: u64 = 5;
 /// The number of messages per receive and per delete.
 const BATCH_SIZE: i32 = 10;
 /// Measurement window for an idle queue: three long polls.
@@ -60,10 +60,10 @@ fn main() -> ExitCode {
         return backend::run().unwrap_or(ExitCode::FAILURE);
     }
     let option = |name, default| number(&arguments, name, default).expect("a number");
-    let setup = Setup {
+    let setup = BenchConfig {
         messages: option("--messages", MESSAGES),
         concurrency: option("--concurrency", CONCURRENCY),
-        work: option("--work", WORK),
+        work: option("--work", HANDLER_LATENCY_MS),
     };
     let rounds = option("--rounds", ROUNDS);
     let server = Server::start(Kind::Fauxqs);
@@ -80,13 +80,13 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-struct Setup {
+struct BenchConfig {
     messages: u64,
     concurrency: u64,
     work: u64,
 }
 
-impl Setup {
+impl BenchConfig {
     /// The path of the request for a message.
     fn path(&self) -> String {
         format!("/once?id=1&ms={}", self.work)
@@ -94,14 +94,14 @@ impl Setup {
 }
 
 /// The result of one round of one consumer.
-struct Round {
+struct RoundResult {
     rate: f64,
     calls: f64,
     /// The node's CPU time per message. `None` for the baseline loop, which runs in this process.
     cpu_us: Option<f64>,
 }
 
-async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLines) {
+async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut MetricLines) {
     let cluster = Cluster::start_with("sqs-rate", 1, &["--log", "info"]);
     let node = &cluster.nodes[0];
     put_component(&cluster);
@@ -117,8 +117,8 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
         .parse()
         .expect("an address");
     let proxy = Proxy::start(server.address);
-    let straight = queue::clients(server.address).await.calls;
-    let through = queue::clients(proxy.address).await;
+    let direct = queue::clients(server.address).await.calls;
+    let proxied = queue::clients(proxy.address).await;
 
     println!(
         "{:<7} {:>12} {:>14} {:>14} {:>12}",
@@ -133,19 +133,19 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
         } else {
             ["ours", "plain"]
         };
-        for who in order {
-            let name = format!("{who}-{round}");
-            let url = queue::create(&straight, &name, &[]).await;
+        for consumer in order {
+            let name = format!("{consumer}-{round}");
+            let url = queue::create(&direct, &name, &[]).await;
             let bodies: Vec<String> = (0..setup.messages)
                 .map(|number| format!("message {number}"))
                 .collect();
-            queue::send(&straight, &url, &bodies, |_| None).await;
+            queue::send(&direct, &url, &bodies, |_| None).await;
             proxy.forget();
-            let done = if who == "plain" {
+            let done = if consumer == "plain" {
                 let stop = Arc::new(AtomicBool::new(false));
                 let loops = (0..setup.concurrency.div_ceil(10)).map(|_| {
                     tokio::spawn(consume(
-                        through.clone(),
+                        proxied.clone(),
                         url.clone(),
                         address,
                         setup.path(),
@@ -175,7 +175,7 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
                 .cpu_us
                 .map_or_else(|| "-".to_owned(), |cpu| format!("{cpu:.0}"));
             println!(
-                "{round:<7} {who:>12} {:>14.0} {:>14.3} {cpu:>12}",
+                "{round:<7} {consumer:>12} {:>14.0} {:>14.3} {cpu:>12}",
                 done.rate, done.calls
             );
             if round == rounds {
@@ -189,7 +189,7 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
                 }
             }
             if round > 0 {
-                if who == "plain" {
+                if consumer == "plain" {
                     plain.push(done)
                 } else {
                     ours.push(done)
@@ -199,8 +199,9 @@ async fn rate(setup: &Setup, rounds: u64, server: &Server, lines: &mut MetricLin
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
-    let of = |rounds: &[Round], value: fn(&Round) -> f64| median(rounds.iter().map(value));
-    let ratio = |value: fn(&Round) -> f64| of(&ours, value) / of(&plain, value);
+    let of =
+        |rounds: &[RoundResult], value: fn(&RoundResult) -> f64| median(rounds.iter().map(value));
+    let ratio = |value: fn(&RoundResult) -> f64| of(&ours, value) / of(&plain, value);
     lines.put("sqs.rate_plain_loop", of(&plain, |round| round.rate), 0);
     lines.put("sqs.rate_ours", of(&ours, |round| round.rate), 0);
     lines.put(
@@ -240,20 +241,24 @@ fn put_component(cluster: &Cluster) {
 
 /// Waits until all messages are deleted. The rate counts from the first receive with messages to
 /// the last delete.
-async fn finished(setup: &Setup, proxy: &Proxy, cpu: impl Fn() -> Option<f64>) -> Round {
+async fn finished(
+    setup: &BenchConfig,
+    proxy: &Proxy,
+    cpu: impl Fn() -> Option<f64>,
+) -> RoundResult {
     let end = Instant::now() + ROUND_TIMEOUT;
     loop {
         let deleted =
             proxy.count("DeleteMessage").entries + proxy.count("DeleteMessageBatch").entries;
         if deleted >= setup.messages {
-            let (began, now, calls) = (
+            let (started_at, now, calls) = (
                 proxy.began().expect("messages"),
                 Instant::now(),
                 proxy.calls(),
             );
             let messages = setup.messages as f64;
-            let rate = messages / now.duration_since(began).as_secs_f64();
-            return Round {
+            let rate = messages / now.duration_since(started_at).as_secs_f64();
+            return RoundResult {
                 rate,
                 calls: calls as f64 / messages,
                 cpu_us: cpu().map(|cpu| cpu * 1e6 / messages),
@@ -328,12 +333,12 @@ async fn post(stream: &mut TcpStream, path: &str, body: &str) -> bool {
         body.len()
     );
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let (mut answer, mut part) = (Vec::new(), [0; 1024]);
+    let (mut response, mut part) = (Vec::new(), [0; 1024]);
     loop {
         let count = stream.read(&mut part).await.expect("an answer");
         assert!(count > 0, "the component closed");
-        answer.extend_from_slice(&part[..count]);
-        let text = String::from_utf8_lossy(&answer);
+        response.extend_from_slice(&part[..count]);
+        let text = String::from_utf8_lossy(&response);
         let Some((head, body)) = text.split_once("\r\n\r\n") else {
             continue;
         };
@@ -354,8 +359,8 @@ async fn idle(server: &Server, lines: &mut MetricLines) {
     let cluster = Cluster::start_with("sqs-idle", 3, &["--log", "info"]);
     put_component(&cluster);
     let proxy = Proxy::start(server.address);
-    let straight = queue::clients(server.address).await.calls;
-    queue::create(&straight, "idle", &[]).await;
+    let direct = queue::clients(server.address).await.calls;
+    queue::create(&direct, "idle", &[]).await;
     let source = json!({"component": "worker", "sqs": {
         "queue": "idle", "path": "/", "region": queue::REGION, "endpoint": format!("http://{}", proxy.address),
     }});

@@ -253,19 +253,19 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
     // A node bound to the wildcard address uses TLS even for local clients.
     let start = |name: &str| {
         let node = Daemon::start_changed(dir(name), "process", |command| {
-            let mut words = Vec::from_iter(
+            let mut args = Vec::from_iter(
                 command
                     .get_args()
                     .map(|word| word.to_string_lossy().into_owned()),
             );
-            let at = words
+            let at = args
                 .iter()
                 .position(|word| word == "--api")
                 .expect("a flag")
                 + 1;
-            words[at] = words[at].replace("127.0.0.1", "0.0.0.0");
+            args[at] = args[at].replace("127.0.0.1", "0.0.0.0");
             *command = Command::new(command.get_program());
-            command.args(words).stderr(Stdio::null());
+            command.args(args).stderr(Stdio::null());
         });
         let (socket, port) = (
             format!("unix:{}", node.dir.join("maelstrom.sock").display()),

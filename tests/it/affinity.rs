@@ -13,18 +13,18 @@ use crate::support::sample::testapp;
 const COOKIE: &str = "maelstrom-instance-shop=";
 
 /// Returns a GET's response and the affinity cookie, if set.
-fn get(entrance: SocketAddr, cookie: &str) -> (String, Option<String>) {
-    let mut stream = TcpStream::connect(entrance).expect("accepted");
+fn get(ingress: SocketAddr, cookie: &str) -> (String, Option<String>) {
+    let mut stream = TcpStream::connect(ingress).expect("accepted");
     let request = format!(
         "GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\nCookie: {cookie}\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).expect("sent");
-    let mut answer = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    let set = answer.split(COOKIE).nth(1);
+    let mut response = String::new();
+    std::io::Read::read_to_string(&mut stream, &mut response).expect("an answer");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    let set = response.split(COOKIE).nth(1);
     let set = set.and_then(|rest| rest.split(';').next());
-    (answer.clone(), set.map(str::to_owned))
+    (response.clone(), set.map(str::to_owned))
 }
 
 #[test]
@@ -42,22 +42,22 @@ fn session_is_sticky_through_every_node_until_instance_is_gone() {
         let states = node.states();
         states.len() == 3 && states.iter().all(|state| state == "ready")
     });
-    let entrances: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
-    let (_, first) = get(entrances[0], "a=1");
+    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let (_, first) = get(ingresses[0], "a=1");
     let first = first.expect("a cookie");
     let cookie = format!("a=1; {COOKIE}{first}; b=2");
     for round in 0..30 {
-        let (answer, set) = get(entrances[round % 3], &cookie);
-        assert!(answer.contains(&format!("shop-{first}")), "{answer}");
-        assert!(answer.contains("a=1; b=2"), "{answer}");
+        let (response, set) = get(ingresses[round % 3], &cookie);
+        assert!(response.contains(&format!("shop-{first}")), "{response}");
+        assert!(response.contains("a=1; b=2"), "{response}");
         assert_eq!(set, None, "it has the cookie already");
     }
     shop["env"] = json!({"VERSION": "2"});
     node.put("components", "shop", &shop.to_string());
     cluster.until("the client gets an instance of the new version", || {
-        let (answer, set) = get(entrances[1], &cookie);
-        let is_new = !answer.contains(&format!("shop-{first}"));
-        assert_eq!(set.is_some(), is_new, "{answer}");
+        let (response, set) = get(ingresses[1], &cookie);
+        let is_new = !response.contains(&format!("shop-{first}"));
+        assert_eq!(set.is_some(), is_new, "{response}");
         is_new
     });
 }
@@ -144,8 +144,11 @@ fn old_version_assets_are_served_during_and_after_rollout_until_purged() {
     });
     assert_eq!(ask(0, "/file/1"), (200, "1".to_owned()), "it was kept");
     assert_eq!(ask(0, "/file/3").0, 404);
-    let (status, answer) = cluster.nodes[1].api("POST", "/v1/components/shop/forget-files", "");
-    assert!(status == 200 && answer.contains("\"items\":[]"), "{answer}");
+    let (status, response) = cluster.nodes[1].api("POST", "/v1/components/shop/forget-files", "");
+    assert!(
+        status == 200 && response.contains("\"items\":[]"),
+        "{response}"
+    );
     assert_eq!((ask(0, "/file/1").0, ask(1, "/file/1").0), (404, 404));
 }
 

@@ -13,13 +13,13 @@ use crate::support::full_disk::ClusterDisks;
 use crate::support::maelctl::code_and_text;
 
 /// The request line and JSON body of each request that the test's alert receiver has recorded.
-type Requests = Arc<Mutex<Vec<(String, Value)>>>;
+type RecordedRequests = Arc<Mutex<Vec<(String, Value)>>>;
 
 /// Starts a receiver that responds with this status, and returns its URL.
-fn receiver(status: u16) -> (String, Requests) {
+fn receiver(status: u16) -> (String, RecordedRequests) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/hush", listener.local_addr().expect("an address"));
-    let requests = Requests::default();
+    let requests = RecordedRequests::default();
     let kept = Arc::clone(&requests);
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -50,8 +50,8 @@ fn read(stream: &TcpStream) -> Option<(String, Value)> {
 
 /// Runs `maelctl alert`, expects this exit code, and returns what it has printed.
 fn alert(node: &Daemon, line: &str, code: i32) -> String {
-    let words: Vec<&str> = ["alert"].into_iter().chain(line.split(' ')).collect();
-    let (found, text) = code_and_text(node, &words);
+    let args: Vec<&str> = ["alert"].into_iter().chain(line.split(' ')).collect();
+    let (found, text) = code_and_text(node, &args);
     assert_eq!(found, code, "{line}: {text}");
     assert!(!text.contains("hush"), "{line} shows the URL: {text}");
     text

@@ -18,8 +18,8 @@ fn examples() -> Vec<(&'static str, &'static str)> {
         .skip(1)
         .filter_map(|rest| rest.split("\n```").next());
     let greeting = blocks.filter_map(|block| {
-        let said = block.split_once(GREETING)?.1;
-        Some((said.split(['\\', '\'', '\n']).next()?, block))
+        let printed = block.split_once(GREETING)?.1;
+        Some((printed.split(['\\', '\'', '\n']).next()?, block))
     });
     greeting.collect()
 }
@@ -53,10 +53,10 @@ fn every_documented_application_example_responds() {
                     .output()
                     .expect("sh runs");
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-                let (said, problem) = (text(&output.stdout), text(&output.stderr));
+                let (printed, problem) = (text(&output.stdout), text(&output.stderr));
                 assert!(
-                    said.ends_with(&format!("{GREETING}{name}\n")),
-                    "{name}: {said}\n{problem}\n{}",
+                    printed.ends_with(&format!("{GREETING}{name}\n")),
+                    "{name}: {printed}\n{problem}\n{}",
                     node.log()
                 );
                 let _ = std::fs::remove_dir_all(home);

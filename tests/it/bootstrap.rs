@@ -50,13 +50,13 @@ fn an_empty_node_with_https_joins_and_discards_its_tls_keys() {
 }
 
 /// Three hosts with the same secret, which all list all three as seeds.
-struct Hosts {
+struct BootstrapFixture {
     test: &'static str,
     ports: [Ports; 3],
     token: String,
 }
 
-impl Hosts {
+impl BootstrapFixture {
     fn new(test: &'static str) -> Self {
         let (code, token) = outcome(Command::new(binary()).args(["token", "--new"]));
         assert_eq!(code, 0, "{token}");
@@ -99,7 +99,7 @@ impl Hosts {
 
 #[test]
 fn empty_nodes_with_the_same_configuration_form_a_cluster_with_a_quorum() {
-    let cluster = Hosts::new("bootstrap").start(3);
+    let cluster = BootstrapFixture::new("bootstrap").start(3);
     let (node, record) = (&cluster.nodes[0], cron::record("bootstrap", "tick"));
 
     cron::component(node);
@@ -115,7 +115,7 @@ fn empty_nodes_with_the_same_configuration_form_a_cluster_with_a_quorum() {
 
 #[test]
 fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
-    let hosts = Hosts::new("reinstall");
+    let hosts = BootstrapFixture::new("reinstall");
     let mut old = hosts.start(3);
     let record = cron::record("reinstall", "old");
     cron::component(&old.nodes[2]);

@@ -109,7 +109,7 @@ fn shown(node: &Daemon) -> Vec<(String, String)> {
         .iter()
         .map(|path| ((*path).to_owned(), node.api("GET", path, "").1))
         .collect();
-    for words in [
+    for args in [
         &["cfg", "ls", "-o", "wide"][..],
         &["cfg", "ls", "-o", "json"],
         &["cfg", "show", "TOKEN"],
@@ -119,9 +119,9 @@ fn shown(node: &Daemon) -> Vec<(String, String)> {
         &["ps", "-o", "wide"],
         &["logs", "api"],
     ] {
-        let (code, out, error) = maelctl(node, words, "");
-        assert_eq!(code, 0, "{words:?}: {error}");
-        all.push((words.join(" "), out + &error));
+        let (code, out, error) = maelctl(node, args, "");
+        assert_eq!(code, 0, "{args:?}: {error}");
+        all.push((args.join(" "), out + &error));
     }
     all
 }
@@ -160,12 +160,12 @@ fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
     assert_eq!(certificate(), SECRETS[2]);
     let before = variable(other, "MAELSTROM_INSTANCE_ID");
 
-    let entrances: Vec<_> = cluster
+    let ingresses: Vec<_> = cluster
         .nodes
         .iter()
         .flat_map(|node| [node.http; 2])
         .collect();
-    let answers = under_load(&entrances, "/", || {
+    let responses = under_load(&ingresses, "/", || {
         put(other, "TOKEN?secret=true", SECRETS[1]);
         cluster.until("the new token is in use", || {
             variable(other, "TOKEN") == SECRETS[1]
@@ -178,7 +178,7 @@ fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
             other.instances().len() == 1
         });
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
     assert_ne!(variable(other, "MAELSTROM_INSTANCE_ID"), before);
 
     let mut controls = 0;
@@ -374,7 +374,7 @@ fn missing_setting_is_reported_with_a_hint_and_component_recovers() {
 #[test]
 fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
     let node = Daemon::start("process");
-    let run = |words: &[&str], stdin: &str| maelctl(&node, &[&["cfg"], words].concat(), stdin);
+    let run = |args: &[&str], stdin: &str| maelctl(&node, &[&["cfg"], args].concat(), stdin);
     assert_eq!(
         run(&["put", "LEVEL=debug", "--dry-run"], "").1,
         "setting LEVEL created (dry run)\n"
@@ -426,7 +426,7 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
     );
     let version = shown["version"].as_str().expect("a version");
     let large = "x".repeat(64 * 1024);
-    for (code, words, stdin, part) in [
+    for (code, args, stdin, part) in [
         (2, &["put", "LEVEL"][..], "", "--file"),
         (2, &["put", "1=hush"], "", "not the name"),
         (
@@ -451,10 +451,10 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
         (5, &["show", "LEVLE"], "", "did you mean LEVEL?"),
         (5, &["rm", "TOKEN"], "", "setting TOKEN does not exist"),
     ] {
-        let (found, _, error) = run(words, stdin);
+        let (found, _, error) = run(args, stdin);
         assert!(
             found == code && error.contains(part) && !error.contains("hush"),
-            "{words:?}: {found} {error}"
+            "{args:?}: {found} {error}"
         );
     }
     let (status, body) = node.api("PUT", "/v1/cfg/BIG?secret=true", &large);

@@ -11,7 +11,7 @@ use crate::support::daemon::{Daemon, Ports};
 use crate::support::sample::testapp;
 
 /// Exit code of a node rejected as a clone.
-const COPY: Option<i32> = Some(78);
+const CLONE_EXIT_CODE: Option<i32> = Some(78);
 
 fn copy(from: &Path, name: &str) -> PathBuf {
     let to = dir(name);
@@ -26,7 +26,7 @@ fn copy(from: &Path, name: &str) -> PathBuf {
 fn wait_for_clone_exit(mut node: Daemon) -> PathBuf {
     let code = node.wait();
     let log = node.log();
-    assert_eq!(code, COPY, "{log}");
+    assert_eq!(code, CLONE_EXIT_CODE, "{log}");
     assert!(log.contains("--new-id") && log.contains("--alone"), "{log}");
     std::mem::take(&mut node.dir)
 }
@@ -51,8 +51,8 @@ fn clone_never_replaces_the_original_and_can_start_with_new_id_or_alone() {
     let before = instances();
 
     // The clone runs on the same machine and includes the original's instance records.
-    let home = copy(&cluster.nodes[2].dir, "copies-copy");
-    let home = wait_for_clone_exit(Daemon::spawn(home, "process", Ports::free(), &[]));
+    let data_dir = copy(&cluster.nodes[2].dir, "copies-copy");
+    let data_dir = wait_for_clone_exit(Daemon::spawn(data_dir, "process", Ports::free(), &[]));
     assert_eq!(instances(), before, "nobody touched them");
     assert!(cluster.nodes.iter().all(|node| count(node, "alive") == 3));
     assert!(!cluster.logs().contains("node is down"));
@@ -60,20 +60,20 @@ fn clone_never_replaces_the_original_and_can_start_with_new_id_or_alone() {
     let original = cluster.nodes.remove(2);
     let (original_id, site) = (id(&original), original.site.clone());
     let last = original.stop();
-    let home = wait_for_clone_exit(Daemon::spawn(home, "process", Ports::free(), &[]));
+    let data_dir = wait_for_clone_exit(Daemon::spawn(data_dir, "process", Ports::free(), &[]));
 
     // The clone inherits the original's node bindings, regardless of its name.
     let more = ["--alone", "--name", "look"];
-    let alone = Daemon::start_at(home, "process", Ports::free(), &more);
+    let alone = Daemon::start_at(data_dir, "process", Ports::free(), &more);
     alone.until("it runs what it finds", || !alone.instances().is_empty());
     assert_eq!(states(&alone).len(), 1);
     assert_eq!(count(&cluster.nodes[0], "alive"), 2);
-    let home = alone.stop();
+    let data_dir = alone.stop();
 
     cluster.start_again(2, (last, site));
     assert_eq!(id(&cluster.nodes[2]), original_id);
     let new = Daemon::start_at(
-        home,
+        data_dir,
         "process",
         Ports::free(),
         &["--new-id", "--name", "n3"],
@@ -87,9 +87,9 @@ fn clone_never_replaces_the_original_and_can_start_with_new_id_or_alone() {
 #[test]
 fn clone_of_a_standalone_node_joins_the_original_with_a_new_id() {
     let original = Daemon::start("process");
-    let home = copy(&original.dir, "copies-single");
-    let home = wait_for_clone_exit(Daemon::spawn(home, "process", Ports::free(), &[]));
-    let new = Daemon::start_at(home, "process", Ports::free(), &["--new-id"]);
+    let data_dir = copy(&original.dir, "copies-single");
+    let data_dir = wait_for_clone_exit(Daemon::spawn(data_dir, "process", Ports::free(), &[]));
+    let new = Daemon::start_at(data_dir, "process", Ports::free(), &["--new-id"]);
     original.until("they are a cluster", || {
         count(&original, "alive") == 2 && count(&new, "alive") == 2
     });

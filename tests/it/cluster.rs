@@ -135,8 +135,8 @@ fn renamed_node_keeps_its_components_and_duplicate_names_are_disambiguated() {
     };
     cluster.nodes[0].put("components", "bound", &on("n1"));
     let id = cluster.nodes[0].get_json("/v1/nodes/n1")["id"].clone();
-    let home = cluster.nodes[0].get_json("/v1/components/bound")["home"].clone();
-    assert_eq!((&home["id"], &home["node"]), (&id, &json!("n1")));
+    let data_dir = cluster.nodes[0].get_json("/v1/components/bound")["home"].clone();
+    assert_eq!((&data_dir["id"], &data_dir["node"]), (&id, &json!("n1")));
     let (dir, site) = cluster.kill_9(1);
     let renamed = Daemon::start_at(dir, "process", site, &["--name", "n0"]);
     cluster.nodes.push(renamed);
@@ -154,16 +154,19 @@ fn renamed_node_keeps_its_components_and_duplicate_names_are_disambiguated() {
         ("GET", "/v1/events?node=n0", String::new()),
         ("PUT", "/v1/components/other", on("n0")),
     ] {
-        let (status, answer) = cluster.nodes[0].api(method, path, &body);
+        let (status, response) = cluster.nodes[0].api(method, path, &body);
         assert!(
-            status / 100 == 4 && answer.contains(id),
-            "{path}: {status} {answer}"
+            status / 100 == 4 && response.contains(id),
+            "{path}: {status} {response}"
         );
     }
     cluster.nodes[0].put("components", "other", &on(id));
     cluster.nodes[0].put("components", "bound", &on("n1"));
-    let home = cluster.nodes[0].get_json("/v1/components/bound")["home"].clone();
-    assert_eq!((&home["id"], &home["node"]), (&json!(id), &json!("n0")));
+    let data_dir = cluster.nodes[0].get_json("/v1/components/bound")["home"].clone();
+    assert_eq!(
+        (&data_dir["id"], &data_dir["node"]),
+        (&json!(id), &json!("n0"))
+    );
 }
 
 #[test]
@@ -246,10 +249,10 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
 fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
     let mut cluster = Cluster::start_with("dismissed", 3, &["--label", "place=n{index}"]);
     let files = tempfile::tempdir().expect("a directory");
-    let (begun, may_end) = (files.path().join("begun"), files.path().join("may-end"));
+    let (started_at, may_end) = (files.path().join("begun"), files.path().join("may-end"));
     let script = format!(
         "touch {}; until [ -e {} ]; do sleep 0.05; done; echo done",
-        begun.display(),
+        started_at.display(),
         may_end.display()
     );
     let job = json!({
@@ -259,9 +262,9 @@ fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
     let route = json!({"component": "slow", "http": {"host": "slow.localhost"}});
     cluster.nodes[0].put("sources", "slow", &route.to_string());
     cluster.routed_everywhere("slow");
-    let entrance = cluster.nodes[2].http;
-    let request = std::thread::spawn(move || get(entrance, "slow.localhost"));
-    cluster.until("the job runs", || begun.exists());
+    let ingress = cluster.nodes[2].http;
+    let request = std::thread::spawn(move || get(ingress, "slow.localhost"));
+    cluster.until("the job runs", || started_at.exists());
     cluster.nodes[2].signal("STOP");
     cluster.until("it is down", || {
         states(&cluster.nodes[0]).contains(&("n2".to_owned(), "down".to_owned()))
@@ -380,19 +383,19 @@ fn a_token_of_another_cluster_is_refused_with_an_explanation() {
             && cluster.nodes[0].log().contains("another cluster")
     });
     // A node with a non-empty data directory cannot join a different cluster.
-    let home = other.nodes.remove(0).kill_9();
-    let mut command = Daemon::command(&home, "process", Ports::free());
+    let data_dir = other.nodes.remove(0).kill_9();
+    let mut command = Daemon::command(&data_dir, "process", Ports::free());
     let status = command
         .args(["--token", &cluster.token])
         .status()
         .expect("it runs");
     assert_eq!(status.code(), Some(1));
-    let log = std::fs::read_to_string(home.join("daemon.log")).expect("a log");
+    let log = std::fs::read_to_string(data_dir.join("daemon.log")).expect("a log");
     assert!(
         log.contains("the data directory belongs to cluster"),
         "{log}"
     );
-    let _ = std::fs::remove_dir_all(home);
+    let _ = std::fs::remove_dir_all(data_dir);
 }
 
 #[test]
@@ -412,11 +415,11 @@ fn listings_name_the_nodes_that_did_not_respond() {
     assert_eq!(missing(node, "/v1/volumes"), Some(json!(["n1"])));
     cluster.until("n1 is down", || count(node, "down") == 1);
     assert_eq!(missing(node, "/v1/instances"), Some(json!(["n1"])));
-    for words in [&["ps"][..], &["volume", "ls"]] {
-        let (code, _, errors) = maelctl(node, words);
+    for args in [&["ps"][..], &["volume", "ls"]] {
+        let (code, _, errors) = maelctl(node, args);
         assert!(
             code == 0 && errors.contains("warning: no response from n1"),
-            "{words:?}: {errors}"
+            "{args:?}: {errors}"
         );
     }
     // No node is reported missing here: without a queue source, the source list is served from the

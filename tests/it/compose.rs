@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
-use crate::support::machines::Machines;
+use crate::support::machines::DockerHosts;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
 /// Creates a client machine with the sample projects and their images.
@@ -32,14 +32,14 @@ fn laptop() -> Workstation {
 }
 
 /// A sample project under test.
-struct Sample<'a> {
+struct SampleProject<'a> {
     laptop: &'a Workstation,
     cluster: &'a Cluster,
     name: &'static str,
     file: &'static str,
 }
 
-impl Sample<'_> {
+impl SampleProject<'_> {
     fn node(&self) -> &Daemon {
         &self.cluster.nodes[0]
     }
@@ -57,16 +57,16 @@ impl Sample<'_> {
 
     /// Fetches a page from the last node, waiting for the route to replicate.
     fn page(&self, path: &str) -> String {
-        let (node, mut answer) = (
+        let (node, mut response) = (
             self.cluster.nodes.last().expect("a node"),
             (0, String::new()),
         );
         node.until("the route is there", || {
-            answer = node.ask(&format!("{}.localhost", self.name), path);
-            answer.0 != 404
+            response = node.ask(&format!("{}.localhost", self.name), path);
+            response.0 != 404
         });
-        assert_eq!(answer.0, 200, "{}: {}", self.name, answer.1);
-        answer.1
+        assert_eq!(response.0, 200, "{}: {}", self.name, response.1);
+        response.1
     }
 
     fn exec(&self, service: &str, command: &str) -> String {
@@ -74,7 +74,7 @@ impl Sample<'_> {
     }
 }
 
-fn one_service(sample: &Sample<'_>) {
+fn one_service(sample: &SampleProject<'_>) {
     // A failed first release has already seeded the volume, which must be visible and removable.
     sample.laptop.write("data/notes/old", "a first try");
     let broken = "services: {notes: {entrypoint: [sh, -c, exit 1]}}";
@@ -109,7 +109,7 @@ fn one_service(sample: &Sample<'_>) {
     assert_has(&sample.exec("notes", "cat /data/old"), &["from the laptop"]);
 }
 
-fn web_and_db(sample: &Sample<'_>) {
+fn web_and_db(sample: &SampleProject<'_>) {
     sample.apply(0, "");
     assert_has(&sample.page("/"), &["hello from shop", "visits 1"]);
     sample.laptop.edit(
@@ -144,7 +144,7 @@ fn web_and_db(sample: &Sample<'_>) {
     assert_has(&sample.page("/"), &["visits 3"]);
 }
 
-fn healthy_first(sample: &Sample<'_>) {
+fn healthy_first(sample: &SampleProject<'_>) {
     assert_has(
         &sample.apply(1, ""),
         &["03-healthy-first.yaml:13: variable DB_PASSWORD has no value"],
@@ -157,7 +157,7 @@ fn healthy_first(sample: &Sample<'_>) {
     assert_has(&sample.exec("server", "env"), &["COST=5$\n"]);
 }
 
-fn workers(sample: &Sample<'_>) {
+fn workers(sample: &SampleProject<'_>) {
     assert_has(
         &sample.apply(0, ""),
         &["starts 1 worker", "maelctl port-forward chat-db 5432"],
@@ -177,7 +177,7 @@ fn workers(sample: &Sample<'_>) {
     sample.exec("web", "ls /uploads/shared");
 }
 
-fn migration(sample: &Sample<'_>) {
+fn migration(sample: &SampleProject<'_>) {
     sample.apply(0, "");
     assert_has(&sample.page("/"), &["schema 7"]);
     sample.exec("web", "touch /files/owned");
@@ -198,7 +198,7 @@ fn migration(sample: &Sample<'_>) {
     assert_has(&sample.apply(0, ""), &["no changes"]);
 }
 
-fn proxy_with_config(sample: &Sample<'_>) {
+fn proxy_with_config(sample: &SampleProject<'_>) {
     sample.apply(0, "");
     assert_has(&sample.page("/api"), &["hello from api"]);
     assert_has(&sample.page("/live"), &["hello from live"]);
@@ -214,7 +214,7 @@ fn proxy_with_config(sample: &Sample<'_>) {
     assert_has(&sample.page("/api"), &["hello from api"]);
 }
 
-fn built_here(sample: &Sample<'_>) {
+fn built_here(sample: &SampleProject<'_>) {
     assert_has(&sample.apply(0, ""), &["./07 is source code"]);
     assert_has(&sample.page("/"), &["hello from built"]);
     assert_has(&sample.apply(0, ""), &["no changes"]);
@@ -224,7 +224,7 @@ fn built_here(sample: &Sample<'_>) {
     assert_has(&sample.exec("web", "cat /src/hello"), &["a second build"]);
 }
 
-fn secrets_and_users(sample: &Sample<'_>) {
+fn secrets_and_users(sample: &SampleProject<'_>) {
     let password = std::fs::read_to_string(sample.laptop.path("08.txt")).expect("a file");
     let output = sample.apply(0, "") + &sample.run(0, "export safe") + &sample.exec("web", "env");
     assert!(!output.contains(password.trim()), "{output}");
@@ -239,7 +239,7 @@ fn secrets_and_users(sample: &Sample<'_>) {
     );
 }
 
-fn limits_and_profiles(sample: &Sample<'_>) {
+fn limits_and_profiles(sample: &SampleProject<'_>) {
     sample.apply(0, "");
     let instances = sample.run(0, "ps -o name");
     assert_eq!(instances.matches("limits-web-").count(), 2, "{instances}");
@@ -252,7 +252,7 @@ fn limits_and_profiles(sample: &Sample<'_>) {
     );
 }
 
-fn not_as_it_is(sample: &Sample<'_>) {
+fn not_as_it_is(sample: &SampleProject<'_>) {
     let output = sample.apply(1, "");
     let lines = output.lines().filter_map(|line| {
         line.strip_prefix("error: 10-not-as-it-is.yaml:")?
@@ -267,9 +267,9 @@ fn not_as_it_is(sample: &Sample<'_>) {
     sample.run(5, "project show refused");
 }
 
-type Check = fn(&Sample<'_>);
+type SampleCheckFn = fn(&SampleProject<'_>);
 
-const SAMPLES: [(&str, &str, Check); 10] = [
+const SAMPLES: [(&str, &str, SampleCheckFn); 10] = [
     ("notes", "01-one-service.yaml", one_service),
     ("shop", "02-web-and-db.yaml", web_and_db),
     ("crm", "03-healthy-first.yaml", healthy_first),
@@ -283,7 +283,7 @@ const SAMPLES: [(&str, &str, Check); 10] = [
 ];
 
 fn run_samples(test: &str, nodes: u8) {
-    let machines = Machines::start(test, nodes);
+    let machines = DockerHosts::start(test, nodes);
     let (cluster, laptop) = (&machines.cluster(), &laptop());
     // Use a per-test image name, because two tests build this sample from files that they modify.
     laptop.edit(
@@ -304,7 +304,7 @@ fn run_samples(test: &str, nodes: u8) {
         for part in SAMPLES.chunks(3) {
             scope.spawn(move || {
                 part.iter().for_each(|(name, file, check)| {
-                    check(&Sample {
+                    check(&SampleProject {
                         laptop,
                         cluster,
                         name,
@@ -332,7 +332,7 @@ fn sample_projects_work_on_three_nodes() {
 #[test]
 #[ignore = "requires root and dockerd"]
 fn uploaded_image_survives_loss_of_the_receiving_node() {
-    let machines = Machines::start("blobs", 3);
+    let machines = DockerHosts::start("blobs", 3);
     let (mut cluster, laptop) = (machines.cluster(), laptop());
     laptop.write("site/index.html", "sent along");
     laptop.write(
@@ -444,7 +444,7 @@ fn first_cluster_tutorial_deploys_its_application() {
     let blocks = section.split("```sh\n").skip(1);
     let script = String::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
 
-    let machines = Machines::start("tutorial", 3);
+    let machines = DockerHosts::start("tutorial", 3);
     let (cluster, laptop) = (machines.cluster(), laptop());
     // Requests go to the node that applied the release, which already has the route.
     let node = &cluster.nodes[1];

@@ -114,8 +114,8 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
 
     // Wipe the bound node, which rejoins under a new ID. The other node must never run the
     // component, although the shared Docker engine gives it a volume of the same name.
-    let place: usize = found[0].trim_start_matches('n').parse().expect("a number");
-    let (dir, site) = cluster.kill_9(place);
+    let node_index: usize = found[0].trim_start_matches('n').parse().expect("a number");
+    let (dir, site) = cluster.kill_9(node_index);
     std::fs::remove_dir_all(&dir).expect("wiped");
     // Without a seed, the former first node would bootstrap a new cluster.
     let seed = format!("127.0.0.1:{}", cluster.nodes[0].ports.peer);
@@ -128,16 +128,16 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
         &cluster.token,
     ];
     let again = Daemon::start_at(dir, "docker", site, &more);
-    cluster.nodes.insert(place, again);
+    cluster.nodes.insert(node_index, again);
     let old = home.as_str().expect("an ID");
     cluster.until("the old node is removed", || {
         let path = format!("/v1/nodes/{old}");
-        cluster.nodes[1 - place].api("DELETE", &path, "").0 == 200
+        cluster.nodes[1 - node_index].api("DELETE", &path, "").0 == 200
     });
     cluster.until("the machine has its component back", || {
         places(&cluster) == found && bound(&cluster.nodes[0]) != home
     });
-    let (_, events) = cluster.nodes[1 - place].api("GET", "/v1/events?component=db", "");
+    let (_, events) = cluster.nodes[1 - node_index].api("GET", "/v1/events?component=db", "");
     let starts: Vec<&str> = events
         .lines()
         .filter(|line| line.contains("starting"))
@@ -218,8 +218,8 @@ fn check(test: &str, count: usize) {
     cluster.nodes[0].put("sources", "api", &source.to_string());
     cluster.routed_everywhere("api");
     two_of_two(&cluster, &image, "two containers run");
-    let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
-    let answers = under_load(&entrances, "/", || {
+    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let responses = under_load(&ingresses, "/", || {
         deploy(&cluster, &image, "2");
         cluster.until("both are new", || {
             let view = cluster.nodes[1].get_json(&format!("/v1/components/{COMPONENT}/rollout"));
@@ -229,18 +229,18 @@ fn check(test: &str, count: usize) {
                 && view["old"] == 0
         });
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
     let found = two_of_two(&cluster, &image, "the old ones are gone");
 
     let before = running(&image);
-    let place: usize = found[0].trim_start_matches('n').parse().expect("a number");
-    let others: Vec<SocketAddr> = entrances
+    let node_index: usize = found[0].trim_start_matches('n').parse().expect("a number");
+    let others: Vec<SocketAddr> = ingresses
         .iter()
         .enumerate()
-        .filter(|(index, _)| *index != place)
-        .map(|(_, entrance)| *entrance)
+        .filter(|(index, _)| *index != node_index)
+        .map(|(_, ingress)| *ingress)
         .collect();
-    let home = cluster.kill_9(place);
+    let home = cluster.kill_9(node_index);
     assert!(
         running(&image).is_superset(&before),
         "containers outlive their daemon"
@@ -252,13 +252,13 @@ fn check(test: &str, count: usize) {
         running(&image).len() == 3 && running(&image).is_superset(&before),
         "its container still runs"
     );
-    let answers = under_load(&others, "/", || {
-        cluster.start_again(place, home);
+    let responses = under_load(&others, "/", || {
+        cluster.start_again(node_index, home);
         cluster.all_alive();
         two_of_two(&cluster, &image, "the one too many goes");
     });
-    all_served(&cluster, &answers);
-    let log = cluster.nodes[place].log();
+    all_served(&cluster, &responses);
+    let log = cluster.nodes[node_index].log();
     assert!(
         log.contains("adopted"),
         "it takes over what it finds\n{log}"

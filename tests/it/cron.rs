@@ -19,7 +19,7 @@ pub const EVERY_SECOND: &str = "* * * * * *";
 /// A request as the component received it.
 pub struct CronDelivery {
     /// Arrival time in Unix milliseconds.
-    came: u64,
+    received_ms: u64,
     headers: BTreeMap<String, String>,
 }
 
@@ -38,13 +38,13 @@ pub fn fired(record: &Path) -> Vec<CronDelivery> {
     let text = std::fs::read_to_string(record).unwrap_or_default();
     let lines = text.lines().map(|line| {
         let mut parts = line.split('\t');
-        let came = parts
+        let received_ms = parts
             .next()
-            .and_then(|came| came.parse().ok())
+            .and_then(|received_ms| received_ms.parse().ok())
             .expect("a time");
         let headers = parts.filter_map(|part| part.split_once(": "));
         CronDelivery {
-            came,
+            received_ms,
             headers: headers
                 .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
                 .collect(),
@@ -88,8 +88,8 @@ pub fn schedule(node: &Daemon, name: &str, record: &Path, more: Value) {
 }
 
 pub fn runs(node: &Daemon, name: &str) -> Vec<Value> {
-    let answer = node.get_json(&format!("/v1/sources/{name}/runs"));
-    answer["items"].as_array().cloned().unwrap_or_default()
+    let response = node.get_json(&format!("/v1/sources/{name}/runs"));
+    response["items"].as_array().cloned().unwrap_or_default()
 }
 
 fn with_status<'a>(runs: &'a [Value], status: &str) -> Vec<&'a Value> {
@@ -181,7 +181,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     let mut errors: Vec<f64> = often
         .iter()
         .filter(|one| one.header("maelstrom-cause") == "schedule")
-        .map(|one| one.came.abs_diff(one.planned()) as f64)
+        .map(|one| one.received_ms.abs_diff(one.planned()) as f64)
         .collect();
     println!(
         "cron.planned {} cron.fired {} cron.doubled_by_restarts {rolled}",
@@ -227,11 +227,11 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     component(node);
     let document = json!({"component": "job", "cron": {"schedule": "30 2 * * *", "timezone": "Europe/Berlin",
         "path": format!("/record?path={}", path.display())}});
-    let (status, answer) = node.api("PUT", "/v1/sources/hand", &document.to_string());
-    assert_eq!(status, 201, "{answer}");
+    let (status, response) = node.api("PUT", "/v1/sources/hand", &document.to_string());
+    assert_eq!(status, 201, "{response}");
     assert!(
-        answer.contains("runs next at ") && answer.contains("T02:30:00+0"),
-        "{answer}"
+        response.contains("runs next at ") && response.contains("T02:30:00+0"),
+        "{response}"
     );
     cluster.until("all have it", || {
         other.api("GET", "/v1/sources/hand/next?count=7", "").0 == 200

@@ -72,8 +72,8 @@ fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
         let places = places(&cluster);
         places.len() == 2 && places[0] != places[1]
     });
-    let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
-    let answers = under_load(&entrances, "/env", || {
+    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let responses = under_load(&ingresses, "/env", || {
         deploy(&cluster, json!({"min": 2, "max": 2, "env": {"MARK": "2"}}));
         cluster.until("both are new", || {
             let view = cluster.nodes[1].get_json("/v1/components/api/rollout");
@@ -82,26 +82,29 @@ fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
                 && view["old"] == 0
                 && view["revision"] == 2
         });
-        let mut place = None;
+        let mut node_index = None;
         cluster.until("the first node knows where one runs", || {
-            place = places(&cluster).first().copied();
-            place.is_some()
+            node_index = places(&cluster).first().copied();
+            node_index.is_some()
         });
-        let place = place.expect("known");
-        let (status, body) =
-            cluster.nodes[(place + 1) % 3].api("POST", &format!("/v1/nodes/n{place}/drain"), "");
+        let node_index = node_index.expect("known");
+        let (status, body) = cluster.nodes[(node_index + 1) % 3].api(
+            "POST",
+            &format!("/v1/nodes/n{node_index}/drain"),
+            "",
+        );
         assert_eq!(status / 100, 2, "{body}");
         cluster.until(
             "the drained node has none, and two are ready elsewhere",
             || {
                 let places = places(&cluster);
-                places.len() == 2 && !places.contains(&place)
+                places.len() == 2 && !places.contains(&node_index)
             },
         );
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
     let count = |mark: &str| {
-        answers
+        responses
             .iter()
             .filter(|(_, body)| body.contains(mark))
             .count()
@@ -109,7 +112,7 @@ fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
     assert!(
         count("MARK=1") > 10 && count("MARK=2") > 10,
         "{} answers",
-        answers.len()
+        responses.len()
     );
 }
 
@@ -170,9 +173,9 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
         &cluster,
         json!({"min": 1, "max": 1, "env": {"FORWARD": server.to_string()}}),
     );
-    let entrance = elsewhere(&cluster, || {});
+    let ingress = elsewhere(&cluster, || {});
     runtime.block_on(async {
-        let stream = tokio::net::TcpStream::connect(entrance)
+        let stream = tokio::net::TcpStream::connect(ingress)
             .await
             .expect("the entrance accepts");
         let handshake =
@@ -192,13 +195,17 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
         let (into, from) = mpsc::channel(1);
         into.send(Frame::data(message.clone())).await.expect("room");
         drop(into);
-        let answer = client
+        let response = client
             .send_request(call("Unary", frames(from)))
             .await
             .expect("an answer");
-        assert_eq!(answer.status(), 200, "{:?}", answer.headers());
-        let answer = answer.into_body().collect().await.expect("a whole answer");
-        let trailers = answer.trailers().cloned().expect("trailers");
+        assert_eq!(response.status(), 200, "{:?}", response.headers());
+        let response = response
+            .into_body()
+            .collect()
+            .await
+            .expect("a whole answer");
+        let trailers = response.trailers().cloned().expect("trailers");
         assert_eq!(
             (
                 trailers["grpc-status"].as_bytes(),
@@ -206,18 +213,18 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
             ),
             (&b"0"[..], &b"10"[..])
         );
-        assert_eq!(answer.to_bytes(), message);
+        assert_eq!(response.to_bytes(), message);
 
         // Wait for each echo before sending the next message.
         let (into, from) = mpsc::channel(1);
         into.send(Frame::data(message.clone())).await.expect("room");
-        let answer = client
+        let response = client
             .send_request(call("Stream", frames(from)))
             .await
             .expect("an answer");
-        let mut answer = answer.into_body();
+        let mut response = response.into_body();
         for round in 0..50 {
-            let frame = tokio::time::timeout(TEST_TIMEOUT, answer.frame())
+            let frame = tokio::time::timeout(TEST_TIMEOUT, response.frame())
                 .await
                 .expect("in time");
             let data = frame
@@ -231,7 +238,7 @@ fn grpc_calls_and_streams_cross_to_another_node_with_their_trailers() {
             }
         }
         drop(into);
-        let last = tokio::time::timeout(TEST_TIMEOUT, answer.frame())
+        let last = tokio::time::timeout(TEST_TIMEOUT, response.frame())
             .await
             .expect("in time");
         let trailers = last
@@ -258,11 +265,11 @@ fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_insta
         &cluster,
         json!({"min": 0, "max": 1, "idle": {"freeze": "200ms", "stop": "4s"}}),
     );
-    let entrance = elsewhere(&cluster, || {
+    let ingress = elsewhere(&cluster, || {
         assert_eq!(cluster.nodes[0].get("api.localhost"), 200)
     });
     let open = |pause: u32| {
-        let mut stream = TcpStream::connect(entrance).expect("the entrance accepts");
+        let mut stream = TcpStream::connect(ingress).expect("the entrance accepts");
         stream
             .set_read_timeout(Some(TEST_TIMEOUT))
             .expect("a timeout");

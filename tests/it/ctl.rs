@@ -53,10 +53,10 @@ fn a_component_can_be_managed_from_put_to_rm() {
         (&"v1".into(), &"web".into()),
         "{json}"
     );
-    let (code, answer, timing) = maelctl(&daemon, &["invoke", "hello", "--show-timing"]);
+    let (code, response, timing) = maelctl(&daemon, &["invoke", "hello", "--show-timing"]);
     assert!(
-        code == 0 && answer.starts_with("Hello from hello-"),
-        "{answer}"
+        code == 0 && response.starts_with("Hello from hello-"),
+        "{response}"
     );
     assert!(
         timing.contains("handler") && timing.contains("total"),
@@ -89,7 +89,7 @@ fn lists_show_which_components_and_sources_fail() {
         0
     );
     for (name, component) in [("well", "hello"), ("ill", "broken")] {
-        let words = [
+        let args = [
             "es",
             "put",
             name,
@@ -100,11 +100,11 @@ fn lists_show_which_components_and_sources_fail() {
             "--path",
             "/",
         ];
-        assert_eq!(maelctl(&daemon, &words).0, 0);
+        assert_eq!(maelctl(&daemon, &args).0, 0);
         assert_eq!(maelctl(&daemon, &["cron", "run", name]).0, 0);
     }
-    let has = |words: &[&str], name: &str, parts: &[&str]| {
-        let (_, table, _) = maelctl(&daemon, words);
+    let has = |args: &[&str], name: &str, parts: &[&str]| {
+        let (_, table, _) = maelctl(&daemon, args);
         table
             .lines()
             .any(|line| line.starts_with(name) && parts.iter().all(|part| line.contains(part)))
@@ -137,7 +137,7 @@ fn exit_codes_reflect_the_outcome() {
     let version = shown["version"].as_str().expect("a version").to_owned();
     let put = ["comp", "put", "hello", "--command", "true", "--if-version"];
     assert_eq!(maelctl(&daemon, &[&put[..], &[&version]].concat()).0, 0);
-    for (code, words, part) in [
+    for (code, args, part) in [
         (6, [&put[..], &[&version]].concat(), "version"),
         (5, vec!["comp", "show", "helo"], "did you mean hello?"),
         (2, vec!["comp", "put"], "--help"),
@@ -160,12 +160,9 @@ fn exit_codes_reflect_the_outcome() {
             "hello",
         ),
     ] {
-        let (found, _, error) = maelctl(&daemon, &words);
-        assert_eq!(found, code, "{words:?}: {error}");
-        assert!(
-            error.contains(part),
-            "{words:?}: {part:?} is not in {error}"
-        );
+        let (found, _, error) = maelctl(&daemon, &args);
+        assert_eq!(found, code, "{args:?}: {error}");
+        assert!(error.contains(part), "{args:?}: {part:?} is not in {error}");
     }
     let (code, _, error) = maelctl_at("http://127.0.0.1:1", &["ps"]);
     assert!(code == 8 && error.contains("127.0.0.1:1"), "{code} {error}");
@@ -269,9 +266,9 @@ fn put_with_wait_succeeds_if_the_instance_stops_again_because_it_is_idle() {
 
 #[test]
 fn query_fails_over_if_a_node_hangs() {
-    let (hangs, answers) = (Daemon::start("process"), Daemon::start("process"));
+    let (hangs, responses) = (Daemon::start("process"), Daemon::start("process"));
     hangs.signal("STOP");
-    let nodes = format!("http://{},http://{}", hangs.api, answers.api);
+    let nodes = format!("http://{},http://{}", hangs.api, responses.api);
     let (code, _, error) = maelctl_at(&nodes, &["ps"]);
     hangs.signal("CONT");
     assert_eq!(code, 0, "{error}");
@@ -300,8 +297,8 @@ fn show_output_round_trips_through_put_and_keeps_redacted_password() {
         "--username",
         "u",
     ];
-    let words = [&["comp", "put", "shop", "--password-stdin"][..], &login].concat();
-    let (code, _, error) = maelctl_with_input(&daemon, &words, "hunter2");
+    let args = [&["comp", "put", "shop", "--password-stdin"][..], &login].concat();
+    let (code, _, error) = maelctl_with_input(&daemon, &args, "hunter2");
     assert_eq!(code, 0, "{error}");
     let source = [
         "es",

@@ -27,7 +27,7 @@ fn shell(script: &str) -> Value {
 }
 
 #[test]
-fn a_thousand_simultaneous_cold_requests_start_one_instance_and_all_are_answered() {
+fn a_thousand_simultaneous_cold_requests_start_one_instance_and_all_succeed() {
     let daemon = Daemon::start("process");
     put(
         &daemon,
@@ -46,9 +46,9 @@ fn a_thousand_simultaneous_cold_requests_start_one_instance_and_all_are_answered
         stream
             .set_read_timeout(Some(TEST_TIMEOUT))
             .expect("a timeout");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer");
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("an answer");
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
     let (_, log) = daemon.api("GET", "/v1/logs/api?tail=100000", "");
     assert_eq!(log.matches("\"text\":\"starting").count(), 1, "{log}");
@@ -154,7 +154,7 @@ fn an_identical_put_changes_nothing_and_a_stale_one_is_a_conflict() {
 }
 
 #[test]
-fn requests_for_a_component_that_cannot_start_are_answered_with_the_reason() {
+fn requests_for_a_component_that_cannot_start_fail_with_the_reason() {
     let daemon = Daemon::start("process");
     put(&daemon, "absent", json!({"command": ["no-such-program"]}));
     put(
@@ -344,11 +344,11 @@ fn invalid_input_is_rejected_with_field_and_allowed_values() {
             "did you mean /v1/components?",
         ),
     ] {
-        let (found, answer) = daemon.api(method, &path, &body);
-        assert_eq!(found, status, "{method} {path}: {answer}");
+        let (found, response) = daemon.api(method, &path, &body);
+        assert_eq!(found, status, "{method} {path}: {response}");
         assert!(
-            answer.contains(part),
-            "{method} {path}: {part:?} is not in {answer}"
+            response.contains(part),
+            "{method} {path}: {part:?} is not in {response}"
         );
     }
     assert_eq!(daemon.ask("api.localhost", "/").0, 200);
@@ -363,9 +363,9 @@ fn every_openapi_operation_rejects_unknown_parameters() {
         let methods = operations.as_object().expect("operations").keys();
         for method in methods.filter(|key| *key != "parameters") {
             let path = format!("{}?nonsense=1", path.replace("{name}", "x-y"));
-            let (status, answer) = daemon.api(&method.to_uppercase(), &path, "");
-            assert_eq!(status, 400, "{method} {path}: {answer}");
-            assert!(answer.contains("nonsense"), "{method} {path}: {answer}");
+            let (status, response) = daemon.api(&method.to_uppercase(), &path, "");
+            assert_eq!(status, 400, "{method} {path}: {response}");
+            assert!(response.contains("nonsense"), "{method} {path}: {response}");
             asked += 1;
         }
     }

@@ -10,9 +10,9 @@ use crate::support::daemon::{Daemon, exchange, request};
 use crate::support::maelctl::{address, command, maelctl};
 
 /// A running `maelctl ui`.
-struct Ui(Child);
+struct UiProcess(Child);
 
-impl Drop for Ui {
+impl Drop for UiProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -42,7 +42,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).expect("its mode");
     let mut command = command(&address(&daemon), &["ui", "/c/shop?at=yesterday 14:05"]);
     command.env("BROWSER", &browser).stdout(Stdio::piped());
-    let mut ui = Ui(command.spawn().expect("it runs"));
+    let mut ui = UiProcess(command.spawn().expect("it runs"));
     let mut url = String::new();
     let mut output = BufReader::new(ui.0.stdout.take().expect("a pipe"));
     output.read_line(&mut url).expect("a line");

@@ -12,13 +12,13 @@ use crate::support::maelctl::{address, command};
 use crate::support::sample::testapp;
 use crate::support::successor::SuccessorProcess;
 
-fn said(file: &Path) -> String {
+fn read_log(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
 
 /// Starts `maelctl` in the background.
-fn begin(node: &Daemon, words: &[&str]) -> Child {
-    let mut command = command(&address(node), words);
+fn begin(node: &Daemon, args: &[&str]) -> Child {
+    let mut command = command(&address(node), args);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().expect("maelctl starts")
 }
@@ -56,7 +56,7 @@ fn concurrent_deploys_serialize_their_jobs() {
     let app = testapp().display().to_string();
     let put = |node: &Daemon, mark: &str| {
         let env = format!("MARK={mark}");
-        let words = [
+        let args = [
             "comp",
             "put",
             "shop",
@@ -65,11 +65,11 @@ fn concurrent_deploys_serialize_their_jobs() {
             "--before",
             "migrate",
         ];
-        begin(node, &[&words[..], &["--env", &env]].concat())
+        begin(node, &[&args[..], &["--env", &env]].concat())
     };
     let first = put(one, "1");
     cluster.until("the first job runs", || {
-        said(&dir.join("said")) == "begin\n"
+        read_log(&dir.join("said")) == "begin\n"
     });
     let document = json!({"command": [app], "before": "migrate", "env": {"MARK": "3"}});
     let (status, refusal) = two.api("PUT", "/v1/components/shop", &document.to_string());
@@ -78,11 +78,11 @@ fn concurrent_deploys_serialize_their_jobs() {
     let mut second = put(two, "2");
     let mut progress = BufReader::new(second.stderr.as_mut().expect("piped")).lines();
     assert!(progress.any(|line| line.expect("text").contains("waiting: component shop")));
-    assert_eq!(said(&dir.join("said")), "begin\n");
+    assert_eq!(read_log(&dir.join("said")), "begin\n");
     std::fs::write(dir.join("go"), "").expect("written");
     let ended = [first, second].map(end);
     assert_eq!(ended.each_ref().map(|(code, _)| *code), [0, 0], "{ended:?}");
-    assert_eq!(said(&dir.join("said")), "begin\nend\nbegin\nend\n");
+    assert_eq!(read_log(&dir.join("said")), "begin\nend\nbegin\nend\n");
     let shop = two.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
 }
@@ -93,11 +93,11 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     let (dir, app) = (daemon.dir.clone(), testapp().display().to_string());
     put_job(&daemon, &dir);
     daemon.put("components", "shop", &json!({"command": [app]}).to_string());
-    let words = [
+    let args = [
         "comp", "set", "shop", "--before", "migrate", "--env", "MARK=2",
     ];
-    let deploy = begin(&daemon, &words);
-    daemon.until("the job runs", || said(&dir.join("said")) == "begin\n");
+    let deploy = begin(&daemon, &args);
+    daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     let restart = json!({"labels": {"restarted": "now"}}).to_string();
     assert_eq!(daemon.api("PATCH", "/v1/components/shop", &restart).0, 200);
     daemon.signal("USR2");
@@ -112,7 +112,7 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     let shop = daemon.get_json("/v1/components/shop");
     assert_eq!(shop["definition"]["env"]["MARK"], "2", "{shop}");
     assert_eq!(shop["definition"]["labels"]["restarted"], "now", "{shop}");
-    assert_eq!(said(&dir.join("said")), "begin\nend\n");
+    assert_eq!(read_log(&dir.join("said")), "begin\nend\n");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn simultaneous_deploys_at_all_nodes_never_overlap_their_jobs() {
         let (code, text) = end(deploy);
         assert_eq!(code, 0, "{text}");
     }
-    assert_eq!(said(&log), "begin\nend\n".repeat(3));
+    assert_eq!(read_log(&log), "begin\nend\n".repeat(3));
 }
 
 #[test]
@@ -146,9 +146,9 @@ fn a_deploy_survives_a_crash_of_its_node_and_runs_its_job_once() {
     let daemon = Daemon::start("process");
     let (dir, site) = (daemon.dir.clone(), daemon.site.clone());
     put_job(&daemon, &dir);
-    let words = ["comp", "put", "shop", "--command=true", "--before=migrate"];
-    let mut deploy = begin(&daemon, &words);
-    daemon.until("the job runs", || said(&dir.join("said")) == "begin\n");
+    let args = ["comp", "put", "shop", "--command=true", "--before=migrate"];
+    let mut deploy = begin(&daemon, &args);
+    daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     deploy.kill().expect("killed");
     end(deploy);
     let daemon = Daemon::start_at(daemon.kill_9(), "process", site, &[]);
@@ -156,7 +156,7 @@ fn a_deploy_survives_a_crash_of_its_node_and_runs_its_job_once() {
     daemon.until("the component exists", || {
         daemon.api("GET", "/v1/components/shop", "").0 == 200
     });
-    assert_eq!(said(&dir.join("said")), "begin\nend\n");
+    assert_eq!(read_log(&dir.join("said")), "begin\nend\n");
 }
 
 #[test]
@@ -174,16 +174,16 @@ fn ctrl_c_ends_the_job_of_a_run_and_of_a_deploy_and_waits_for_its_result() {
         "--before",
         "migrate",
     ];
-    for (words, code, text) in [
+    for (args, code, text) in [
         (&["run", "migrate"][..], 7, "waiting for it"),
         (&deploy[..], 1, "the job exited with code 7"),
     ] {
         std::fs::write(dir.join("said"), "").expect("written");
-        let child = begin(&daemon, words);
-        daemon.until("the job runs", || said(&dir.join("said")) == "begin\n");
+        let child = begin(&daemon, args);
+        daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
         interrupt(&child);
         let ended = end(child);
-        assert_eq!(said(&dir.join("said")), "begin\nasked\n", "{ended:?}");
+        assert_eq!(read_log(&dir.join("said")), "begin\nasked\n", "{ended:?}");
         assert!(ended.0 == code && ended.1.contains(text), "{ended:?}");
     }
     assert_eq!(daemon.api("GET", "/v1/components/shop", "").0, 404);
@@ -195,11 +195,11 @@ fn maelctl_run_has_the_exit_code_of_its_job_although_the_daemon_was_killed() {
     let dir = daemon.dir.clone();
     put_job(&daemon, &dir);
     let run = begin(&daemon, &["run", "migrate"]);
-    daemon.until("the job runs", || said(&dir.join("said")) == "begin\n");
+    daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     let site = daemon.site.clone();
     let daemon = Daemon::start_at(daemon.kill_9(), "process", site, &[]);
     std::fs::write(dir.join("go"), "").expect("written");
     let ended = end(run);
     assert_eq!(ended.0, 0, "{ended:?}\n{}", daemon.log());
-    assert_eq!(said(&dir.join("said")), "begin\nend\n");
+    assert_eq!(read_log(&dir.join("said")), "begin\nend\n");
 }

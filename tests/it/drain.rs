@@ -22,7 +22,7 @@ fn deploy(cluster: &Cluster, name: &str, more: Value) {
 
 /// The index of the node that runs a component, once the first node knows of an instance.
 fn hosting_node(cluster: &Cluster, component: &str) -> usize {
-    let mut place = None;
+    let mut node_index = None;
     cluster.until(&format!("an instance of {component} is known"), || {
         // Send a request each time, because an idle instance may stop before it is seen.
         assert_eq!(
@@ -35,26 +35,28 @@ fn hosting_node(cluster: &Cluster, component: &str) -> usize {
             .instances()
             .into_iter()
             .find(|item| item["component"] == component);
-        place = found.and_then(|item| item["node"].as_str()?.strip_prefix('n')?.parse().ok());
-        place.is_some()
+        node_index = found.and_then(|item| item["node"].as_str()?.strip_prefix('n')?.parse().ok());
+        node_index.is_some()
     });
-    place.expect("known")
+    node_index.expect("known")
 }
 
 /// The mode of one node as every node reports it.
-fn modes(cluster: &Cluster, place: usize) -> Vec<Value> {
+fn modes(cluster: &Cluster, node_index: usize) -> Vec<Value> {
     cluster
         .nodes
         .iter()
-        .map(|node| node.get_json(&format!("/v1/nodes/n{place}"))["mode"].clone())
+        .map(|node| node.get_json(&format!("/v1/nodes/n{node_index}"))["mode"].clone())
         .collect()
 }
 
 /// Waits until all nodes report the given mode for a node and reflect it in their placement plans.
 /// The component `api` must exist.
-fn wait_for_mode(cluster: &Cluster, place: usize, mode: &str) {
+fn wait_for_mode(cluster: &Cluster, node_index: usize, mode: &str) {
     cluster.until(&format!("all say that it is {mode}"), || {
-        modes(cluster, place).iter().all(|said| said == mode)
+        modes(cluster, node_index)
+            .iter()
+            .all(|printed| printed == mode)
     });
     let refused = match mode {
         "active" => Value::Null,
@@ -64,7 +66,7 @@ fn wait_for_mode(cluster: &Cluster, place: usize, mode: &str) {
         cluster.nodes.iter().all(|node| {
             let plan = node.get_json("/v1/components/api/plan");
             let mut nodes = plan["nodes"].as_array().into_iter().flatten();
-            let node = nodes.find(|node| node["node"] == format!("n{place}"));
+            let node = nodes.find(|node| node["node"] == format!("n{node_index}"));
             node.is_some_and(|node| node["refused"] == refused)
         })
     });
@@ -222,8 +224,8 @@ fn bound_component_stays_until_drain_is_forced_and_stops_last() {
         there("data") && hosting_node(&cluster, "app") < 2
     });
     let drain = |more: &[&str]| {
-        let words = [&["node", "drain", "n0", "--wait"], more].concat();
-        maelctl(&cluster.nodes[1], &words)
+        let args = [&["node", "drain", "n0", "--wait"], more].concat();
+        maelctl(&cluster.nodes[1], &args)
     };
     let (code, text) = drain(&[]);
     assert!(

@@ -140,8 +140,8 @@ fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
         status == 503 && !body.contains("secret") && !body.contains("maelctl"),
         "{body}"
     );
-    let answer: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-    let id = answer["id"].as_str().expect("an ID");
+    let response: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    let id = response["id"].as_str().expect("an ID");
     node.until("the ID is explained", || {
         code_and_text(&node, &["explain", id])
             .1

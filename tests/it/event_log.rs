@@ -15,8 +15,8 @@ use crate::support::maelctl::{address, command, maelctl};
 struct OutputFollower(Child, mpsc::Receiver<String>);
 
 impl OutputFollower {
-    fn start(node: &Daemon, words: &[&str]) -> Self {
-        let mut child = command(&address(node), words)
+    fn start(node: &Daemon, args: &[&str]) -> Self {
+        let mut child = command(&address(node), args)
             .stdout(Stdio::piped())
             .spawn()
             .expect("it runs");
@@ -91,8 +91,8 @@ fn until_ready(cluster: &Cluster, component: &str, count: usize) -> Vec<(usize, 
 fn instance_locations(cluster: &Cluster, component: &str) -> Vec<(usize, String)> {
     let ready = |item: &Value| item["component"] == component && item["state"] == "ready";
     let of = |item: &Value| {
-        let place = item["node"].as_str()?.strip_prefix('n')?.parse().ok()?;
-        Some((place, item["handle"].as_str()?.to_owned()))
+        let node_index = item["node"].as_str()?.strip_prefix('n')?.parse().ok()?;
+        Some((node_index, item["handle"].as_str()?.to_owned()))
     };
     cluster.nodes[0]
         .instances()
@@ -117,8 +117,8 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
         follow.until("\"created\"");
         drop(follow);
     }
-    for (place, _) in &first {
-        let name = format!("n{place}");
+    for (node_index, _) in &first {
+        let name = format!("n{node_index}");
         for node in &cluster.nodes {
             node.until("it hears of both", || {
                 let events = events(node, "component=api");
@@ -128,26 +128,26 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
     }
 
     // Kill an instance.
-    let (place, handle) = &first[0];
-    let looker = (place + 1) % 3;
+    let (node_index, handle) = &first[0];
+    let observer = (node_index + 1) % 3;
     let follow = OutputFollower::start(
-        &cluster.nodes[looker],
+        &cluster.nodes[observer],
         &["events", "-f", "--component", "api"],
     );
     follow.until("created");
     kill(handle, "KILL").expect("signalled");
     let line = follow.until("crashed");
     assert!(
-        line.contains(&format!("n{place}")) && line.contains("api-"),
+        line.contains(&format!("n{node_index}")) && line.contains("api-"),
         "{line}"
     );
 
     // Kill a node that hosts an instance. A node without an instance starts the replacement.
-    let homes_now = until_ready(&cluster, "api", 2);
+    let locations = until_ready(&cluster, "api", 2);
     let (dead, survivor) = (
-        homes_now[0].0,
+        locations[0].0,
         (0..3)
-            .find(|at| homes_now.iter().all(|(home, _)| home != at))
+            .find(|at| locations.iter().all(|(home, _)| home != at))
             .expect("one"),
     );
     let (dead_name, survivor_name) = (format!("n{dead}"), format!("n{survivor}"));
@@ -205,8 +205,8 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
         "api",
         json!({"instances": {"min": 1, "max": 1}, "env": {"A": "1"}}),
     );
-    let (place, _) = until_ready(&cluster, "api", 1).remove(0);
-    let (name, other) = (format!("n{place}"), &cluster.nodes[1 - place]);
+    let (node_index, _) = until_ready(&cluster, "api", 1).remove(0);
+    let (name, other) = (format!("n{node_index}"), &cluster.nodes[1 - node_index]);
     deploy(
         &cluster,
         "api",
@@ -218,7 +218,7 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
             && has(&events, "stopped", &name, "replaced by the current")
     });
     assert_eq!(maelctl(other, &["node", "drain", &name, "--wait"]).0, 0);
-    let asked = if place == 0 { "n1" } else { "n0" };
+    let asked = if node_index == 0 { "n1" } else { "n0" };
     cluster.until("it has moved", || {
         let all = events(other, "");
         has(&all, "drain", asked, "move to other nodes")
@@ -256,14 +256,14 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
     let source = json!({"component": "api", "http": {"host": "api.localhost"}});
     cluster.nodes[0].put("sources", "web", &source.to_string());
     cluster.routed_everywhere("web");
-    let (place, _) = until_ready(&cluster, "api", 1).remove(0);
-    let asked = &cluster.nodes[(place + 1) % 3];
+    let (node_index, _) = until_ready(&cluster, "api", 1).remove(0);
+    let asked = &cluster.nodes[(node_index + 1) % 3];
     let follow = OutputFollower::start(asked, &["logs", "-f", "api"]);
     let line = follow.until("hello: listening");
-    assert!(line.starts_with(&format!("n{place} api-")), "{line}");
+    assert!(line.starts_with(&format!("n{node_index} api-")), "{line}");
     assert_eq!(asked.ask("api.localhost", "/first").0, 200);
     follow.until("hello: GET /first");
-    let run = |words: &[&str]| maelctl(asked, &[&["logs", "api"], words].concat());
+    let run = |args: &[&str]| maelctl(asked, &[&["logs", "api"], args].concat());
     asked.until("the last line of all is that", || {
         run(&["-n", "1", "--raw"]).1 == "hello: GET /first HTTP/1.1\n"
     });
@@ -282,16 +282,16 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
 
     // Kill the hosting node. The log follower must continue with the replacement instance, on
     // whichever node it starts.
-    let data = cluster.kill_9(place);
+    let data = cluster.kill_9(node_index);
     follow.until("hello: listening");
     let (code, _, error) = maelctl(&cluster.nodes[0], &["logs", "api"]);
     assert!(
         code == 9
-            && error.contains(&format!("node n{place} "))
+            && error.contains(&format!("node n{node_index} "))
             && error.contains("lines are missing"),
         "{code} {error}"
     );
-    cluster.start_again(place, data);
+    cluster.start_again(node_index, data);
     cluster.all_alive();
     let (code, lines, error) = maelctl(&cluster.nodes[0], &["logs", "api"]);
     assert!(

@@ -38,10 +38,10 @@ fn processes(mark: &str) -> usize {
 
 /// Starts a session that is hard to terminate: it ignores SIGHUP, has a child in another session
 /// and never reads its infinite input. Also returns its marker for [`processes`].
-fn stubborn(node: &Daemon, words: &[&str]) -> (Child, String) {
+fn stubborn(node: &Daemon, args: &[&str]) -> (Child, String) {
     let mark = format!("{}.{}", 100_000 + std::process::id(), free_port());
     let script = format!("trap '' HUP; setsid sleep {mark} & echo running; sleep {mark}");
-    let mut client = command(&address(node), words);
+    let mut client = command(&address(node), args);
     client.args(["-i", "--", "/bin/sh", "-c", &script]);
     client.stdin(File::open("/dev/zero").expect("a device"));
     let client = client.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -64,8 +64,8 @@ fn kill(mut client: Child) {
 
 fn assert_cut_off(client: Child) {
     let ended = client.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(said.contains("was cut off"), "{said}");
+    let printed = String::from_utf8_lossy(&ended.stderr);
+    assert!(printed.contains("was cut off"), "{printed}");
     assert_eq!(ended.status.code(), Some(125));
 }
 
@@ -74,8 +74,8 @@ fn a_command_wakes_its_component_on_another_node_and_has_its_own_input_outputs_a
     let cluster = two_nodes("exec-pipes", &json!("5m"));
     let node = &cluster.nodes[0];
     let script = "echo $MARK $MAELSTROM_INSTANCE_ID; wc -c >&2; exit 7";
-    let words = ["exec", "-i", "web", "--", "sh", "-c", script];
-    let (code, output, errors) = maelctl_with_input(node, &words, &"x".repeat(3_000_000));
+    let args = ["exec", "-i", "web", "--", "sh", "-c", script];
+    let (code, output, errors) = maelctl_with_input(node, &args, &"x".repeat(3_000_000));
     assert_eq!((code, errors.trim()), (7, "3000000"));
     let instances = cluster.nodes[1].instances();
     let id = instances[0]["id"].as_str().expect("an id");
@@ -207,10 +207,10 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
     daemon.put("components", &name, &service.to_string());
     let containers = || image::containers(&format!("maelstrom.component={name}")).len();
     let script = "echo $BIND; cat >/data/note; echo wrong >&2; exit 3";
-    let words = ["exec", "-i", &name, "--", "/bin/sh", "-c", script];
-    let outcome = maelctl_with_input(&daemon, &words, "shared");
+    let args = ["exec", "-i", &name, "--", "/bin/sh", "-c", script];
+    let outcome = maelctl_with_input(&daemon, &args, "shared");
     assert_eq!(outcome, (3, "0.0.0.0\n".into(), "wrong\n".into()));
-    let words = [
+    let args = [
         "exec",
         "--new",
         "-t",
@@ -219,7 +219,7 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
         "-c",
         "test -t 1 && cat /data/note",
     ];
-    assert_eq!(code_and_text(&daemon, &words), (0, "shared".into()));
+    assert_eq!(code_and_text(&daemon, &args), (0, "shared".into()));
     daemon.until("the new container is gone", || containers() == 1);
 
     let (client, mark) = stubborn(&daemon, &["exec", &name]);
@@ -264,13 +264,13 @@ fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connectio
         .write_all(b"GET / HTTP/1.1\r\n\r\n")
         .expect("sent");
     connection.shutdown(Shutdown::Write).expect("closed");
-    let answer = std::io::read_to_string(connection).expect("its end");
-    assert!(answer.contains("Hello from web-"), "{answer}");
+    let response = std::io::read_to_string(connection).expect("its end");
+    assert!(response.contains("Hello from web-"), "{response}");
 
     assert_eq!(maelctl(near, &["stop", "web"]).0, 0);
     let _refused = TcpStream::connect(local).expect("it listens");
     let mut errors = BufReader::new(client.stderr.take().expect("a pipe")).lines();
-    let said = errors.next().expect("a line").expect("text");
+    let printed = errors.next().expect("a line").expect("text");
     kill(client);
-    assert!(said.contains("is stopped"), "{said}");
+    assert!(printed.contains("is stopped"), "{printed}");
 }

@@ -36,23 +36,23 @@ fn instances(cluster: &Cluster) -> Vec<usize> {
 /// Sends one request and returns its status, or 0 if the connection broke.
 fn send_request(address: std::net::SocketAddr, host: &str) -> u16 {
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let answer = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
-    answer.map_or(0, |(status, _)| status)
+    let response = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
+    response.map_or(0, |(status, _)| status)
 }
 
 #[test]
-fn cold_requests_at_all_nodes_at_once_start_one_instance_and_it_answers_all() {
+fn concurrent_cold_requests_at_all_nodes_are_served_by_one_instance() {
     let cluster = Cluster::start("cold", 3);
     deploy(
         &cluster,
         "api",
         json!({"concurrency": 100, "instances": {"max": 1}}),
     );
-    let entrances: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
     std::thread::scope(|scope| {
         let asked = |index: usize| {
-            let entrance = entrances[index % 3];
-            scope.spawn(move || send_request(entrance, "api.localhost"))
+            let ingress = ingresses[index % 3];
+            scope.spawn(move || send_request(ingress, "api.localhost"))
         };
         let asked: Vec<_> = (0..30).map(asked).collect();
         asked
@@ -65,7 +65,7 @@ fn cold_requests_at_all_nodes_at_once_start_one_instance_and_it_answers_all() {
         "{}",
         cluster.logs()
     );
-    let answers: BTreeSet<String> = cluster
+    let responses: BTreeSet<String> = cluster
         .nodes
         .iter()
         .map(|node| node.ask("api.localhost", "/").1)
@@ -76,9 +76,9 @@ fn cold_requests_at_all_nodes_at_once_start_one_instance_and_it_answers_all() {
             .map(|rest| rest.split(')').next().unwrap_or("").to_owned())
     };
     assert_eq!(
-        answers.iter().map(process).collect::<BTreeSet<_>>().len(),
+        responses.iter().map(process).collect::<BTreeSet<_>>().len(),
         1,
-        "{answers:?}"
+        "{responses:?}"
     );
 }
 
@@ -123,23 +123,23 @@ fn a_node_that_cannot_reach_the_instance_starts_a_single_one_for_all_its_request
         .iter()
         .position(|count| *count > 0)
         .expect("an instance");
-    let entrance = (home + 1) % 3;
+    let ingress = (home + 1) % 3;
     // This request opens a connection between the two nodes.
     assert_eq!(
-        send_request(cluster.nodes[entrance].http, "api.localhost"),
+        send_request(cluster.nodes[ingress].http, "api.localhost"),
         200
     );
     let port = |index: usize| cluster.nodes[index].ports.peer;
-    cluster.weather.split(&[port(entrance)], &[port(home)]);
+    cluster.weather.split(&[port(ingress)], &[port(home)]);
     for _ in 0..5 {
         assert_eq!(
-            send_request(cluster.nodes[entrance].http, "api.localhost"),
+            send_request(cluster.nodes[ingress].http, "api.localhost"),
             200,
             "{}",
             cluster.logs()
         );
     }
-    let log = cluster.nodes[entrance].log();
+    let log = cluster.nodes[ingress].log();
     assert_eq!(log.matches("starting: 1 request waits").count(), 1, "{log}");
 }
 
@@ -156,7 +156,7 @@ fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
         .iter()
         .position(|count| *count == 1)
         .expect("one instance");
-    let entrances: Vec<_> = cluster
+    let ingresses: Vec<_> = cluster
         .nodes
         .iter()
         .enumerate()
@@ -164,11 +164,11 @@ fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
         .flat_map(|(_, node)| [node.http; 2])
         .collect();
     let node = cluster.nodes.remove(home);
-    let answers = under_load(&entrances, "/", || {
+    let responses = under_load(&ingresses, "/", || {
         node.stop();
         cluster.all_alive();
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
     // Two nodes may each have started an instance, so wait for the surplus one to stop.
     cluster.until("one is left", || {
         instances(&cluster).iter().sum::<usize>() == 1

@@ -40,14 +40,14 @@ fn call(api: SocketAddr, name: &str, headers: &str, event: &str) -> (String, Str
     );
     let mut stream = TcpStream::connect(api).expect("accepted");
     std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-    let mut answer = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut answer).expect("an answer");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = String::new();
+    std::io::Read::read_to_string(&mut stream, &mut response).expect("an answer");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     (head.to_lowercase(), body.to_owned())
 }
 
 #[test]
-fn a_function_answers_http_clients_and_callers_in_one_process() {
+fn a_function_serves_http_and_invoke_requests_in_one_process() {
     let (daemon, api) = start("process");
     put(&daemon, "orders", &json!({}));
     let (status, first) = daemon.ask("orders.localhost", "/state");
@@ -97,12 +97,15 @@ fn rest_api_event_preserves_header_name_case() {
         );
         let mut stream = TcpStream::connect(daemon.http).expect("accepted");
         std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-        let mut answer = String::new();
-        std::io::Read::read_to_string(&mut stream, &mut answer).expect("an answer");
-        assert!(answer.contains(&format!(r#""{name}":"one""#)), "{answer}");
+        let mut response = String::new();
+        std::io::Read::read_to_string(&mut stream, &mut response).expect("an answer");
         assert!(
-            answer.contains(r#""X-Forwarded-For":"127.0.0.1""#),
-            "{answer}"
+            response.contains(&format!(r#""{name}":"one""#)),
+            "{response}"
+        );
+        assert!(
+            response.contains(r#""X-Forwarded-For":"127.0.0.1""#),
+            "{response}"
         );
     }
 }
@@ -173,10 +176,10 @@ fn manual_event_with_undeliverable_path_or_header_is_rejected() {
     assert!(error.contains("/users/7"), "{error}");
     assert_eq!(invoke("?path=/").0, 200);
     let later = json!({"component": "orders", "cron": {"schedule": "@daily", "path": "/users/7"}});
-    let (_, answer) = daemon.api("PUT", "/v1/sources/later", &later.to_string());
+    let (_, response) = daemon.api("PUT", "/v1/sources/later", &later.to_string());
     assert!(
-        answer.contains("does not get the path /users/7"),
-        "{answer}"
+        response.contains("does not get the path /users/7"),
+        "{response}"
     );
 }
 
@@ -212,12 +215,12 @@ fn process_that_never_polls_for_events_gets_a_helpful_error() {
     let (daemon, api) = start("process");
     let server = json!({"command": ["sleep", "60"], "start_timeout": "300ms"});
     put(&daemon, "server", &server);
-    let (status, answer) = daemon.ask("server.localhost", "/");
-    assert_eq!(status, 503, "{answer}");
-    assert!(answer.contains("has asked for no event"), "{answer}");
+    let (status, response) = daemon.ask("server.localhost", "/");
+    assert_eq!(status, 503, "{response}");
+    assert!(response.contains("has asked for no event"), "{response}");
     put(&daemon, "broken", &json!({"env": {"FAIL_INIT": "1"}}));
-    let (status, answer) = daemon.ask("broken.localhost", "/");
-    assert_eq!(status, 503, "{answer}");
+    let (status, response) = daemon.ask("broken.localhost", "/");
+    assert_eq!(status, 503, "{response}");
     let problem = daemon.get_json("/v1/components/broken")["problem"].to_string();
     assert!(problem.contains("the function did not start"), "{problem}");
     let (head, error) = call(api, "broken", "X-Amz-Log-Type: Tail\r\n", "{}");
@@ -259,10 +262,10 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
             .lines()
             .count()
     };
-    let (status, answer) = put("1", 1);
+    let (status, response) = put("1", 1);
     assert!(
-        status == 400 && answer.contains("does not exist"),
-        "{status} {answer}"
+        status == 400 && response.contains("does not exist"),
+        "{status} {response}"
     );
     job(0);
     assert_eq!((put("1", 1).0, runs()), (201, 1));
@@ -272,10 +275,10 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
         "another maximum needs no migration"
     );
     job(3);
-    let (status, answer) = put("2", 2);
+    let (status, response) = put("2", 2);
     assert!(
-        status >= 500 && answer.contains("exited with code 3"),
-        "{status} {answer}"
+        status >= 500 && response.contains("exited with code 3"),
+        "{status} {response}"
     );
     assert_eq!(runs(), 2);
     let shop = daemon.get_json("/v1/components/shop");
@@ -293,15 +296,15 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
             r#"{"before": null, "env": {"VERSION": "3"}}"#,
         );
         assert_eq!(status, 200);
-        let (status, answer) = late.join().expect("an answer");
-        assert_eq!(status, 409, "a newer change is not overwritten: {answer}");
+        let (status, response) = late.join().expect("an answer");
+        assert_eq!(status, 409, "a newer change is not overwritten: {response}");
     });
     let again = daemon.api("PATCH", "/v1/components/shop", r#"{"before": "migrate"}"#);
     assert_eq!(again.0, 200, "{}", again.1);
-    let (status, answer) = daemon.api("DELETE", "/v1/components/migrate", "");
+    let (status, response) = daemon.api("DELETE", "/v1/components/migrate", "");
     assert!(
-        status == 409 && answer.contains("before each change of component shop"),
-        "{status} {answer}"
+        status == 409 && response.contains("before each change of component shop"),
+        "{status} {response}"
     );
 }
 
@@ -328,13 +331,13 @@ fn get(daemon: &Daemon, name: &str, path: &str) -> (String, Vec<u8>) {
         format!("GET {path} HTTP/1.1\r\nHost: {name}.localhost\r\nConnection: close\r\n\r\n");
     let mut stream = TcpStream::connect(daemon.http).expect("accepted");
     std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // Ignore read errors, because an aborted response stream may end with a connection reset.
-    let _ = std::io::Read::read_to_end(&mut stream, &mut answer);
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n");
-    let end = end.unwrap_or_else(|| panic!("{path}: {}", String::from_utf8_lossy(&answer)));
-    let head = String::from_utf8_lossy(&answer[..end]).to_lowercase();
-    (head, answer[end + 4..].to_vec())
+    let _ = std::io::Read::read_to_end(&mut stream, &mut response);
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n");
+    let end = end.unwrap_or_else(|| panic!("{path}: {}", String::from_utf8_lossy(&response)));
+    let head = String::from_utf8_lossy(&response[..end]).to_lowercase();
+    (head, response[end + 4..].to_vec())
 }
 
 #[test]
@@ -342,18 +345,18 @@ fn get(daemon: &Daemon, name: &str, path: &str) -> (String, Vec<u8>) {
 fn the_runtime_clients_of_aws_work_unchanged() {
     let clients = crate::support::sample::tools_dir();
     let (daemon, api) = start("process");
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/functions");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/functions");
     let python = clients.join("lambda-python/bin/python");
     let python = json!([python, "-m", "awslambdaric", "app.handler"]);
     put(
         &daemon,
         "python",
-        &json!({"command": python, "cwd": folder}),
+        &json!({"command": python, "cwd": directory}),
     );
     let client = clients.join("lambda-node/node_modules/.bin/aws-lambda-ric");
     for way in ["promise", "stream"] {
         let command = json!([client, format!("index.{way}")]);
-        put(&daemon, way, &json!({"command": command, "cwd": folder}));
+        put(&daemon, way, &json!({"command": command, "cwd": directory}));
     }
     let client = clients.join("lambda-rust/function");
     put(&daemon, "rust", &json!({"command": [client]}));
@@ -362,7 +365,7 @@ fn the_runtime_clients_of_aws_work_unchanged() {
         "rust-stream",
         &json!({"command": [client, "stream"]}),
     );
-    let shell = json!({"command": ["./bootstrap"], "cwd": folder, "handler": "app.shell"});
+    let shell = json!({"command": ["./bootstrap"], "cwd": directory, "handler": "app.shell"});
     put(&daemon, "shell", &shell);
 
     for (name, path, status, expected) in [
@@ -410,8 +413,11 @@ fn the_runtime_clients_of_aws_work_unchanged() {
 
     let record = |id: &str, body: &str| json!({"messageId": id, "body": body});
     let batch = json!({"Records": [record("1", "good"), record("2", "bad")]}).to_string();
-    let (_, answer) = call(api, "python", "", &batch);
-    assert!(answer.contains(r#"[{"itemIdentifier": "2"}]"#), "{answer}");
+    let (_, response) = call(api, "python", "", &batch);
+    assert!(
+        response.contains(r#"[{"itemIdentifier": "2"}]"#),
+        "{response}"
+    );
 }
 
 #[test]

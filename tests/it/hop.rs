@@ -28,8 +28,8 @@ async fn two_nodes(far: &[std::net::SocketAddr]) -> ProxyHarness {
     ProxyHarness::with(TOPOLOGY, component(), Options::default(), far).await
 }
 
-fn entrance(rig: &ProxyHarness) -> &harness::IngressNode {
-    rig.entry.as_ref().expect("two nodes")
+fn entrance(harness: &ProxyHarness) -> &harness::IngressNode {
+    harness.entry.as_ref().expect("two nodes")
 }
 
 /// An instance that counts requests and never responds.
@@ -55,18 +55,21 @@ async fn silent() -> (
 async fn when_a_node_dies_with_a_request_a_post_fails_and_a_get_is_retried() {
     for (request, expected) in [(POST, "HTTP/1.1 502"), (GET, "HTTP/1.1 200")] {
         let (held, seen) = silent().await;
-        let rig = two_nodes(&[held]).await;
-        let mut client = rig.connect().await;
+        let harness = two_nodes(&[held]).await;
+        let mut client = harness.connect().await;
         client.send(request).await;
         eventually("the instance has it", || seen.load(Ordering::SeqCst) == 1).await;
         let (here, _) = well_behaved().await;
-        rig.set_here(&[here]);
-        entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
-        let answer = client.read_response().await;
-        assert!(answer.starts_with(expected), "{request:?}: {answer}");
+        harness.set_here(&[here]);
+        entrance(&harness)
+            .far
+            .goodbye(Duration::from_millis(100))
+            .await;
+        let response = client.read_response().await;
+        assert!(response.starts_with(expected), "{request:?}: {response}");
         assert!(
-            expected.contains("200") || answer.contains(r#""code":"upstream""#),
-            "{answer}"
+            expected.contains("200") || response.contains(r#""code":"upstream""#),
+            "{response}"
         );
     }
 }
@@ -74,44 +77,51 @@ async fn when_a_node_dies_with_a_request_a_post_fails_and_a_get_is_retried() {
 #[tokio::test]
 async fn only_retryable_requests_fail_over_from_an_unresponsive_node() {
     let (held, seen) = silent().await;
-    let rig = two_nodes(&[held]).await;
-    let (mut waits, mut leaves) = (rig.connect().await, rig.connect().await);
+    let harness = two_nodes(&[held]).await;
+    let (mut waits, mut leaves) = (harness.connect().await, harness.connect().await);
     waits.send(POST).await;
     eventually("the instance has it", || seen.load(Ordering::SeqCst) == 1).await;
     leaves.send(GET).await;
     eventually("it has both", || seen.load(Ordering::SeqCst) == 2).await;
     let (here, _) = well_behaved().await;
-    rig.set_here(&[here]);
-    entrance(&rig).silence.send_replace(true);
-    let answer = leaves.read_response().await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    harness.set_here(&[here]);
+    entrance(&harness).silence.send_replace(true);
+    let response = leaves.read_response().await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     // The request may have been executed and the node may recover, so the proxy waits until the
     // connection closes.
     tokio::time::timeout(Duration::from_millis(300), waits.read_response())
         .await
         .expect_err("no answer yet");
-    entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
-    let answer = waits.read_response().await;
-    assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
+    entrance(&harness)
+        .far
+        .goodbye(Duration::from_millis(100))
+        .await;
+    let response = waits.read_response().await;
+    assert!(response.starts_with("HTTP/1.1 502"), "{response}");
 }
 
 #[tokio::test]
 async fn an_unreachable_node_fails_no_request_whatever_its_method() {
     for request in [POST, GET] {
-        let rig = two_nodes(&[]).await;
+        let harness = two_nodes(&[]).await;
         // Route requests to a node ID that does not exist.
-        *entrance(&rig).core.destinations.lock().expect("no panic") = vec![NodeId(9)];
+        *entrance(&harness)
+            .admission
+            .destinations
+            .lock()
+            .expect("no panic") = vec![NodeId(9)];
         let (here, _) = well_behaved().await;
         let slow = tokio::time::sleep(Duration::from_millis(200));
         let asked = async {
-            let answer = rig.ask(request).await;
-            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            let response = harness.ask(request).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         };
         // Add the local instance only after a delay, so that the proxy first tries to forward the
         // request.
         tokio::join!(asked, async {
             slow.await;
-            rig.set_here(&[here]);
+            harness.set_here(&[here]);
         });
     }
 }
@@ -120,71 +130,74 @@ async fn an_unreachable_node_fails_no_request_whatever_its_method() {
 async fn a_body_waits_for_a_permit_at_the_other_node_and_is_complete_if_it_goes_elsewhere() {
     let mut streaming = component();
     streaming.buffer = false;
-    let rig = ProxyHarness::with(TOPOLOGY, streaming, Options::default(), &[]).await;
-    let mut client = rig.connect().await;
+    let harness = ProxyHarness::with(TOPOLOGY, streaming, Options::default(), &[]).await;
+    let mut client = harness.connect().await;
     client
         .send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\nabc")
         .await;
     eventually("it waits over there", || {
-        rig.core.waits.load(Ordering::SeqCst) == 1
+        harness.admission.waits.load(Ordering::SeqCst) == 1
     })
     .await;
     // The remote node disconnects before it has acquired a permit, so none of the body was sent to
     // it.
     let (here, _) = well_behaved().await;
-    rig.set_here(&[here]);
-    entrance(&rig).far.goodbye(Duration::from_millis(100)).await;
+    harness.set_here(&[here]);
+    entrance(&harness)
+        .far
+        .goodbye(Duration::from_millis(100))
+        .await;
     client.send("def").await;
-    let answer = client.read_response().await;
+    let response = client.read_response().await;
     assert!(
-        answer.starts_with("HTTP/1.1 200") && answer.ends_with("abcdef"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 200") && response.ends_with("abcdef"),
+        "{response}"
     );
 }
 
 #[tokio::test]
 async fn request_redirected_by_the_peer_stays_intact() {
-    let rig = two_nodes(&[]).await;
-    rig.core.redirects.store(true, Ordering::SeqCst);
-    let mut client = rig.connect().await;
+    let harness = two_nodes(&[]).await;
+    harness.admission.redirects.store(true, Ordering::SeqCst);
+    let mut client = harness.connect().await;
     client
         .send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
         .await;
     eventually("it waits here", || {
-        entrance(&rig).core.waits.load(Ordering::SeqCst) == 1
+        entrance(&harness).admission.waits.load(Ordering::SeqCst) == 1
     })
     .await;
     let (here, _) = well_behaved().await;
-    rig.set_here(&[here]);
-    let answer = client.read_response().await;
+    harness.set_here(&[here]);
+    let response = client.read_response().await;
     assert!(
-        answer.starts_with("HTTP/1.1 200") && answer.ends_with("abc"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 200") && response.ends_with("abc"),
+        "{response}"
     );
 }
 
 #[tokio::test]
 async fn a_forwarded_request_is_not_forwarded_again() {
     let (instance, _) = well_behaved().await;
-    let rig = two_nodes(&[]).await;
+    let harness = two_nodes(&[]).await;
     // Give the remote node a destination, so that it would forward the request again if that were
     // allowed.
-    *rig.core.destinations.lock().expect("no panic") = vec![NodeId(1)];
-    let mut client = rig.connect().await;
+    *harness.admission.destinations.lock().expect("no panic") = vec![NodeId(1)];
+    let mut client = harness.connect().await;
     client.send(GET).await;
     eventually("it waits over there", || {
-        rig.core.waits.load(Ordering::SeqCst) == 1
+        harness.admission.waits.load(Ordering::SeqCst) == 1
     })
     .await;
-    rig.set(&[instance]);
+    harness.set(&[instance]);
     assert!(client.read_response().await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn invalid_bytes_on_a_stream_close_only_that_stream() {
     let (instance, _) = well_behaved().await;
-    let rig = two_nodes(&[instance]).await;
-    let (far, other) = (entrance(&rig).far.clone(), harness::quic(3));
+    let harness = two_nodes(&[instance]).await;
+    let (far, other) = (entrance(&harness).far.clone(), harness::quic(3));
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         &[0, 0, 0, 0, 0],
@@ -199,17 +212,17 @@ async fn invalid_bytes_on_a_stream_close_only_that_stream() {
         let (mut receive, mut send) = stream.into_halves();
         send.write_all(bytes).await.expect("written");
         send.shutdown().await.expect("ended");
-        let mut answer = Vec::new();
-        let _ = tokio::io::AsyncReadExt::read_to_end(&mut receive, &mut answer).await;
-        assert!(answer.is_empty(), "{answer:?}");
+        let mut response = Vec::new();
+        let _ = tokio::io::AsyncReadExt::read_to_end(&mut receive, &mut response).await;
+        assert!(response.is_empty(), "{response:?}");
     }
-    assert!(rig.ask(GET).await.starts_with("HTTP/1.1 200"));
-    rig.all_released().await;
+    assert!(harness.ask(GET).await.starts_with("HTTP/1.1 200"));
+    harness.all_released().await;
 }
 
 /// A client that reads the head of a large response and then stalls.
-async fn stalled(rig: &ProxyHarness) -> harness::Client {
-    let mut client = rig.connect().await;
+async fn stalled(harness: &ProxyHarness) -> harness::Client {
+    let mut client = harness.connect().await;
     client
         .send("GET /big?50000000 HTTP/1.1\r\nHost: a\r\n\r\n")
         .await;
@@ -220,10 +233,10 @@ async fn stalled(rig: &ProxyHarness) -> harness::Client {
 #[tokio::test]
 async fn stalled_clients_do_not_block_others() {
     let (instance, seen) = well_behaved().await;
-    let rig = two_nodes(&[instance]).await;
+    let harness = two_nodes(&[instance]).await;
     let mut clients = Vec::new();
     for _ in 0..24 {
-        clients.push(stalled(&rig).await);
+        clients.push(stalled(&harness).await);
     }
     let sent = || seen.sent.load(Ordering::SeqCst);
     let mut before = 0;
@@ -232,17 +245,17 @@ async fn stalled_clients_do_not_block_others() {
         before = sent();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let answer = rig.ask(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = harness.ask(GET).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[tokio::test]
 async fn hundreds_of_websockets_are_open_between_two_nodes_at_once() {
     let (instance, _) = well_behaved().await;
-    let rig = two_nodes(&[instance]).await;
+    let harness = two_nodes(&[instance]).await;
     let mut sockets = Vec::new();
     for _ in 0..200 {
-        let mut socket = rig.connect().await;
+        let mut socket = harness.connect().await;
         socket
             .send(
                 "GET /ws HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n",

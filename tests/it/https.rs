@@ -28,16 +28,16 @@ const TOPOLOGY: Topology = Topology::Tls;
 /// Nodes at 127.0.0.10 and the following addresses, with the same ports, and a CA that is not started yet.
 struct AcmeTestbed {
     cluster: Cluster,
-    programs: Vec<Child>,
+    processes: Vec<Child>,
     /// Node ports (HTTPS, redirect), then Pebble ports (ACME, management, DNS, DNS management).
     ports: [u16; 6],
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
     _network: Hosts,
 }
 
 impl Drop for AcmeTestbed {
     fn drop(&mut self) {
-        for program in &mut self.programs {
+        for program in &mut self.processes {
             let _ = (program.kill(), program.wait());
         }
     }
@@ -63,54 +63,54 @@ impl AcmeTestbed {
         // when an interface appears, which on the host happens whenever a container starts.
         let network = Hosts::build(0);
         network.enter_switch().expect("a network namespace");
-        let mut lab = Self {
+        let mut testbed = Self {
             cluster: Cluster::empty(),
-            programs: Vec::new(),
+            processes: Vec::new(),
             ports: std::array::from_fn(|_| free_port()),
-            folder: tempfile::tempdir().expect("a folder"),
+            temp_dir: tempfile::tempdir().expect("a folder"),
             _network: network,
         };
-        lab.self_signed("ca", "IP:127.0.0.1");
-        lab.set_dns(&[]);
-        let [https, redirect, acme, ..] = lab.ports;
+        testbed.self_signed("ca", "IP:127.0.0.1");
+        testbed.set_dns(&[]);
+        let [https, redirect, acme, ..] = testbed.ports;
         let flags = format!(
             "--https 127.0.0.1{{index}}:{https} --redirect-port {redirect} --acme-ca https://127.0.0.1:{acme}/dir \
              --acme-root {}",
-            lab.file("ca.pem")
+            testbed.file("ca.pem")
         );
         let mut cluster = Cluster::empty();
         cluster.flags = flags.split_whitespace().map(str::to_owned).collect();
         cluster.variables = vec![
             ("LD_PRELOAD", "libnss_wrapper.so".into()),
-            ("NSS_WRAPPER_HOSTS", lab.file("hosts")),
+            ("NSS_WRAPPER_HOSTS", testbed.file("hosts")),
         ];
         let site = |index| NetworkLocation {
             host: IpAddr::from([127, 0, 0, 10 + index]),
             ..Ports::free().into()
         };
-        lab.cluster = cluster.join(test, (0..nodes).map(site).collect());
+        testbed.cluster = cluster.join(test, (0..nodes).map(site).collect());
         let component = json!({"command": [sample::testapp()], "concurrency": 100});
-        lab.cluster.nodes[0].put("components", "shop", &component.to_string());
-        lab.cluster.everywhere("/v1/components/shop", 200);
-        lab
+        testbed.cluster.nodes[0].put("components", "shop", &component.to_string());
+        testbed.cluster.everywhere("/v1/components/shop", 200);
+        testbed
     }
 
     fn file(&self, name: &str) -> String {
-        PathBuf::from(self.folder.path())
+        PathBuf::from(self.temp_dir.path())
             .join(name)
             .display()
             .to_string()
     }
 
     fn self_signed(&self, file: &str, names: &str) {
-        let words = format!(
+        let args = format!(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={file} -keyout {file}.key \
              -out {file}.pem -addext subjectAltName={names} -addext basicConstraints=critical,CA:false"
         );
         output(
             Command::new("openssl")
-                .args(words.split_whitespace())
-                .current_dir(&self.folder),
+                .args(args.split_whitespace())
+                .current_dir(&self.temp_dir),
         );
     }
 
@@ -151,18 +151,18 @@ impl AcmeTestbed {
         server
             .args(["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="])
             .stdout(Stdio::null());
-        self.programs.push(server.spawn().expect("it starts"));
+        self.processes.push(server.spawn().expect("it starts"));
         self.cluster
             .until("DNS answers", || std::net::TcpStream::connect(&dns).is_ok());
         let mut pebble = Command::new("pebble");
         pebble
             .args(["-config", "pebble.json", "-dnsserver", &dns])
-            .current_dir(&self.folder);
+            .current_dir(&self.temp_dir);
         pebble
             .env("PEBBLE_VA_NOSLEEP", "1")
             .env("PEBBLE_AUTHZREUSE", "0")
             .stdout(log);
-        self.programs.push(pebble.spawn().expect("it starts"));
+        self.processes.push(pebble.spawn().expect("it starts"));
         let (root, url) = (
             self.file("root.pem"),
             format!("https://{management}/roots/0"),
@@ -183,7 +183,7 @@ impl AcmeTestbed {
         });
     }
 
-    fn ca_said(&self, text: &str) -> usize {
+    fn count_in_ca_log(&self, text: &str) -> usize {
         fs::read_to_string(self.file("pebble.log"))
             .expect("a log")
             .matches(text)
@@ -194,7 +194,7 @@ impl AcmeTestbed {
     /// HTTPS port.
     fn curl(&self, node: &Daemon, url: &str, root: &str) -> String {
         let target = format!("::{}:", node.http.ip());
-        let words = [
+        let args = [
             "-sSi",
             "-m",
             "60",
@@ -207,7 +207,7 @@ impl AcmeTestbed {
         ];
         output(
             Command::new("curl")
-                .args(words)
+                .args(args)
                 .arg(url.replace("PORT", &self.ports[0].to_string())),
         )
     }
@@ -224,8 +224,8 @@ impl AcmeTestbed {
         output(
             Command::new("sh")
                 .args(["-c", &script])
-                .current_dir(&self.folder)
-                .env("HOME", self.folder.path()),
+                .current_dir(&self.temp_dir)
+                .env("HOME", self.temp_dir.path()),
         )
     }
 
@@ -233,9 +233,9 @@ impl AcmeTestbed {
         for node in &self.cluster.nodes {
             self.cluster
                 .until(&format!("{name} has https at {}", node.http), || {
-                    let answer = self.curl(node, &format!("https://{name}:PORT/"), root);
-                    answer.starts_with("HTTP/2 200")
-                        && answer.to_lowercase().contains("x-forwarded-proto: https")
+                    let response = self.curl(node, &format!("https://{name}:PORT/"), root);
+                    response.starts_with("HTTP/2 200")
+                        && response.to_lowercase().contains("x-forwarded-proto: https")
                 });
         }
     }
@@ -289,65 +289,67 @@ impl AcmeTestbed {
 #[test]
 #[ignore = "requires root and Pebble"]
 fn all_nodes_serve_one_certificate_despite_ca_outage_and_controller_crashes() {
-    let mut lab = AcmeTestbed::start("acme", 3);
-    lab.route("shop.test");
-    lab.until_error("shop.test", "DNS has no address");
+    let mut testbed = AcmeTestbed::start("acme", 3);
+    testbed.route("shop.test");
+    testbed.until_error("shop.test", "DNS has no address");
     let steps = ["POST /order-plz", "POST /chalZ/", "POST /finalize-order/"];
     let names = ["shop.test", "order.test", "check.test", "issue.test"];
-    lab.set_dns(&names);
-    lab.until_error("shop.test", "cannot talk to the CA");
-    let plain = format!("http://shop.test:{}/?a=1", lab.ports[1]);
-    let answer = lab.curl(&lab.cluster.nodes[0], &plain, "ca.pem");
+    testbed.set_dns(&names);
+    testbed.until_error("shop.test", "cannot talk to the CA");
+    let plain = format!("http://shop.test:{}/?a=1", testbed.ports[1]);
+    let response = testbed.curl(&testbed.cluster.nodes[0], &plain, "ca.pem");
     assert!(
-        answer.starts_with("HTTP/1.1 200"),
-        "without a certificate http stays: {answer}"
+        response.starts_with("HTTP/1.1 200"),
+        "without a certificate http stays: {response}"
     );
 
-    lab.start_ca(86_400);
-    lab.until_served("shop.test", "root.pem");
-    let answer = lab.curl(&lab.cluster.nodes[1], &plain, "root.pem");
-    let location = format!("location: https://shop.test:{}/?a=1", lab.ports[0]);
+    testbed.start_ca(86_400);
+    testbed.until_served("shop.test", "root.pem");
+    let response = testbed.curl(&testbed.cluster.nodes[1], &plain, "root.pem");
+    let location = format!("location: https://shop.test:{}/?a=1", testbed.ports[0]);
     assert!(
-        answer.starts_with("HTTP/1.1 308") && answer.contains(&location),
-        "{answer}"
+        response.starts_with("HTTP/1.1 308") && response.contains(&location),
+        "{response}"
     );
 
     for (name, step) in names[1..].iter().zip(steps) {
-        let orderer = lab.leader("shop.test");
-        lab.point(name, lab.cluster.nodes[(orderer + 1) % 3].http.ip());
-        let before = lab.ca_said(step);
-        lab.route(name);
-        lab.cluster.until(step, || lab.ca_said(step) > before);
-        let killed = lab.cluster.kill_9(orderer);
+        let orderer = testbed.leader("shop.test");
+        testbed.point(name, testbed.cluster.nodes[(orderer + 1) % 3].http.ip());
+        let before = testbed.count_in_ca_log(step);
+        testbed.route(name);
+        testbed
+            .cluster
+            .until(step, || testbed.count_in_ca_log(step) > before);
+        let killed = testbed.cluster.kill_9(orderer);
         // Put the event source again, since it may have been lost with the killed node.
-        lab.route(name);
-        lab.until_served(name, "root.pem");
-        lab.cluster.start_again(orderer, killed);
-        lab.cluster.all_alive();
-        lab.until_served(name, "root.pem");
+        testbed.route(name);
+        testbed.until_served(name, "root.pem");
+        testbed.cluster.start_again(orderer, killed);
+        testbed.cluster.all_alive();
+        testbed.until_served(name, "root.pem");
     }
     // Count node-down events: under load, a false failure detection can make two nodes place
     // certificate orders.
-    let deaths: usize = lab
+    let deaths: usize = testbed
         .cluster
         .nodes
         .iter()
         .map(|node| node.log().matches("node is down").count())
         .sum();
-    let issued = lab.ca_said("Issued certificate");
+    let issued = testbed.count_in_ca_log("Issued certificate");
     assert!(
         issued == names.len() || deaths > 2 * steps.len(),
         "{issued} were issued"
     );
 
-    lab.maelctl("es rm issue-test", 0);
-    assert_eq!(lab.view("issue.test")["state"], "unused");
-    let node = &lab.cluster.nodes[2];
+    testbed.maelctl("es rm issue-test", 0);
+    assert_eq!(testbed.view("issue.test")["state"], "unused");
+    let node = &testbed.cluster.nodes[2];
     node.signal("USR2");
     let _successor = SuccessorProcess::of(node);
-    lab.until_served("shop.test", "root.pem");
-    for node in &lab.cluster.nodes {
-        let page = lab.chromium(node, "shop.test").to_lowercase();
+    testbed.until_served("shop.test", "root.pem");
+    for node in &testbed.cluster.nodes {
+        let page = testbed.chromium(node, "shop.test").to_lowercase();
         assert!(page.contains("x-forwarded-proto: https"), "{page}");
     }
 }
@@ -355,55 +357,55 @@ fn all_nodes_serve_one_certificate_despite_ca_outage_and_controller_crashes() {
 #[test]
 #[ignore = "requires root and Pebble"]
 fn rotation_replaces_certificate_keys_known_to_old_copies() {
-    let mut lab = AcmeTestbed::start("rotated-certificate", 2);
-    lab.set_dns(&["shop.test"]);
-    lab.start_ca(86_400);
-    lab.route("shop.test");
-    lab.until_served("shop.test", "root.pem");
+    let mut testbed = AcmeTestbed::start("rotated-certificate", 2);
+    testbed.set_dns(&["shop.test"]);
+    testbed.start_ca(86_400);
+    testbed.route("shop.test");
+    testbed.until_served("shop.test", "root.pem");
     let key = |node: &Daemon| {
-        let address = format!("{}:{}", node.http.ip(), lab.ports[0]);
+        let address = format!("{}:{}", node.http.ip(), testbed.ports[0]);
         let script = format!(
             "openssl s_client -servername shop.test -connect {address} 2>&1 | openssl x509 -noout -pubkey"
         );
         Some(output(Command::new("sh").args(["-c", &script])))
             .filter(|key| key.contains("PUBLIC KEY"))
     };
-    let before = key(&lab.cluster.nodes[0]).expect("a key");
-    lab.maelctl("cluster rotate", 0);
-    for node in &lab.cluster.nodes {
-        lab.cluster.until("it has a new key", || {
+    let before = key(&testbed.cluster.nodes[0]).expect("a key");
+    testbed.maelctl("cluster rotate", 0);
+    for node in &testbed.cluster.nodes {
+        testbed.cluster.until("it has a new key", || {
             key(node).expect("https goes on") != before
         });
     }
-    lab.until_served("shop.test", "root.pem");
+    testbed.until_served("shop.test", "root.pem");
 }
 
 #[test]
 #[ignore = "requires root and Pebble"]
 fn certificate_is_renewed_and_ca_errors_are_shown() {
-    let mut lab = AcmeTestbed::start("renewal", 1);
-    lab.set_dns(&["short.test", "elsewhere.test"]);
-    lab.start_ca(12);
-    lab.route("short.test");
-    lab.cluster.until("it is issued", || {
-        lab.view("short.test")["expires_at"].is_string()
+    let mut testbed = AcmeTestbed::start("renewal", 1);
+    testbed.set_dns(&["short.test", "elsewhere.test"]);
+    testbed.start_ca(12);
+    testbed.route("short.test");
+    testbed.cluster.until("it is issued", || {
+        testbed.view("short.test")["expires_at"].is_string()
     });
-    let first = lab.view("short.test")["expires_at"].clone();
-    lab.cluster.until("it is renewed", || {
-        lab.view("short.test")["expires_at"] != first
+    let first = testbed.view("short.test")["expires_at"].clone();
+    testbed.cluster.until("it is renewed", || {
+        testbed.view("short.test")["expires_at"] != first
     });
-    lab.until_served("short.test", "root.pem");
+    testbed.until_served("short.test", "root.pem");
 
-    lab.point("elsewhere.test", [127, 0, 0, 99].into());
-    lab.route("elsewhere.test");
-    lab.until_error("elsewhere.test", "127.0.0.99");
-    let table = lab.maelctl("cert ls -o wide", 0);
+    testbed.point("elsewhere.test", [127, 0, 0, 99].into());
+    testbed.route("elsewhere.test");
+    testbed.until_error("elsewhere.test", "127.0.0.99");
+    let table = testbed.maelctl("cert ls -o wide", 0);
     assert!(
         table.contains("failing") && table.contains("the CA says"),
         "{table}"
     );
-    lab.cluster.until("it is a problem", || {
-        lab.cluster.nodes[0]
+    testbed.cluster.until("it is a problem", || {
+        testbed.cluster.nodes[0]
             .api("GET", "/v1/overview", "")
             .1
             .contains("certificate/elsewhere.test")
@@ -413,44 +415,44 @@ fn certificate_is_renewed_and_ca_errors_are_shown() {
 #[test]
 #[ignore = "requires root and Pebble"]
 fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
-    let lab = AcmeTestbed::start("own-certificate", 2);
-    lab.self_signed("own", "DNS:*.own.test");
-    let (cert, key) = (lab.file("own.pem"), lab.file("own.key"));
+    let testbed = AcmeTestbed::start("own-certificate", 2);
+    testbed.self_signed("own", "DNS:*.own.test");
+    let (cert, key) = (testbed.file("own.pem"), testbed.file("own.key"));
     for (line, error) in [
         (
             format!("other.test --cert {cert} --key {key}"),
             "is not for other.test",
         ),
         (
-            format!("a.own.test --cert {cert} --key {}", lab.file("ca.key")),
+            format!("a.own.test --cert {cert} --key {}", testbed.file("ca.key")),
             "does not fit",
         ),
         (format!("a.own.test --cert {cert}"), "no private key"),
     ] {
-        let text = lab.maelctl(&format!("cert put {line}"), 1);
+        let text = testbed.maelctl(&format!("cert put {line}"), 1);
         assert!(text.contains(error), "{text}");
     }
-    lab.maelctl(&format!("cert put *.own.test --cert {cert} --key {key}"), 0);
-    lab.maelctl("es put own -c shop --http-host a.own.test --hsts 1d", 0);
-    lab.until_served("a.own.test", "own.pem");
-    let [one, other] = &lab.cluster.nodes[..] else {
+    testbed.maelctl(&format!("cert put *.own.test --cert {cert} --key {key}"), 0);
+    testbed.maelctl("es put own -c shop --http-host a.own.test --hsts 1d", 0);
+    testbed.until_served("a.own.test", "own.pem");
+    let [one, other] = &testbed.cluster.nodes[..] else {
         panic!("two nodes")
     };
-    let answer = lab.curl(one, "https://a.own.test:PORT/", "own.pem");
+    let response = testbed.curl(one, "https://a.own.test:PORT/", "own.pem");
     assert!(
-        answer.contains("strict-transport-security: max-age=86400"),
-        "{answer}"
+        response.contains("strict-transport-security: max-age=86400"),
+        "{response}"
     );
     assert!(
-        lab.view("a.own.test").is_null(),
+        testbed.view("a.own.test").is_null(),
         "nothing is ordered for it"
     );
-    let answer = lab.curl(one, "https://unknown.test:PORT/", "own.pem");
-    assert!(answer.contains("alert"), "the handshake ends: {answer}");
+    let response = testbed.curl(one, "https://unknown.test:PORT/", "own.pem");
+    assert!(response.contains("alert"), "the handshake ends: {response}");
 
     let connect = |node: &Daemon, flag: &str| {
-        let address = format!("{}:{}", node.http.ip(), lab.ports[0]);
-        let words = [
+        let address = format!("{}:{}", node.http.ip(), testbed.ports[0]);
+        let args = [
             "s_client",
             "-tls1_2",
             "-servername",
@@ -459,15 +461,22 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
             &address,
             flag,
         ];
-        output(Command::new("openssl").args(words).arg(lab.file("session")))
+        output(
+            Command::new("openssl")
+                .args(args)
+                .arg(testbed.file("session")),
+        )
     };
-    lab.cluster.until("the other node resumes the session", || {
-        connect(one, "-sess_out").contains("New, TLSv1.2")
-            && connect(other, "-sess_in").contains("Reused, TLSv1.2")
-    });
-    lab.maelctl("cert rm *.own.test", 0);
-    lab.cluster.until("it is gone", || {
-        lab.curl(other, "https://a.own.test:PORT/", "own.pem")
+    testbed
+        .cluster
+        .until("the other node resumes the session", || {
+            connect(one, "-sess_out").contains("New, TLSv1.2")
+                && connect(other, "-sess_in").contains("Reused, TLSv1.2")
+        });
+    testbed.maelctl("cert rm *.own.test", 0);
+    testbed.cluster.until("it is gone", || {
+        testbed
+            .curl(other, "https://a.own.test:PORT/", "own.pem")
             .contains("alert")
     });
 }
@@ -476,23 +485,25 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
 #[ignore = "requires root and Pebble"]
 fn ordering_fails_over_when_the_disk_of_the_leader_is_full() {
     let disks = ClusterDisks::mount("acme-full", 3);
-    let mut lab = AcmeTestbed::start("acme-full", 3);
-    lab.set_dns(&["shop.test"]);
-    lab.start_ca(86_400);
-    lab.route("shop.test");
-    lab.until_served("shop.test", "root.pem");
+    let mut testbed = AcmeTestbed::start("acme-full", 3);
+    testbed.set_dns(&["shop.test"]);
+    testbed.start_ca(86_400);
+    testbed.route("shop.test");
+    testbed.until_served("shop.test", "root.pem");
     // Add the host name before filling the disk: a node with a full disk cannot replicate the new
     // route and would fail its ACME challenge.
-    lab.route("late.test");
-    lab.cluster.routed_everywhere("late-test");
-    let full = lab.leader("late.test");
+    testbed.route("late.test");
+    testbed.cluster.routed_everywhere("late-test");
+    let full = testbed.leader("late.test");
 
-    disks.fill(&lab.cluster, full);
-    lab.set_dns(&["shop.test", "late.test"]);
+    disks.fill(&testbed.cluster, full);
+    testbed.set_dns(&["shop.test", "late.test"]);
 
-    let other = &lab.cluster.nodes[(full + 1) % 3];
-    lab.cluster.until("another node has the certificate", || {
-        let view = view(other, "late.test");
-        view["state"] == "valid" && index_of(&view["node"]) != full
-    });
+    let other = &testbed.cluster.nodes[(full + 1) % 3];
+    testbed
+        .cluster
+        .until("another node has the certificate", || {
+            let view = view(other, "late.test");
+            view["state"] == "valid" && index_of(&view["node"]) != full
+        });
 }

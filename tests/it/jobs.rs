@@ -6,15 +6,15 @@ use serde_json::{Value, json};
 
 use crate::support::daemon::{Daemon, exchange};
 use crate::support::image::TestImage;
-use crate::support::maelctl::{Outcome, maelctl};
+use crate::support::maelctl::{CommandOutput, maelctl};
 
 fn put(daemon: &Daemon, name: &str, script: &str) {
     let document = json!({"kind": "job", "command": ["sh", "-c", script, "sh"]});
     daemon.put("components", name, &document.to_string());
 }
 
-fn run(daemon: &Daemon, words: &[&str]) -> Outcome {
-    maelctl(daemon, &[&["run"], words].concat())
+fn run(daemon: &Daemon, args: &[&str]) -> CommandOutput {
+    maelctl(daemon, &[&["run"], args].concat())
 }
 
 fn lines(file: &Path) -> usize {
@@ -87,8 +87,8 @@ fn a_schedule_runs_a_job_once_and_its_history_has_the_exit_code() {
     );
     let source = json!({"component": "backup", "cron": {"schedule": "0 2 * * *"}});
     daemon.put("sources", "nightly", &source.to_string());
-    let (status, answer) = daemon.api("POST", "/v1/sources/nightly/run", "");
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = daemon.api("POST", "/v1/sources/nightly/run", "");
+    assert_eq!(status, 200, "{response}");
     daemon.until("the run has ended", || {
         runs(&daemon, "nightly")
             .iter()
@@ -125,10 +125,10 @@ fn concurrent_jobs_run_in_parallel_with_one_event_each() {
 #[test]
 fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
     let daemon = Daemon::start("process");
-    let (begun, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
+    let (started_at, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
     let script = format!(
         "echo x >> {}; sleep 3; echo x >> {}",
-        begun.display(),
+        started_at.display(),
         ended.display()
     );
     put(&daemon, "import", &script);
@@ -142,13 +142,13 @@ fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
             std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
             let _ = std::io::Read::read_to_end(&mut stream, &mut Vec::new());
         });
-        daemon.until("the job runs", || lines(&begun) == 1);
+        daemon.until("the job runs", || lines(&started_at) == 1);
         daemon.signal("KILL");
     });
     let daemon = Daemon::start_in(daemon.kill_9(), "process", &[]);
     assert_eq!(daemon.instances().len(), 1, "it was adopted");
     daemon.until("it has ended", || daemon.instances().is_empty());
-    assert_eq!((lines(&begun), lines(&ended)), (1, 1));
+    assert_eq!((lines(&started_at), lines(&ended)), (1, 1));
     let (_, log) = daemon.api("GET", "/v1/logs/import?tail=100", "");
     assert!(log.contains("exited with code 0"), "{log}");
 }
@@ -156,11 +156,11 @@ fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
 #[test]
 fn job_is_terminated_on_timeout_or_component_removal() {
     let daemon = Daemon::start("process");
-    let (begun, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
+    let (started_at, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
     let script = format!(
         "trap 'echo x >> {}; exit 7' TERM; echo x >> {}; sleep 60 & wait",
         ended.display(),
-        begun.display()
+        started_at.display()
     );
     let mut document =
         json!({"kind": "job", "command": ["sh", "-c", script], "request_timeout": "1s"});
@@ -171,9 +171,9 @@ fn job_is_terminated_on_timeout_or_component_removal() {
     daemon.put("components", "long", &document.to_string());
     std::thread::scope(|scope| {
         scope.spawn(|| run(&daemon, &["long"]));
-        daemon.until("the job runs", || lines(&begun) == 2);
-        let (status, answer) = daemon.api("DELETE", "/v1/components/long", "");
-        assert_eq!(status, 200, "{answer}");
+        daemon.until("the job runs", || lines(&started_at) == 2);
+        let (status, response) = daemon.api("DELETE", "/v1/components/long", "");
+        assert_eq!(status, 200, "{response}");
     });
     daemon.until("it was asked to end", || lines(&ended) == 2);
 }
@@ -190,11 +190,11 @@ fn replaced_scheduled_job_exits_before_the_next_starts() {
     let cron = json!({"schedule": "0 2 * * *", "timeout": "5s", "retries": 1});
     let source = json!({"component": "long", "cron": cron});
     daemon.put("sources", "nightly", &source.to_string());
-    let (status, answer) = daemon.api("POST", "/v1/sources/nightly/run", "");
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = daemon.api("POST", "/v1/sources/nightly/run", "");
+    assert_eq!(status, 200, "{response}");
     daemon.until("both attempts have ended", || lines(&file) == 4);
-    let said = std::fs::read_to_string(&file).expect("its file");
-    assert_eq!(said, "begin\nend\nbegin\nend\n");
+    let printed = std::fs::read_to_string(&file).expect("its file");
+    assert_eq!(printed, "begin\nend\nbegin\nend\n");
 }
 
 #[test]
@@ -206,10 +206,10 @@ fn service_that_exits_immediately_is_tried_once_and_error_suggests_a_job() {
     let source = json!({"component": "script", "http": {"host": "script.localhost"}});
     daemon.put("sources", "script", &source.to_string());
     for _ in 0..3 {
-        let (status, answer) = daemon.ask("script.localhost", "/");
+        let (status, response) = daemon.ask("script.localhost", "/");
         assert!(
-            status == 503 && answer.contains("--kind job"),
-            "{status} {answer}"
+            status == 503 && response.contains("--kind job"),
+            "{status} {response}"
         );
     }
     assert_eq!(lines(&ran), 1);

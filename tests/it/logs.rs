@@ -15,8 +15,8 @@ fn lines(node: &Daemon, path: &str) -> Vec<Value> {
     body.lines().map(line).collect()
 }
 
-fn output(node: &Daemon, words: &[&str]) -> String {
-    maelctl(node, words).1
+fn output(node: &Daemon, args: &[&str]) -> String {
+    maelctl(node, args).1
 }
 
 #[test]
@@ -55,8 +55,8 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
     );
     let at = found[0]["at"].as_str().expect("a time");
     cluster.until("a range of one moment has its line", || {
-        let words = ["logs", "api", "shop-web", "--since", at, "--until", at];
-        output(first, &words).contains("hello: GET /")
+        let args = ["logs", "api", "shop-web", "--since", at, "--until", at];
+        output(first, &args).contains("hello: GET /")
     });
     assert_eq!(output(first, &["logs", "--until", "2020-01-01"]), "");
     let (code, _, error) = maelctl(first, &["logs", "web"]);
@@ -129,8 +129,8 @@ fn logs_can_be_filtered_by_run() {
         runs.push(run);
     }
     let check = |run: &String| {
-        let words = ["logs", "--run", run, "--stream", "stdout", "--raw"];
-        assert_eq!(output(&node, &words), format!("I am {run}\n"));
+        let args = ["logs", "--run", run, "--stream", "stdout", "--raw"];
+        assert_eq!(output(&node, &args), format!("I am {run}\n"));
     };
     runs.iter().for_each(check);
     // Remove the schedule, so that its runs exist only in the log.
@@ -165,7 +165,7 @@ fn disk_pressure_evicts_old_logs_and_emits_an_event() {
         events.contains("the disk is nearly full") && events.contains("complete since")
     });
     node.until("only the newest lines are left", || {
-        let (_, left, said) = search();
-        left == "last\n" && said.contains("the log of loud begins at")
+        let (_, left, printed) = search();
+        left == "last\n" && printed.contains("the log of loud begins at")
     });
 }

@@ -64,17 +64,17 @@ fn caller<const N: usize>(node: &Daemon, uses: [&str; N], more: Value) -> [Socke
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).expect("a connection");
-    let patience = Some(Duration::from_secs(60));
-    stream.set_read_timeout(patience).expect("a timeout");
+    let timeout = Some(Duration::from_secs(60));
+    stream.set_read_timeout(timeout).expect("a timeout");
     stream
 }
 
 /// Sends a line, and checks that it comes back.
 fn ping(mut stream: &TcpStream) -> std::io::Result<()> {
-    let mut answer = [0; 5];
+    let mut response = [0; 5];
     stream.write_all(b"ping\n")?;
-    stream.read_exact(&mut answer)?;
-    assert_eq!(&answer, b"ping\n");
+    stream.read_exact(&mut response)?;
+    assert_eq!(&response, b"ping\n");
     Ok(())
 }
 
@@ -218,10 +218,10 @@ fn upgrade_closes_idle_connections_and_refuses_no_new_one() {
     let _successor = SuccessorProcess::of(&node);
 
     assert_eq!(silent.read(&mut [0]).expect("an orderly end"), 0);
-    let mut answer = [0; 16];
+    let mut response = [0; 16];
     asking.write_all(b"question\n").expect("room");
-    asking.read_exact(&mut answer).expect("an answer");
-    assert_eq!(&answer, b"a slow question\n");
+    asking.read_exact(&mut response).expect("an answer");
+    assert_eq!(&response, b"a slow question\n");
     assert!(
         !matches!(asking.read(&mut [0]), Ok(1..)),
         "then it is closed"
@@ -245,7 +245,7 @@ fn wildcard_listener_starts_beside_its_callers_and_is_reported() {
 
     ping(&connect(SocketAddr::new(cache.ip(), port))).expect("an answer");
 
-    let says = |words: &[&str], text| code_and_text(&node, words).1.contains(text);
+    let says = |args: &[&str], text| code_and_text(&node, args).1.contains(text);
     node.until("it is named", || {
         says(&["comp", "ls"], "cache listens on every")
     });
@@ -270,7 +270,7 @@ import glob, os, socket, time
 folder = glob.glob(f"/dev/shm/maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls")[0]
 for path in glob.glob("/proc/[0-9]*/cmdline"):
     try:
-        if open(path).read() == f"maelstrom-keeper\0{folder}\0":
+        if open(path).read() == f"maelstrom-keeper\0{directory}\0":
             os.kill(int(path.split("/")[2]), 9)
     except (OSError, ValueError):
         pass

@@ -62,20 +62,23 @@ fn release_returning_500_is_rolled_back_while_the_standby_serves() {
     let cluster = start("trial-bad", 3, json!({}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
-    let entrances: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
-    let answers = under_load(&entrances, "/release", || {
+    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let responses = under_load(&ingresses, "/release", || {
         put(node, 500, json!({}));
         cluster.until("it is rolled back", || {
             rollout(node)["state"] == "rolled-back"
         });
     });
-    let failed = answers.iter().filter(|(status, _)| *status != 200).count();
+    let failed = responses
+        .iter()
+        .filter(|(status, _)| *status != 200)
+        .count();
     // Allow a few failures: requests in flight while the standby is added or removed cannot fall
     // back to it.
     assert!(
-        failed <= 2 * entrances.len(),
+        failed <= 2 * ingresses.len(),
         "{failed} of {}\n{}",
-        answers.len(),
+        responses.len(),
         cluster.logs()
     );
     let problem = rollout(node)["problem"].to_string();
@@ -401,11 +404,11 @@ impl Prometheus {
             serde_urlencoded::to_string([("query", query)]).expect("a query")
         );
         let asked = |stream| exchange(stream, &format!("GET {path} HTTP/1.0\r\n\r\n")).1;
-        let answer = TcpStream::connect(("127.0.0.1", self.1))
+        let response = TcpStream::connect(("127.0.0.1", self.1))
             .map(asked)
             .unwrap_or_default();
-        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-        let series = answer["data"]["result"].as_array().into_iter().flatten();
+        let response: Value = serde_json::from_str(&response).unwrap_or_default();
+        let series = response["data"]["result"].as_array().into_iter().flatten();
         let values = series.filter_map(|series| series["value"][1].as_str()?.parse::<f64>().ok());
         values.filter(|value| value.is_finite()).collect()
     }
@@ -423,11 +426,11 @@ fn queries() -> Vec<String> {
     let targets = panels.flat_map(|panel| panel["targets"].as_array().expect("targets"));
     let shown = targets.map(|target| target["expr"].as_str().expect("a query"));
     let rules = std::fs::read_to_string(RULES).expect("the rules");
-    let judged = rules
+    let alert_queries = rules
         .lines()
         .filter_map(|line| line.trim().strip_prefix("expr: ")?.rsplit_once(['<', '>']));
     shown
-        .chain(judged.map(|(query, _)| query))
+        .chain(alert_queries.map(|(query, _)| query))
         .map(str::to_owned)
         .collect()
 }

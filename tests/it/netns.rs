@@ -16,7 +16,7 @@ use crate::support::netns::Hosts;
 use crate::support::sample::testapp;
 
 /// Observation window under packet loss: about forty probe periods, longer than any suspicion.
-const WATCHED: Duration = Duration::from_secs(20);
+const OBSERVATION_WINDOW: Duration = Duration::from_secs(20);
 
 fn names(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
@@ -127,7 +127,7 @@ fn packet_loss_marks_no_healthy_node_as_down_and_puts_reach_all() {
         put(&cluster.nodes[round % 5], &name);
         expected.insert(name);
         cluster.components_everywhere(&expected);
-        if start.elapsed() > WATCHED {
+        if start.elapsed() > OBSERVATION_WINDOW {
             break;
         }
     }
@@ -183,25 +183,25 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     cluster.until("each has its place", || {
         places("strict").len() == 1 && places("best").len() == 1
     });
-    let place = places("strict")[0];
-    let others: Vec<usize> = (0..3).filter(|index| *index != place).collect();
-    hosts.split(&[place], &others);
+    let node_index = places("strict")[0];
+    let others: Vec<usize> = (0..3).filter(|index| *index != node_index).collect();
+    hosts.split(&[node_index], &others);
     cluster.until("the larger side has it", || {
         others.iter().any(|index| ready(*index, "strict") == 1)
     });
     witness.assert_no_overlap();
-    cluster.nodes[place].until("the node that was cut off says why", || {
-        cluster.nodes[place]
+    cluster.nodes[node_index].until("the node that was cut off says why", || {
+        cluster.nodes[node_index]
             .log()
             .contains("needs the votes of more than half")
     });
     // Use a long timeout: the minority side treats the partition as a mass failure and suspends
     // rescheduling for a minute.
-    let patience = Duration::from_secs(120);
-    cluster.until_within(patience, "one on each side", || {
-        ready(place, "best") == 1 && others.iter().any(|index| ready(*index, "best") == 1)
+    let timeout = Duration::from_secs(120);
+    cluster.until_within(timeout, "one on each side", || {
+        ready(node_index, "best") == 1 && others.iter().any(|index| ready(*index, "best") == 1)
     });
-    let (status, body) = cluster.nodes[place].api("POST", "/v1/invoke/strict", "");
+    let (status, body) = cluster.nodes[node_index].api("POST", "/v1/invoke/strict", "");
     assert!(
         status == 503 && body.contains("no more than half"),
         "{status} {body}"

@@ -26,8 +26,8 @@ fn deploy(cluster: &Cluster, name: &str, more: Value) {
 fn send_request(address: SocketAddr, component: &str, path: &str) -> (u16, String) {
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {component}.localhost\r\nConnection: close\r\n\r\n");
-    let answer = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
-    answer.unwrap_or_default()
+    let response = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
+    response.unwrap_or_default()
 }
 
 /// Returns the number of a component's instances that run on `node`.
@@ -76,9 +76,9 @@ fn requests_to_one_node_are_served_by_instances_on_all_nodes() {
         "api",
         json!({"concurrency": 1, "instances": {"max": 6}, "idle": "1s"}),
     );
-    let entrance = cluster.nodes[0].http;
+    let ingress = cluster.nodes[0].http;
     let asked: Vec<_> = (0..6)
-        .map(|_| std::thread::spawn(move || send_request(entrance, "api", "/sleep?ms=5000").0))
+        .map(|_| std::thread::spawn(move || send_request(ingress, "api", "/sleep?ms=5000").0))
         .collect();
     cluster.until("each node has two", || spread(&cluster, "api") == [2, 2, 2]);
     asked
@@ -96,10 +96,10 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
         json!({"concurrency": 1, "instances": {"min": 3, "max": 3}}),
     );
     cluster.until("each node has one", || spread(&cluster, "api") == [1, 1, 1]);
-    let entrance = cluster.nodes[0].http;
+    let ingress = cluster.nodes[0].http;
     // Far more requests than the instances can handle at once. None may fail or be lost.
     let asked: Vec<_> = (0..60)
-        .map(|_| std::thread::spawn(move || send_request(entrance, "api", "/sleep?ms=300").0))
+        .map(|_| std::thread::spawn(move || send_request(ingress, "api", "/sleep?ms=300").0))
         .collect();
     asked
         .into_iter()
@@ -198,9 +198,9 @@ fn request_waits_for_memory_and_timeout_states_the_reason() {
             json!({"memory": "100MiB", "instances": {"max": 1}, "request_timeout": timeout});
         deploy(&cluster, name, document);
     }
-    let entrance = cluster.nodes[0].http;
+    let ingress = cluster.nodes[0].http;
     let busy: Vec<_> = ["one", "two"]
-        .map(|name| std::thread::spawn(move || send_request(entrance, name, "/sleep?ms=5000").0))
+        .map(|name| std::thread::spawn(move || send_request(ingress, name, "/sleep?ms=5000").0))
         .into_iter()
         .collect();
     cluster.until("both are at work", || {
@@ -211,7 +211,7 @@ fn request_waits_for_memory_and_timeout_states_the_reason() {
             .count()
             == 2
     });
-    let patient = std::thread::spawn(move || send_request(entrance, "three", "/").0);
+    let patient = std::thread::spawn(move || send_request(ingress, "three", "/").0);
     let (status, text) = cluster.nodes[0].ask("four.localhost", "/");
     assert!(
         status == 503 && text.contains("100MiB") && text.contains("maelctl explain"),
@@ -248,19 +248,19 @@ fn a_component_runs_only_where_its_constraints_are_met() {
 #[test]
 fn the_first_request_to_a_restarted_node_reaches_a_component_that_only_another_node_can_run() {
     let mut cluster = Cluster::start_with("first", 3, &["--label", "place=n{index}"]);
-    for (name, place) in [("there", "place=n0"), ("beyond", "place=n1")] {
-        deploy(&cluster, name, json!({"constraints": [place]}));
+    for (name, node_index) in [("there", "place=n0"), ("beyond", "place=n1")] {
+        deploy(&cluster, name, json!({"constraints": [node_index]}));
         assert_eq!(send_request(cluster.nodes[0].http, name, "/").0, 200);
     }
     for name in ["there", "beyond"].into_iter().cycle().take(6) {
-        let entrance = cluster.nodes[2].http;
+        let ingress = cluster.nodes[2].http;
         let gone = cluster.kill_9(2);
         let asked = std::thread::spawn(move || {
             // Connections are refused until the port reopens. Sleep to yield the CPU to the
             // starting node.
             let ask = || {
                 std::thread::sleep(Duration::from_millis(1));
-                send_request(entrance, name, "/")
+                send_request(ingress, name, "/")
             };
             std::iter::repeat_with(ask).find(|(status, _)| *status != 0)
         });

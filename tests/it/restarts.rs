@@ -11,8 +11,8 @@ use crate::support::daemon::{Daemon, NetworkLocation, Ports, request, try_exchan
 /// Sends a put that may fail, and returns whether it was acknowledged.
 fn try_put(api: SocketAddr, name: &str) -> bool {
     let request = request("PUT", &format!("/v1/components/{name}"), &component(name));
-    let answer = TcpStream::connect(api).and_then(|stream| try_exchange(stream, &request));
-    answer.is_ok_and(|(status, _)| (200..300).contains(&status))
+    let response = TcpStream::connect(api).and_then(|stream| try_exchange(stream, &request));
+    response.is_ok_and(|(status, _)| (200..300).contains(&status))
 }
 
 #[test]

@@ -72,9 +72,9 @@ fn start(test: &str) -> Cluster {
 }
 
 #[test]
-fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_request() {
+fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_request() {
     let cluster = start("taken-back");
-    let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
     let rolled_back = |number: u64, reason: &str| {
         cluster.until("all say that it was rolled back", || {
             cluster.nodes.iter().all(|node| {
@@ -99,7 +99,7 @@ fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_r
         let env = cluster.nodes[2].ask("api.localhost", "/env").1;
         assert!(env.contains("MARK=1"), "{env}");
     };
-    let answers = under_load(&entrances, "/", || {
+    let responses = under_load(&ingresses, "/", || {
         put(
             &cluster.nodes[0],
             json!({"env": {"MARK": "2", "EXIT_AT_ONCE": "7"}}),
@@ -122,7 +122,7 @@ fn a_definition_that_fails_is_rolled_back_while_the_previous_one_answers_every_r
         put(&cluster.nodes[0], broken);
         rolled_back(9, "rollback of revision 8 to revision 7: ");
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     for mark in 2..=3 {
         let env = format!("MARK={mark}");
         let command = testapp().display().to_string();
-        let words = [
+        let args = [
             "comp",
             "put",
             "api",
@@ -169,7 +169,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
             "1",
             "--wait",
         ];
-        let (code, text) = maelctl(&cluster.nodes[mark % 3], &words);
+        let (code, text) = maelctl(&cluster.nodes[mark % 3], &args);
         assert!(
             code == 0 && text.contains("done"),
             "{code} {text}\n{}",
@@ -273,7 +273,7 @@ fn put_with_wait_ends_with_the_exit_code_that_scripts_expect() {
     let daemon = Daemon::start("process");
     let command = testapp().display().to_string();
     let put = |more: &[&str]| {
-        let words = [
+        let args = [
             "comp",
             "put",
             "api",
@@ -285,7 +285,7 @@ fn put_with_wait_ends_with_the_exit_code_that_scripts_expect() {
             "10s",
             "--wait",
         ];
-        maelctl(&daemon, &[&words[..], more].concat())
+        maelctl(&daemon, &[&args[..], more].concat())
     };
     let (code, text) = put(&["-o", "json"]);
     let view = first_json(&text);
@@ -337,8 +337,8 @@ fn the_first_start_of_a_new_component_waits_until_its_node_knows_it() {
         let name = format!("api{number}");
         let document = json!({"command": [testapp()]});
         node.put("components", &name, &document.to_string());
-        let (status, answer) = node.api("POST", &format!("/v1/components/{name}/start"), "");
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = node.api("POST", &format!("/v1/components/{name}/start"), "");
+        assert_eq!(status, 200, "{response}");
     }
     cluster.until("all have an instance", || node.instances().len() == 15);
 }

@@ -89,8 +89,8 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     });
     let late_http = cluster.nodes[3].http;
     let [late, in_time] = [3, 2].map(|index| cluster.kill_9(index));
-    let entrances = [cluster.nodes[0].http, cluster.nodes[1].http];
-    let answers = under_load(&entrances, "/", || {
+    let ingresses = [cluster.nodes[0].http, cluster.nodes[1].http];
+    let responses = under_load(&ingresses, "/", || {
         assert_has(
             &expect(0, &cluster.nodes[0], "cluster rotate"),
             &["still valid", "n2, n3"],
@@ -105,8 +105,8 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
         until_complete(&cluster, 2);
         expect(0, &cluster.nodes[1], "cfg put LATER=after --secret");
         let mut refused = Daemon::spawn(late.0, "process", late.1.clone(), &[]);
-        let begun = Instant::now();
-        while refused.ended().is_none() && begun.elapsed() < TEST_TIMEOUT {
+        let started_at = Instant::now();
+        while refused.ended().is_none() && started_at.elapsed() < TEST_TIMEOUT {
             let connected = TcpStream::connect(late_http);
             assert!(connected.is_err(), "a refused start has let a client wait");
             std::thread::sleep(Duration::from_millis(1));
@@ -125,7 +125,7 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
         cluster.start_again(3, (dir, late.1));
         cluster.all_alive();
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
     assert_has(
         &expect(0, &cluster.nodes[0], "cluster rotation"),
         &["PASSWORD"],

@@ -129,8 +129,8 @@ fn absent() -> Workload {
 }
 
 /// A Docker runtime with its own owner id, logs and events.
-struct Node {
-    bench: DockerFixture,
+struct RuntimeHarness {
+    fixture: DockerFixture,
     owner: InstanceOwner,
     logs: Arc<LogStore>,
     runtime: Arc<dyn Runtime>,
@@ -138,18 +138,18 @@ struct Node {
     _dir: tempfile::TempDir,
 }
 
-impl Node {
+impl RuntimeHarness {
     async fn new() -> Self {
-        let bench = DockerFixture::new();
+        let fixture = DockerFixture::new();
         let dir = tempfile::tempdir().expect("a directory");
         let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
         let owner = contract::new_owner();
         let (sender, events) = mpsc::channel(64);
-        let runtime = bench
+        let runtime = fixture
             .open(dir.path(), owner, Arc::clone(&logs), sender)
             .await;
         Self {
-            bench,
+            fixture,
             owner,
             logs,
             runtime,
@@ -160,7 +160,7 @@ impl Node {
 
     fn spec(&self, change: impl FnOnce(&mut Component)) -> InstanceSpec {
         let mut component =
-            contract::component("docker-test", workload(&self.bench.image.name), None);
+            contract::component("docker-test", workload(&self.fixture.image.name), None);
         component.env = BTreeMap::from([("BIND".to_owned(), "0.0.0.0".to_owned())]);
         change(&mut component);
         let id = InstanceId::new(&component.name, unique());
@@ -227,7 +227,7 @@ fn is_frozen(started: &RunningInstance) -> bool {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn an_image_whose_registry_cannot_be_reached_is_a_pull_error_that_names_it() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|component| component.workload = workload("registry.invalid/no/such:1"));
     let error = node.refused(&spec).await;
     assert_eq!((error.phase, error.unavailable), (Phase::Pull, false));
@@ -243,7 +243,7 @@ async fn an_image_whose_registry_cannot_be_reached_is_a_pull_error_that_names_it
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn an_image_that_must_not_be_pulled_and_is_not_there_says_so() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|component| component.workload = absent());
     let error = node.refused(&spec).await;
     assert_eq!(error.phase, Phase::Pull);
@@ -256,7 +256,7 @@ async fn an_image_that_must_not_be_pulled_and_is_not_there_says_so() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_container_that_was_created_and_cannot_be_started_is_removed() {
-    let mut node = Node::new().await;
+    let mut node = RuntimeHarness::new().await;
     let spec = node.spec(|component| component.network = Some("no-such-network".into()));
     let error = node.refused(&spec).await;
     assert!(
@@ -273,7 +273,7 @@ async fn a_container_that_was_created_and_cannot_be_started_is_removed() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn the_error_names_an_entry_point_that_does_not_exist() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|component| {
         if let Workload::Image(image) = &mut component.workload {
             image.entrypoint = vec!["/does-not-exist".into()];
@@ -287,7 +287,7 @@ async fn the_error_names_an_entry_point_that_does_not_exist() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn grace_period_applies_only_if_the_container_handles_the_signal() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let server = "trap 'sleep 0.2; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done";
     let of_child = format!("sh -c \"{server}\"; echo over");
     for (script, init, expected) in [
@@ -321,7 +321,7 @@ async fn grace_period_applies_only_if_the_container_handles_the_signal() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let volume = |kind, source: &str, target: &str| Volume {
         kind,
         source: source.into(),
@@ -378,7 +378,7 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_label() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let mut spec = node.spec(|_| {});
     let file = InjectionMode::File {
         path: "/etc/tls/api.key".into(),
@@ -422,7 +422,7 @@ async fn a_setting_is_a_file_at_the_path_that_the_definition_names_and_in_no_lab
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn host_network_instance_uses_loopback() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let port = free_port();
     let spec = node.spec(|component| {
         component.network = Some("host".into());
@@ -436,7 +436,7 @@ async fn host_network_instance_uses_loopback() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn host_network_instances_never_share_a_port() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let port = free_port();
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a port");
     let spec = || {
@@ -469,10 +469,10 @@ async fn host_network_instances_never_share_a_port() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn the_port_and_the_health_check_default_to_those_of_the_image() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     // The image's health check succeeds once `/tmp/well` exists.
     let check = "HEALTHCHECK CMD [\"/bin/sh\", \"-c\", \"[ -e /tmp/well ]\"]";
-    let image = node.bench.image.derived(&["EXPOSE 3000", check]);
+    let image = node.fixture.image.derived(&["EXPOSE 3000", check]);
     let spec = node.spec(|component| component.workload = workload(&image.name));
     let started = node.start(&spec).await;
     assert_eq!(started.address.port(), 3000);
@@ -506,7 +506,7 @@ async fn the_port_and_the_health_check_default_to_those_of_the_image() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_container_that_somebody_starts_from_a_copy_of_an_instance_is_left_alone() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     let name = format!("maelstrom-copy-{}", unique());
@@ -532,7 +532,7 @@ async fn a_container_that_somebody_starts_from_a_copy_of_an_instance_is_left_alo
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn an_instance_that_exceeds_its_memory_is_reported_as_out_of_memory() {
-    let mut node = Node::new().await;
+    let mut node = RuntimeHarness::new().await;
     let spec = node.spec(|component| component.memory_limit = Some(32 << 20));
     let started = node.start(&spec).await;
     assert_eq!(
@@ -552,7 +552,7 @@ async fn an_instance_that_exceeds_its_memory_is_reported_as_out_of_memory() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn where_permitted_an_instance_is_frozen_through_its_cgroup_without_docker() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
@@ -566,7 +566,7 @@ async fn where_permitted_an_instance_is_frozen_through_its_cgroup_without_docker
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn an_instance_that_someone_else_paused_is_adopted_as_frozen_and_unpaused_by_docker() {
-    let mut node = Node::new().await;
+    let mut node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     let (sender, events) = mpsc::channel(64);
@@ -578,7 +578,7 @@ async fn an_instance_that_someone_else_paused_is_adopted_as_frozen_and_unpaused_
         None,
     );
     node.runtime = node
-        .bench
+        .fixture
         .open(dir.path(), node.owner, Arc::clone(&node.logs), sender)
         .await;
     let found = node.runtime.adopt().await.expect("adopted");
@@ -595,7 +595,7 @@ async fn an_instance_that_someone_else_paused_is_adopted_as_frozen_and_unpaused_
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn an_instance_that_someone_else_paused_is_unpaused_before_it_is_stopped() {
-    let mut node = Node::new().await;
+    let mut node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     image::json(
@@ -617,11 +617,11 @@ async fn an_instance_that_someone_else_paused_is_unpaused_before_it_is_stopped()
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_foreign_container_with_the_same_name_is_reported_and_left_alone() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let label = format!("maelstrom.test.stranger={}", unique());
     let (name, value) = label.split_once('=').expect("two parts");
-    let body = json!({ "Image": node.bench.image.name, "Labels": { name: value } });
+    let body = json!({ "Image": node.fixture.image.name, "Labels": { name: value } });
     image::json(
         "POST",
         &format!("/containers/create?name=maelstrom-{}", spec.id),
@@ -639,12 +639,12 @@ async fn a_foreign_container_with_the_same_name_is_reported_and_left_alone() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_leftover_container_of_ours_with_the_same_name_is_replaced() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let labels = json!({
         "maelstrom.node": node.owner.node.to_string(), "maelstrom.cluster": node.owner.cluster.to_string(),
     });
-    let body = json!({ "Image": node.bench.image.name, "Labels": labels });
+    let body = json!({ "Image": node.fixture.image.name, "Labels": labels });
     image::json(
         "POST",
         &format!("/containers/create?name=maelstrom-{}", spec.id),
@@ -657,14 +657,14 @@ async fn a_leftover_container_of_ours_with_the_same_name_is_replaced() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn containers_of_a_removed_node_are_removed_and_those_of_other_nodes_stay() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let left_by = |gone: NodeId| {
         let id = InstanceId::new(&"left".parse().expect("a name"), unique());
         let labels = json!({
             "maelstrom.node": gone.to_string(), "maelstrom.cluster": node.owner.cluster.to_string(),
             "maelstrom.instance": id.as_str(),
         });
-        let body = json!({ "Image": node.bench.image.name, "Labels": labels });
+        let body = json!({ "Image": node.fixture.image.name, "Labels": labels });
         image::json(
             "POST",
             &format!("/containers/create?name=maelstrom-{id}"),
@@ -688,8 +688,8 @@ async fn containers_of_a_removed_node_are_removed_and_those_of_other_nodes_stay(
 
 #[tokio::test]
 #[ignore = "requires Docker"]
-async fn a_cancelled_start_leaves_nothing() {
-    let mut node = Node::new().await;
+async fn a_canceled_start_leaves_nothing() {
+    let mut node = RuntimeHarness::new().await;
     for wait in [0, 5, 20, 60, 120] {
         let spec = node.spec(|_| {});
         let start = node.runtime.start(&spec, quiet());
@@ -708,10 +708,10 @@ async fn a_cancelled_start_leaves_nothing() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn locally_built_image_is_found_after_its_tag_moves() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let builds = ["old", "new"].map(|mark| {
         let mark = format!("ENV MARK={mark}");
-        node.bench.image.derived(&[&mark])
+        node.fixture.image.derived(&[&mark])
     });
     let name = &builds[0].name;
     let Workload::Image(named) = workload(name) else {
@@ -741,7 +741,7 @@ async fn locally_built_image_is_found_after_its_tag_moves() {
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_log_driver_that_cannot_be_read_is_reported_in_the_log() {
-    let node = Node::new().await;
+    let node = RuntimeHarness::new().await;
     let spec = node.spec(|component| component.log.driver = Some("none".into()));
     node.start(&spec).await;
     eventually("a line says so", || async {
@@ -772,7 +772,7 @@ async fn without_docker_the_error_says_where_and_what_to_do() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Docker"]
 async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed() {
-    let mut node = Node::new().await;
+    let mut node = RuntimeHarness::new().await;
     let dir = tempfile::tempdir().expect("a directory");
     let proxy_socket = dir.path().join("docker.sock");
     let open = DockerProxy::open(&proxy_socket);
@@ -874,7 +874,7 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
 #[tokio::test]
 #[ignore = "requires Docker"]
 async fn a_frozen_instance_can_be_stopped_by_someone_else() {
-    let mut node = Node::new().await;
+    let mut node = RuntimeHarness::new().await;
     let spec = node.spec(|_| {});
     let started = node.start(&spec).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");

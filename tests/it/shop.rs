@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::{Cluster, count, dir};
 use crate::support::daemon::{free_port, try_exchange};
 use crate::support::engine::IMAGE;
-use crate::support::machines::Machines;
+use crate::support::machines::DockerHosts;
 use crate::support::successor::SuccessorProcess;
 
 const SHOPS: [&str; 2] = ["books", "music"];
@@ -66,7 +66,7 @@ if __name__ == "__main__":
 "#;
 
 /// Runs `initdb` on first start, like the official image.
-const POSTGRES: &str = r#"
+const POSTGRES_START_SCRIPT: &str = r#"
 bin=$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)
 if [ ! -e "$DATA/ready" ]; then
     "$bin/initdb" --no-sync --auth=trust "$DATA/pg" || exit
@@ -84,8 +84,8 @@ impl Drop for AppDir {
     }
 }
 
-/// Deploys a shop's components, pinning its database to the node with index `home`.
-fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: bool) {
+/// Deploys a shop's components, pinning its database to the node with index `db_node`.
+fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_docker: bool) {
     let (postgres, redis) = if is_docker {
         (5432, 6379)
     } else {
@@ -94,9 +94,9 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
     let put = |name: &str, script: &str, mut document: Value| {
         document["env"] = json!({
             "POSTGRES": postgres.to_string(), "REDIS_URL": format!("redis://cache:{redis}"),
-            "PYTHONPATH": folder, "PYTHONDONTWRITEBYTECODE": "1", "PATH": "/usr/bin",
+            "PYTHONPATH": directory, "PYTHONDONTWRITEBYTECODE": "1", "PATH": "/usr/bin",
             "BIND": if is_docker { "0.0.0.0" } else { "127.0.0.1" },
-            "DATA": if is_docker { "/data".into() } else { folder.join(shop) },
+            "DATA": if is_docker { "/data".into() } else { directory.join(shop) },
         });
         document[if is_docker { "entrypoint" } else { "command" }] = json!(["sh", "-c", script]);
         if is_docker {
@@ -108,7 +108,7 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
                 "/etc/passwd",
                 "/etc/group",
             ];
-            let shared = shared.iter().map(Path::new).chain([folder]);
+            let shared = shared.iter().map(Path::new).chain([directory]);
             let shared = shared.filter(|path| path.exists()).map(Path::display);
             let mut volumes: Vec<String> = shared.map(|at| format!("{at}:{at}:ro")).collect();
             volumes.extend((name == "db").then(|| format!("{shop}-data:/data")));
@@ -126,9 +126,8 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
     let on = |node: usize| json!([format!("node=n{}", node % 3)]);
     let uses = ["db", "cache"].map(|name| format!("{name}={shop}-{name}"));
     let ready = "pg_isready -h 127.0.0.1 -p $PORT";
-    let mut db =
-        json!({"port": postgres, "max": 1, "constraints": on(home), "stop": {"signal": "SIGINT"}});
-    let mut script = POSTGRES.to_owned();
+    let mut db = json!({"port": postgres, "max": 1, "constraints": on(db_node), "stop": {"signal": "SIGINT"}});
+    let mut script = POSTGRES_START_SCRIPT.to_owned();
     if is_docker {
         // A new volume is owned by root, so change its owner before dropping privileges.
         script = format!(
@@ -137,7 +136,7 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
     } else {
         let made = Command::new("install")
             .args(["-d", "-o", "postgres"])
-            .arg(folder.join(shop))
+            .arg(directory.join(shop))
             .status();
         assert!(made.expect("it runs").success());
         db["user"] = json!("postgres");
@@ -150,7 +149,7 @@ fn deploy(cluster: &Cluster, shop: &str, home: usize, folder: &Path, is_docker: 
     put(
         "cache",
         "exec redis-server --bind $BIND --port $PORT --protected-mode no --save ''",
-        json!({"port": redis, "max": 1, "constraints": on(home + 1)}),
+        json!({"port": redis, "max": 1, "constraints": on(db_node + 1)}),
     );
     put(
         "web",
@@ -184,15 +183,15 @@ impl Drop for StopGuard<'_> {
 
 impl CustomerLoad {
     /// Places orders through one node until stopped.
-    fn order(&self, shop: &str, entrance: SocketAddr) {
+    fn order(&self, shop: &str, ingress: SocketAddr) {
         for number in (0..).take_while(|_| !self.is_over.load(Ordering::SeqCst)) {
             thread::sleep(Duration::from_millis(200));
             let (id, kills) = (
-                format!("{shop}-{entrance}-{number}"),
+                format!("{shop}-{ingress}-{number}"),
                 self.kills.load(Ordering::SeqCst),
             );
             // Skip a node that is down, as a load balancer would.
-            let Ok(stream) = TcpStream::connect(entrance) else {
+            let Ok(stream) = TcpStream::connect(ingress) else {
                 continue;
             };
             let request = format!(
@@ -204,7 +203,9 @@ impl CustomerLoad {
                 // Tolerate the failure of a request that was in flight while a daemon was being
                 // killed.
                 _ if kills % 2 == 1 || kills != self.kills.load(Ordering::SeqCst) => {}
-                answer => (self.failed.lock().expect("no panic")).push(format!("{id}: {answer:?}")),
+                response => {
+                    (self.failed.lock().expect("no panic")).push(format!("{id}: {response:?}"))
+                }
             }
         }
     }
@@ -249,11 +250,17 @@ fn kill(
     customers.are_served(cluster);
 }
 
-fn run_scenario(mut cluster: Cluster, folder: &AppDir, kill_instances: KillInstances<'_>) {
-    std::fs::create_dir_all(&folder.0).expect("a directory");
-    std::fs::write(folder.0.join("shop.py"), APPLICATION).expect("a file");
-    for (home, shop) in SHOPS.into_iter().enumerate() {
-        deploy(&cluster, shop, home, &folder.0, cluster.runtime == "docker");
+fn run_scenario(mut cluster: Cluster, directory: &AppDir, kill_instances: KillInstances<'_>) {
+    std::fs::create_dir_all(&directory.0).expect("a directory");
+    std::fs::write(directory.0.join("shop.py"), APPLICATION).expect("a file");
+    for (db_node, shop) in SHOPS.into_iter().enumerate() {
+        deploy(
+            &cluster,
+            shop,
+            db_node,
+            &directory.0,
+            cluster.runtime == "docker",
+        );
         // The first query wakes the database.
         let (status, text) = cluster.nodes[2].ask(shop, "/orders");
         assert_eq!(status, 200, "{text}\n{}", cluster.logs());
@@ -308,9 +315,9 @@ fn run_scenario(mut cluster: Cluster, folder: &AppDir, kill_instances: KillInsta
 #[test]
 #[ignore = "requires root and dockerd"]
 fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
-    let machines = Machines::start("shop", 3);
-    let folder = AppDir(dir("shop-in-containers"));
-    run_scenario(machines.cluster(), &folder, &|index, _| {
+    let machines = DockerHosts::start("shop", 3);
+    let directory = AppDir(dir("shop-in-containers"));
+    run_scenario(machines.cluster(), &directory, &|index, _| {
         machines.engines[index].clear()
     });
 }
@@ -318,10 +325,10 @@ fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upg
 #[test]
 #[ignore = "requires root and the Debian applications"]
 fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
-    let folder = AppDir(dir("shop-of-programs"));
+    let directory = AppDir(dir("shop-of-programs"));
     run_scenario(
         Cluster::start_with("shop-programs", 3, &["--run-as", "auto"]),
-        &folder,
+        &directory,
         &|_, instances| {
             let groups = instances.iter().filter_map(|one| one["handle"].as_str());
             let groups = groups.map(|pid| format!("-{pid}"));

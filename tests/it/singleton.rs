@@ -57,7 +57,7 @@ fn a_strict_singleton_is_changed_and_moved_without_ever_running_twice() {
         2
     );
     cluster.until("another node has it", || {
-        ready(nodes, &witness).is_some_and(|(id, place)| id != second && place != was)
+        ready(nodes, &witness).is_some_and(|(id, node_index)| id != second && node_index != was)
     });
     witness.assert_no_overlap();
 }

@@ -64,14 +64,14 @@ impl SqsTestbed {
         let client = queue::clients(server.address).await.calls;
         let cluster = Cluster::start_with(&format!("sqs-{test}"), nodes, flags);
         let log = cluster.nodes[0].dir.join("handled.log");
-        let stage = Self {
+        let testbed = Self {
             client,
             cluster,
             log,
             server,
         };
-        stage.roll(0);
-        stage
+        testbed.roll(0);
+        testbed
     }
 
     fn node(&self) -> &Daemon {
@@ -130,32 +130,32 @@ impl SqsTestbed {
     }
 }
 
-fn count(notes: &[String], text: &str) -> usize {
-    notes.iter().filter(|note| note.contains(text)).count()
+fn count(records: &[String], text: &str) -> usize {
+    records.iter().filter(|note| note.contains(text)).count()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_message_starts_its_component_is_described_in_headers_and_deleted_after_it_was_handled() {
-    let stage = SqsTestbed::new("message", 1).await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 2, 30).await;
-    stage.source("jobs", "", json!({"queue": "jobs", "backoff": "0s"}));
+    let testbed = SqsTestbed::new("message", 1).await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 2, 30).await;
+    testbed.source("jobs", "", json!({"queue": "jobs", "backoff": "0s"}));
     let colour = MessageAttributeValue::builder()
         .data_type("String")
         .string_value("green")
         .build()
         .expect("whole");
-    let call = stage
+    let call = testbed
         .client
         .send_message()
         .queue_url(&jobs)
         .message_body("headers")
         .message_attributes("Colour", colour);
     let id = call.send().await.expect("sent").message_id.expect("an id");
-    stage.send(&jobs, &["poison", "busy"]).await;
-    stage.until_empty(&jobs).await;
-    let notes = stage.notes();
-    let head = notes
+    testbed.send(&jobs, &["poison", "busy"]).await;
+    testbed.until_empty(&jobs).await;
+    let records = testbed.notes();
+    let head = records
         .iter()
         .find(|note| note.starts_with("end 1 headers 200"))
         .expect("the message");
@@ -171,141 +171,144 @@ async fn a_message_starts_its_component_is_described_in_headers_and_deleted_afte
         assert!(head.contains(&expected), "{expected} is not in {head}");
     }
     assert_eq!(
-        notes
+        records
             .iter()
             .filter(|note| note.ends_with("poison 500"))
             .count(),
         2,
-        "{notes:?}"
+        "{records:?}"
     );
     assert!(
-        notes.contains(&"end 1 busy 429".to_owned())
-            && notes.contains(&"end 2 busy 200".to_owned()),
-        "{notes:?}"
+        records.contains(&"end 1 busy 429".to_owned())
+            && records.contains(&"end 2 busy 200".to_owned()),
+        "{records:?}"
     );
-    assert_eq!(queue::depth(&stage.client, &dead).await, (1, 0));
+    assert_eq!(queue::depth(&testbed.client, &dead).await, (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires moto"]
 async fn an_event_source_works_with_moto() {
-    let stage = SqsTestbed::with(Kind::Moto, "moto", 1).await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 2, 30).await;
-    let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 5, 30).await;
-    stage.source("jobs", "", json!({"queue": "jobs", "backoff": "1s"}));
-    stage.source("line", "", json!({"queue": "line.fifo", "backoff": "1s"}));
-    stage.send(&jobs, &["one", "poison", "two"]).await;
-    stage.send(&line, &["g1 1", "g1 2", "g2 3", "g1 4"]).await;
-    stage.until_empty(&jobs).await;
-    stage.until_empty(&line).await;
-    let notes = stage.notes();
-    assert_eq!(count(&notes, " 200"), 6, "{notes:?}");
-    assert_eq!(count(&notes, "poison 500"), 2, "{notes:?}");
-    in_order(&notes);
-    assert_eq!(queue::depth(&stage.client, &dead).await, (1, 0));
+    let testbed = SqsTestbed::with(Kind::Moto, "moto", 1).await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 2, 30).await;
+    let (line, _) = queue::create_with_dlq(&testbed.client, "line.fifo", 5, 30).await;
+    testbed.source("jobs", "", json!({"queue": "jobs", "backoff": "1s"}));
+    testbed.source("line", "", json!({"queue": "line.fifo", "backoff": "1s"}));
+    testbed.send(&jobs, &["one", "poison", "two"]).await;
+    testbed.send(&line, &["g1 1", "g1 2", "g2 3", "g1 4"]).await;
+    testbed.until_empty(&jobs).await;
+    testbed.until_empty(&line).await;
+    let records = testbed.notes();
+    assert_eq!(count(&records, " 200"), 6, "{records:?}");
+    assert_eq!(count(&records, "poison 500"), 2, "{records:?}");
+    in_order(&records);
+    assert_eq!(queue::depth(&testbed.client, &dead).await, (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_batch_has_lambdas_format_and_only_reported_failures_are_delivered_again() {
-    let stage = SqsTestbed::new("batch", 1).await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 3, 30).await;
-    stage.send(&jobs, &["a", "b", "poison", "c", "d"]).await;
-    stage.source(
+    let testbed = SqsTestbed::new("batch", 1).await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 3, 30).await;
+    testbed.send(&jobs, &["a", "b", "poison", "c", "d"]).await;
+    testbed.source(
         "jobs",
         "",
         json!({"queue": jobs, "backoff": "0s", "batch": 5, "window": "1s"}),
     );
-    stage.until_empty(&jobs).await;
-    let notes = stage.notes();
-    let begun: Vec<_> = notes
+    testbed.until_empty(&jobs).await;
+    let records = testbed.notes();
+    let started_at: Vec<_> = records
         .iter()
         .filter(|note| note.starts_with("begin"))
         .collect();
     for good in ["a", "b", "c", "d"] {
         assert_eq!(
-            count(&notes, &format!("\"body\":\"{good}\"")),
+            count(&records, &format!("\"body\":\"{good}\"")),
             2,
-            "once begun and once ended: {notes:?}"
+            "once begun and once ended: {records:?}"
         );
     }
     assert_eq!(
-        begun.iter().filter(|note| note.contains("poison")).count(),
+        started_at
+            .iter()
+            .filter(|note| note.contains("poison"))
+            .count(),
         3,
-        "{notes:?}"
+        "{records:?}"
     );
-    let last = begun
+    let last = started_at
         .iter()
         .rfind(|note| note.contains("poison"))
         .expect("the last");
     assert_eq!(last.matches("\"body\"").count(), 1, "alone at last");
-    assert_eq!(queue::depth(&stage.client, &dead).await, (1, 0));
+    assert_eq!(queue::depth(&testbed.client, &dead).await, (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn rejected_message_is_dead_lettered_immediately_if_configured() {
-    let stage = SqsTestbed::new("refused", 1).await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
-    stage.source(
+    let testbed = SqsTestbed::new("refused", 1).await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 5, 30).await;
+    testbed.source(
         "jobs",
         "",
         json!({"queue": "jobs", "refused": "dead-letter"}),
     );
-    stage.send(&jobs, &["refuse", "fine"]).await;
-    stage.until_empty(&jobs).await;
-    assert_eq!(count(&stage.notes(), "begin 1 refuse"), 1);
-    assert_eq!(queue::depth(&stage.client, &dead).await, (1, 0));
+    testbed.send(&jobs, &["refuse", "fine"]).await;
+    testbed.until_empty(&jobs).await;
+    assert_eq!(count(&testbed.notes(), "begin 1 refuse"), 1);
+    assert_eq!(queue::depth(&testbed.client, &dead).await, (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn all_queues_with_a_prefix_are_read_except_their_dead_letter_queues() {
-    let stage = SqsTestbed::new("prefix", 1).await;
-    let (first, dead) = queue::create_with_dlq(&stage.client, "job-a", 1, 30).await;
-    let second = queue::create(&stage.client, "job-b", &[]).await;
-    let other = queue::create(&stage.client, "other", &[]).await;
-    stage.source(
+    let testbed = SqsTestbed::new("prefix", 1).await;
+    let (first, dead) = queue::create_with_dlq(&testbed.client, "job-a", 1, 30).await;
+    let second = queue::create(&testbed.client, "job-b", &[]).await;
+    let other = queue::create(&testbed.client, "other", &[]).await;
+    testbed.source(
         "jobs",
         "",
         json!({"queue": "job-", "prefix": true, "concurrency": 2}),
     );
     for queue in [&first, &second, &other] {
-        stage.send(queue, &["one", "two", "three"]).await;
+        testbed.send(queue, &["one", "two", "three"]).await;
     }
-    stage.send(&first, &["poison"]).await;
-    stage.until_empty(&first).await;
-    stage.until_empty(&second).await;
-    assert_eq!(count(&stage.notes(), "begin"), 7);
+    testbed.send(&first, &["poison"]).await;
+    testbed.until_empty(&first).await;
+    testbed.until_empty(&second).await;
+    assert_eq!(count(&testbed.notes(), "begin"), 7);
     assert_eq!(
-        queue::depth(&stage.client, &dead).await,
+        queue::depth(&testbed.client, &dead).await,
         (1, 0),
         "nobody reads it"
     );
-    assert_eq!(queue::depth(&stage.client, &other).await, (3, 0));
+    assert_eq!(queue::depth(&testbed.client, &other).await, (3, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
-    let stage = SqsTestbed::new("fifo", 1).await;
-    let (jobs, _) = queue::create_with_dlq(&stage.client, "jobs.fifo", 3, 30).await;
-    stage
+    let testbed = SqsTestbed::new("fifo", 1).await;
+    let (jobs, _) = queue::create_with_dlq(&testbed.client, "jobs.fifo", 3, 30).await;
+    testbed
         .send(
             &jobs,
             &["a 1", "a 2 poison", "a 3", "b 1", "b 2", "b 3", "a 4"],
         )
         .await;
-    stage.source(
+    testbed.source(
         "jobs",
         "ms=20",
         json!({"queue": "jobs.fifo", "backoff": "1s"}),
     );
-    stage.until_empty(&jobs).await;
-    let notes = stage.notes();
+    testbed.until_empty(&jobs).await;
+    let records = testbed.notes();
     let begun = |group: &str| -> Vec<String> {
         let start = format!(" {group} ");
-        let of = notes
+        let of = records
             .iter()
             .filter(|note| note.starts_with("begin") && note.contains(&start));
         of.map(|note| note.split_once(&start).expect("its group").1.to_owned())
@@ -317,52 +320,55 @@ async fn a_group_is_handled_in_order_and_its_failures_delay_no_other_group() {
     );
     assert_eq!(begun("b"), ["1", "2", "3"]);
     let at = |text: &str| {
-        notes
+        records
             .iter()
             .position(|note| note.contains(text))
             .expect("noted")
     };
-    assert!(at("begin 1 b 3") < at("begin 3 a 2 poison"), "{notes:?}");
+    assert!(at("begin 1 b 3") < at("begin 3 a 2 poison"), "{records:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_node_that_stops_finishes_and_deletes_its_messages() {
-    let mut stage = SqsTestbed::new("stop", 1).await;
-    let jobs = queue::create(&stage.client, "jobs", &[]).await;
-    stage.source("jobs", "ms=500", json!({"queue": "jobs"}));
-    stage.send(&jobs, &["slow 1", "slow 2", "slow 3"]).await;
-    stage
+    let mut testbed = SqsTestbed::new("stop", 1).await;
+    let jobs = queue::create(&testbed.client, "jobs", &[]).await;
+    testbed.source("jobs", "ms=500", json!({"queue": "jobs"}));
+    testbed.send(&jobs, &["slow 1", "slow 2", "slow 3"]).await;
+    testbed
         .node()
-        .until("all have begun", || count(&stage.notes(), "begin") == 3);
-    stage.cluster.nodes[0].terminate();
+        .until("all have begun", || count(&testbed.notes(), "begin") == 3);
+    testbed.cluster.nodes[0].terminate();
     // All messages were handled and deleted within the grace period, so none has to wait for its
     // visibility timeout.
-    assert_eq!(queue::depth(&stage.client, &jobs).await, (0, 0));
-    assert_eq!(count(&stage.notes(), "end 1 slow"), 3);
+    assert_eq!(queue::depth(&testbed.client, &jobs).await, (0, 0));
+    assert_eq!(count(&testbed.notes(), "end 1 slow"), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
-    let stage = SqsTestbed::new("long", 1).await;
-    let (jobs, _) = queue::create_with_dlq(&stage.client, "jobs", 5, 10).await;
+    let testbed = SqsTestbed::new("long", 1).await;
+    let (jobs, _) = queue::create_with_dlq(&testbed.client, "jobs", 5, 10).await;
     // The request takes 16 s, longer than the visibility timeout of 10 s.
-    stage.source(
+    testbed.source(
         "jobs",
         "ms=1600",
         json!({"queue": "jobs", "visibility": "10s"}),
     );
-    stage.send(&jobs, &["slow"]).await;
-    stage.until_empty(&jobs).await;
-    let notes = stage.notes();
-    assert_eq!(notes, ["begin 1 slow", "end 1 slow 200"]);
-    let shown = |what: &str| stage.node().get_json("/v1/sources/jobs")["pollers"][0][what].clone();
-    stage.node().until("it is shown", || shown("deleted") == 1);
+    testbed.send(&jobs, &["slow"]).await;
+    testbed.until_empty(&jobs).await;
+    let records = testbed.notes();
+    assert_eq!(records, ["begin 1 slow", "end 1 slow 200"]);
+    let shown =
+        |what: &str| testbed.node().get_json("/v1/sources/jobs")["pollers"][0][what].clone();
+    testbed
+        .node()
+        .until("it is shown", || shown("deleted") == 1);
     assert!(
         shown("extended").as_u64() >= Some(1),
         "{}",
-        stage.node().get_json("/v1/sources/jobs")
+        testbed.node().get_json("/v1/sources/jobs")
     );
     assert_eq!(
         (shown("received"), shown("lease_lost"), shown("in_flight")),
@@ -377,39 +383,38 @@ async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_then() {
-    let stage = SqsTestbed::new("moved", 1).await;
-    let old = queue::create(&stage.client, "old", &[]).await;
-    queue::create(&stage.client, "new", &[]).await;
-    let proxy = fault::Proxy::start(stage.server.address);
-    stage.source_at(
+    let testbed = SqsTestbed::new("moved", 1).await;
+    let old = queue::create(&testbed.client, "old", &[]).await;
+    queue::create(&testbed.client, "new", &[]).await;
+    let proxy = fault::Proxy::start(testbed.server.address);
+    testbed.source_at(
         proxy.address,
         "jobs",
         "",
         json!({"queue": "old", "wait": "15s"}),
     );
-    stage.send(&old, &["first"]).await;
-    stage.until_empty(&old).await;
-    stage.node().until("the next receive has started", || {
+    testbed.send(&old, &["first"]).await;
+    testbed.until_empty(&old).await;
+    testbed.node().until("the next receive has started", || {
         let receives = proxy.count("ReceiveMessage");
         receives.calls > receives.answers
     });
     // The pending `ReceiveMessage` call is not aborted.
-    stage
+    testbed
         .node()
         .put("components", "broken", r#"{"command": ["false"]}"#);
-    let sqs =
-        json!({"queue": "new", "path": "/", "region": REGION, "endpoint": stage.server.endpoint()});
-    stage.node().put(
+    let sqs = json!({"queue": "new", "path": "/", "region": REGION, "endpoint": testbed.server.endpoint()});
+    testbed.node().put(
         "sources",
         "jobs",
         &json!({"component": "broken", "sqs": sqs}).to_string(),
     );
     std::thread::sleep(Duration::from_millis(300));
-    stage.send(&old, &["late"]).await;
-    stage.node().until("who it was meant for has it", || {
-        count(&stage.notes(), "end 1 late 200") == 1
+    testbed.send(&old, &["late"]).await;
+    testbed.node().until("who it was meant for has it", || {
+        count(&testbed.notes(), "end 1 late 200") == 1
     });
-    stage.until_empty(&old).await;
+    testbed.until_empty(&old).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -417,49 +422,49 @@ async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_t
 async fn a_changed_source_continues_before_its_longest_request_has_ended() {
     // Use a short drain timeout, so that shutdown does not wait for the request, which outlasts the
     // test.
-    let stage =
+    let testbed =
         SqsTestbed::with_flags(Kind::Fauxqs, "changed", 1, &["--drain-timeout", "1s"]).await;
-    let jobs = queue::create(&stage.client, "jobs", &[]).await;
+    let jobs = queue::create(&testbed.client, "jobs", &[]).await;
     let source = |backoff: &str| {
-        stage.source(
+        testbed.source(
             "jobs",
             "ms=4500",
             json!({"queue": "jobs", "backoff": backoff}),
         )
     };
     source("1s");
-    stage.send(&jobs, &["slow"]).await;
-    stage
+    testbed.send(&jobs, &["slow"]).await;
+    testbed
         .node()
-        .until("it has begun", || count(&stage.notes(), "begin") == 1);
+        .until("it has begun", || count(&testbed.notes(), "begin") == 1);
     source("2s");
-    stage.send(&jobs, &["next"]).await;
-    stage.node().until("the next one was handled", || {
-        count(&stage.notes(), "end 1 next 200") == 1
+    testbed.send(&jobs, &["next"]).await;
+    testbed.node().until("the next one was handled", || {
+        count(&testbed.notes(), "end 1 next 200") == 1
     });
     assert_eq!(
-        count(&stage.notes(), "end 1 slow"),
+        count(&testbed.notes(), "end 1 slow"),
         0,
         "{:?}",
-        stage.notes()
+        testbed.notes()
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn failed_broken_and_late_calls_lose_no_message() {
-    let stage = SqsTestbed::new("faults", 1).await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 20, 10).await;
-    let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 20, 10).await;
-    let proxy = fault::Proxy::start(stage.server.address);
+    let testbed = SqsTestbed::new("faults", 1).await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 20, 10).await;
+    let (line, _) = queue::create_with_dlq(&testbed.client, "line.fifo", 20, 10).await;
+    let proxy = fault::Proxy::start(testbed.server.address);
     let more = json!({"visibility": "10s", "backoff": "1s", "concurrency": 20});
     let with = |queue: &str| {
         let mut more = more.clone();
         more["queue"] = json!(queue);
         more
     };
-    stage.source_at(proxy.address, "jobs", "ms=20", with("jobs"));
-    stage.source_at(proxy.address, "line", "ms=20", with("line.fifo"));
+    testbed.source_at(proxy.address, "jobs", "ms=20", with("jobs"));
+    testbed.source_at(proxy.address, "line", "ms=20", with("line.fifo"));
     let plain: Vec<String> = (0..200).map(|n| format!("p {n}")).collect();
     let groups: Vec<String> = (0..60).map(|n| format!("g{} {n}", n % 6)).collect();
     proxy.set(
@@ -470,14 +475,14 @@ async fn failed_broken_and_late_calls_lose_no_message() {
     proxy.set(fault::Fault::Unavailable, &[], 200);
     proxy.set(fault::Fault::Throttled, &[], 100);
     proxy.set(fault::Fault::Slow(Duration::from_millis(300)), &[], 100);
-    queue::send(&stage.client, &jobs, &plain, |_| None).await;
-    queue::send(&stage.client, &line, &groups, |body| {
+    queue::send(&testbed.client, &jobs, &plain, |_| None).await;
+    queue::send(&testbed.client, &line, &groups, |body| {
         body.split(' ').next().map(str::to_owned)
     })
     .await;
-    stage
+    testbed
         .node()
-        .until("some are handled", || count(&stage.notes(), "end") > 40);
+        .until("some are handled", || count(&testbed.notes(), "end") > 40);
     proxy.heal();
     // Next, make the SQS service completely unavailable for a while.
     proxy.set(fault::Fault::Unavailable, &[], 1000);
@@ -497,31 +502,34 @@ async fn failed_broken_and_late_calls_lose_no_message() {
     proxy.heal();
     proxy.set(fault::Fault::Expired, &[], 1000);
     let problem = || {
-        stage.node().get_json("/v1/sources/jobs")["problem"]
+        testbed.node().get_json("/v1/sources/jobs")["problem"]
             .as_str()
             .unwrap_or_default()
             .to_owned()
     };
-    stage
+    testbed
         .node()
         .until("it says that its credentials have expired", || {
             problem().contains("credentials")
         });
     proxy.heal();
-    stage.until_empty(&jobs).await;
-    stage.until_empty(&line).await;
-    stage
+    testbed.until_empty(&jobs).await;
+    testbed.until_empty(&line).await;
+    testbed
         .node()
         .until("all is well again", || problem().is_empty());
-    let notes = stage.notes();
+    let records = testbed.notes();
     for text in plain.iter().chain(&groups) {
-        assert!(count(&notes, &format!(" {text} 200")) > 0, "{text} is lost");
+        assert!(
+            count(&records, &format!(" {text} 200")) > 0,
+            "{text} is lost"
+        );
     }
-    in_order(&notes);
-    assert_eq!(queue::depth(&stage.client, &dead).await, (0, 0));
+    in_order(&records);
+    assert_eq!(queue::depth(&testbed.client, &dead).await, (0, 0));
     println!(
         "{} requests for 260 messages; {storm} calls in a storm of 3 s; {:?}",
-        count(&notes, "begin"),
+        count(&records, "begin"),
         proxy.counts()
     );
     // Bound the SQS calls during the outage: two queues have 20 messages in flight each, and each
@@ -534,29 +542,29 @@ async fn failed_broken_and_late_calls_lose_no_message() {
 }
 
 /// Long-poll duration in the test that counts SQS calls.
-const POLL: Duration = Duration::from_secs(2);
+const LONG_POLL_WAIT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_calls() {
-    let stage = SqsTestbed::new("calls", 3).await;
-    let jobs = queue::create(&stage.client, "jobs", &[]).await;
-    let proxy = fault::Proxy::start(stage.server.address);
-    stage.source_at(
+    let testbed = SqsTestbed::new("calls", 3).await;
+    let jobs = queue::create(&testbed.client, "jobs", &[]).await;
+    let proxy = fault::Proxy::start(testbed.server.address);
+    testbed.source_at(
         proxy.address,
         "jobs",
         "",
         json!({"queue": "jobs", "concurrency": 50, "wait": "2s"}),
     );
-    stage.send(&jobs, &["first"]).await;
-    stage.until_empty(&jobs).await;
+    testbed.send(&jobs, &["first"]).await;
+    testbed.until_empty(&jobs).await;
     let bodies: Vec<String> = (0..2000).map(|n| format!("p {n}")).collect();
-    let begun = std::time::Instant::now();
-    queue::send(&stage.client, &jobs, &bodies, |_| None).await;
-    stage.until_empty(&jobs).await;
+    let started_at = std::time::Instant::now();
+    queue::send(&testbed.client, &jobs, &bodies, |_| None).await;
+    testbed.until_empty(&jobs).await;
     // Allow more calls on a slow machine: each of the two pollers may make ten calls of each kind
     // per second, however few messages they carry.
-    let slow = 44 * begun.elapsed().as_secs();
+    let slow = 44 * started_at.elapsed().as_secs();
     let counts = proxy.counts();
     let calls: u64 = counts.values().map(|count| count.calls).sum();
     println!("{:.3} calls a message: {counts:?}", calls as f64 / 2001.0);
@@ -564,30 +572,30 @@ async fn an_idle_queue_costs_one_long_poll_in_the_cluster_and_a_busy_one_few_cal
     // delete.
     assert!(calls < slow.max(2001 * 30 / 100), "{calls}: {counts:?}");
     // Wait for outstanding receive calls to finish, which takes at most one long poll.
-    tokio::time::sleep(2 * POLL).await;
-    let begun = std::time::Instant::now();
+    tokio::time::sleep(2 * LONG_POLL_WAIT).await;
+    let started_at = std::time::Instant::now();
     let receives = || proxy.count("ReceiveMessage").calls;
     let before = receives();
-    stage
+    testbed
         .node()
         .until("it is asked again and again", || receives() >= before + 4);
     // With a single poller, each receive after the first starts only when the previous long poll
     // ends. A second poller would halve the elapsed time.
-    let took = begun.elapsed();
+    let took = started_at.elapsed();
     assert!(
-        took > POLL * 5 / 2,
-        "four receives in {took:?}: one at a time, they take three polls of {POLL:?}"
+        took > LONG_POLL_WAIT * 5 / 2,
+        "four receives in {took:?}: one at a time, they take three polls of {LONG_POLL_WAIT:?}"
     );
 }
 
 /// Totals of handled messages, requests and failures.
 #[derive(Debug, Default)]
-struct Counts {
+struct DeliveryStats {
     handled: usize,
     requests: usize,
     failures: usize,
     handled_twice: usize,
-    begun_and_cut: usize,
+    interrupted: usize,
     dead: u64,
     poison: usize,
 }
@@ -599,9 +607,9 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(1_500);
-    let mut stage = SqsTestbed::new("big", 3).await;
-    let (jobs, jobs_dead) = queue::create_with_dlq(&stage.client, "big", 5, 30).await;
-    let (line, line_dead) = queue::create_with_dlq(&stage.client, "line.fifo", 5, 30).await;
+    let mut testbed = SqsTestbed::new("big", 3).await;
+    let (jobs, jobs_dead) = queue::create_with_dlq(&testbed.client, "big", 5, 30).await;
+    let (line, line_dead) = queue::create_with_dlq(&testbed.client, "line.fifo", 5, 30).await;
     let poison = |n: usize| if n % 499 == 7 { " poison" } else { "" };
     let ordered = total / 5;
     let plain: Vec<String> = (0..total - ordered)
@@ -611,53 +619,54 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         .map(|n| format!("g{} {n}{}", n % 40, poison(n)))
         .collect();
     let group = |body: &str| body.split(' ').next().map(str::to_owned);
-    queue::send(&stage.client, &jobs, &plain, |_| None).await;
-    queue::send(&stage.client, &line, &groups, group).await;
+    queue::send(&testbed.client, &jobs, &plain, |_| None).await;
+    queue::send(&testbed.client, &line, &groups, group).await;
     let begin = std::time::Instant::now();
-    stage.source(
+    testbed.source(
         "big",
         "ms=50&fail=2",
         json!({"queue": "big", "concurrency": 40, "backoff": "1s"}),
     );
-    stage.source(
+    testbed.source(
         "line",
         "ms=50&fail=2",
         json!({"queue": "line.fifo", "concurrency": 20, "backoff": "1s"}),
     );
-    let done =
-        |stage: &SqsTestbed, percent: usize| count(&stage.notes(), "end ") * 100 > total * percent;
-    let patience = Duration::from_secs(120 + total as u64 / 20);
-    let wait = |stage: &SqsTestbed, percent: usize| {
-        let until = std::time::Instant::now() + patience;
-        while !done(stage, percent) {
+    let done = |testbed: &SqsTestbed, percent: usize| {
+        count(&testbed.notes(), "end ") * 100 > total * percent
+    };
+    let timeout = Duration::from_secs(120 + total as u64 / 20);
+    let wait = |testbed: &SqsTestbed, percent: usize| {
+        let until = std::time::Instant::now() + timeout;
+        while !done(testbed, percent) {
             assert!(
                 std::time::Instant::now() < until,
                 "{percent} % are not handled: {}",
-                stage.cluster.logs()
+                testbed.cluster.logs()
             );
             std::thread::sleep(Duration::from_millis(50));
         }
     };
     // Node 2 is killed, the component is rolled out, node 2 returns, node 1 is drained.
-    wait(&stage, 15);
-    let killed = stage.cluster.kill_9(2);
-    wait(&stage, 35);
-    stage.roll(1);
-    wait(&stage, 50);
-    stage.cluster.start_again(2, killed);
-    wait(&stage, 60);
-    let drained = stage.node().api("POST", "/v1/nodes/n1/drain", "{}");
+    wait(&testbed, 15);
+    let killed = testbed.cluster.kill_9(2);
+    wait(&testbed, 35);
+    testbed.roll(1);
+    wait(&testbed, 50);
+    testbed.cluster.start_again(2, killed);
+    wait(&testbed, 60);
+    let drained = testbed.node().api("POST", "/v1/nodes/n1/drain", "{}");
     assert!(drained.0 < 300, "{drained:?}");
     for url in [&jobs, &line] {
-        queue::until_empty(&stage.client, url, patience).await;
+        queue::until_empty(&testbed.client, url, timeout).await;
     }
     let took = begin.elapsed();
 
-    let notes = stage.notes();
-    let mut counts = Counts::default();
-    let mut begun: BTreeMap<&str, usize> = BTreeMap::new();
+    let records = testbed.notes();
+    let mut counts = DeliveryStats::default();
+    let mut started_at: BTreeMap<&str, usize> = BTreeMap::new();
     let mut good: BTreeMap<&str, usize> = BTreeMap::new();
-    for note in &notes {
+    for note in &records {
         let Some((kind, rest)) = note.split_once(' ') else {
             continue;
         };
@@ -667,7 +676,7 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         match kind {
             "begin" => {
                 counts.requests += 1;
-                *begun.entry(text).or_default() += 1;
+                *started_at.entry(text).or_default() += 1;
             }
             _ => {
                 let (text, status) = text.rsplit_once(' ').expect("a status");
@@ -680,20 +689,20 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
     }
     counts.handled = good.len();
     counts.handled_twice = good.values().map(|times| times - 1).sum();
-    counts.begun_and_cut = counts.requests - counts.failures - good.values().sum::<usize>();
+    counts.interrupted = counts.requests - counts.failures - good.values().sum::<usize>();
     counts.poison = plain
         .iter()
         .chain(&groups)
         .filter(|text| text.ends_with("poison"))
         .count();
-    counts.dead = queue::depth(&stage.client, &jobs_dead).await.0
-        + queue::depth(&stage.client, &line_dead).await.0;
+    counts.dead = queue::depth(&testbed.client, &jobs_dead).await.0
+        + queue::depth(&testbed.client, &line_dead).await.0;
     println!("{total} messages in {took:?}: {counts:?}");
 
     let missing: Vec<_> = plain
         .iter()
         .chain(&groups)
-        .filter(|text| !begun.contains_key(text.as_str()))
+        .filter(|text| !started_at.contains_key(text.as_str()))
         .collect();
     assert!(missing.is_empty(), "never handed to a handler: {missing:?}");
     let is_good = |text: &&String| text.ends_with("poison") || good.contains_key(text.as_str());
@@ -704,8 +713,8 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         .collect();
     assert!(lost.is_empty(), "never handled: {lost:?}");
     let dead = [
-        dead_letters(&stage.client, &jobs_dead).await,
-        dead_letters(&stage.client, &line_dead).await,
+        dead_letters(&testbed.client, &jobs_dead).await,
+        dead_letters(&testbed.client, &line_dead).await,
     ]
     .concat();
     let healthy: Vec<_> = dead
@@ -720,15 +729,15 @@ async fn nothing_is_lost_when_a_node_dies_another_drains_and_the_component_is_ro
         counts.handled_twice <= most,
         "more than a killed node can have had: {counts:?}"
     );
-    in_order(&notes);
+    in_order(&records);
 }
 
 /// Checks that each group is handled in order: a message is repeated before any later one begins.
-fn in_order(notes: &[String]) {
+fn in_order(records: &[String]) {
     let mut last: BTreeMap<String, usize> = BTreeMap::new();
-    for note in notes.iter().filter(|note| note.starts_with("begin")) {
-        let words: Vec<&str> = note.split(' ').collect();
-        if let [_, _, group, number, ..] = words[..]
+    for note in records.iter().filter(|note| note.starts_with("begin")) {
+        let args: Vec<&str> = note.split(' ').collect();
+        if let [_, _, group, number, ..] = args[..]
             && group.starts_with('g')
         {
             let number: usize = number.parse().expect("a number");

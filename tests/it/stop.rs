@@ -66,11 +66,11 @@ fn stopped_component_stays_stopped_across_deploy_and_restart() {
 #[test]
 fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
     let daemon = Daemon::start("process");
-    let (begun, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
+    let (start_log, ended) = (daemon.dir.join("begun"), daemon.dir.join("ended"));
     let script = format!(
         "trap 'echo x >> {}; exit 1' TERM; echo x >> {}; sleep 60 & wait",
         ended.display(),
-        begun.display()
+        start_log.display()
     );
     let job = |version: &str| {
         let document = json!({
@@ -83,7 +83,7 @@ fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
     let source = json!({"component": "nightly", "cron": cron});
     daemon.put("sources", "nightly", &source.to_string());
     assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
-    daemon.until("it runs", || lines(&begun) == 1);
+    daemon.until("it runs", || lines(&start_log) == 1);
     let (_, id) = maelctl(&daemon, &["ps", "-o", "name"]);
     let (code, text) = maelctl(&daemon, &["stop", id.trim()]);
     assert_eq!((code, lines(&ended)), (0, 1), "{text}");
@@ -92,10 +92,12 @@ fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
         text.contains("stopped")
     });
     // Watch for two seconds, because an unwanted retry would start after one second.
-    consistently(Duration::from_secs(2), "no retry", || lines(&begun) == 1);
+    consistently(Duration::from_secs(2), "no retry", || {
+        lines(&start_log) == 1
+    });
 
     assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
-    daemon.until("it runs again", || lines(&begun) == 2);
+    daemon.until("it runs again", || lines(&start_log) == 2);
     job("2");
     assert_eq!(maelctl(&daemon, &["comp", "rm", "nightly"]).0, 0);
     daemon.until("it was asked to end", || lines(&ended) == 2);
@@ -104,14 +106,14 @@ fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
 #[test]
 fn job_stopped_after_daemon_restart_is_not_retried() {
     let daemon = Daemon::start("process");
-    let begun = daemon.dir.join("begun");
-    let script = format!("echo x >> {}; sleep 60", begun.display());
+    let start_log = daemon.dir.join("begun");
+    let script = format!("echo x >> {}; sleep 60", start_log.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
     daemon.put("components", "nightly", &job.to_string());
     let source = json!({"component": "nightly", "cron": {"schedule": "0 2 1 1 *", "retries": 3}});
     daemon.put("sources", "nightly", &source.to_string());
     assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
-    daemon.until("it runs", || lines(&begun) == 1);
+    daemon.until("it runs", || lines(&start_log) == 1);
 
     let daemon = Daemon::start_in(daemon.kill_9(), "process", &[]);
     daemon.until("the new process waits for its result", || {
@@ -125,7 +127,9 @@ fn job_stopped_after_daemon_restart_is_not_retried() {
         text.contains("stopped")
     });
     // Watch for two seconds, because an unwanted retry would start after one second.
-    consistently(Duration::from_secs(2), "no retry", || lines(&begun) == 1);
+    consistently(Duration::from_secs(2), "no retry", || {
+        lines(&start_log) == 1
+    });
 }
 
 #[test]

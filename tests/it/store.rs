@@ -13,12 +13,12 @@ use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Wall;
 use maelstrom::crdt::clock::Hlc;
 use maelstrom::crdt::{Change, Key, Kind, Registry, Row, WritePrecondition};
-use maelstrom::registry::store::{LoadedState, SYNCED, Store, StoreError};
+use maelstrom::registry::store::{LoadedState, SYNC_WATERMARK_KEY, Store, StoreError};
 use redb::{Database, ReadableTable as _, TableDefinition};
 
 use crate::support::disk::SmallDisk;
 
-const CHILD: &str = "MAELSTROM_STORE_CHILD";
+const CHILD_ENV_VAR: &str = "MAELSTROM_STORE_CHILD";
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("placed");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
@@ -146,7 +146,7 @@ fn a_damaged_row_is_quarantined_the_others_load_and_it_does_not_count_as_deleted
     fill(dir.path(), 5);
     open(dir.path())
         .0
-        .set_metadata(SYNCED, Some(b"all of them"))
+        .set_metadata(SYNC_WATERMARK_KEY, Some(b"all of them"))
         .expect("a note");
     raw(dir.path(), |change| {
         let (place, _) = row_of(change, "c-00002");
@@ -157,12 +157,12 @@ fn a_damaged_row_is_quarantined_the_others_load_and_it_does_not_count_as_deleted
             .expect("an insert");
     });
     let (mut store, loaded) = open(dir.path());
-    assert_eq!(store.metadata(SYNCED).expect("readable"), None);
-    let [aside] = &loaded.quarantined[..] else {
+    assert_eq!(store.metadata(SYNC_WATERMARK_KEY).expect("readable"), None);
+    let [quarantined] = &loaded.quarantined[..] else {
         panic!("{:?}", loaded.quarantined)
     };
     assert_eq!(
-        (aside.key.as_str(), aside.why.as_str()),
+        (quarantined.key.as_str(), quarantined.why.as_str()),
         ("component c-00002", "its checksum is wrong")
     );
     assert_eq!(names(&loaded).len(), 4);
@@ -182,11 +182,11 @@ fn a_row_under_the_key_of_another_is_quarantined() {
         rows.insert(&place[..], &value[..]).expect("an insert");
     });
     let (store, loaded) = open(dir.path());
-    let [aside] = &loaded.quarantined[..] else {
+    let [quarantined] = &loaded.quarantined[..] else {
         panic!("{:?}", loaded.quarantined)
     };
     assert_eq!(
-        (aside.key.as_str(), aside.why.as_str()),
+        (quarantined.key.as_str(), quarantined.why.as_str()),
         (
             "component c-00002",
             "it is stored under the key of another row"
@@ -286,7 +286,7 @@ fn a_file_with_an_altered_byte_is_refused_or_its_rows_are_quarantined_and_it_nev
 
 #[test]
 fn every_acknowledged_put_survives_a_kill() {
-    if let Some(dir) = std::env::var_os(CHILD) {
+    if let Some(dir) = std::env::var_os(CHILD_ENV_VAR) {
         return write_until_killed(dir.as_ref());
     }
     let dir = tempfile::tempdir().expect("a folder");
@@ -299,7 +299,7 @@ fn every_acknowledged_put_survives_a_kill() {
                 "store::every_acknowledged_put_survives_a_kill",
                 "--nocapture",
             ])
-            .env(CHILD, dir.path())
+            .env(CHILD_ENV_VAR, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -308,14 +308,14 @@ fn every_acknowledged_put_survives_a_kill() {
         let mut news = 0;
         let mut deadline = None;
         // Kill the child at a random moment after its first put, whatever it is doing then.
-        let pause = Duration::from_micros(rng.below(60_000));
+        let delay = Duration::from_micros(rng.below(60_000));
         while let Some(Ok(line)) = lines.next() {
             let Some((_, key)) = line.split_once("ack ") else {
                 continue;
             };
             acknowledged.insert(key.to_owned());
             news += 1;
-            if *deadline.get_or_insert_with(|| Instant::now() + pause) <= Instant::now() {
+            if *deadline.get_or_insert_with(|| Instant::now() + delay) <= Instant::now() {
                 let _ = child.kill();
             }
         }
@@ -354,8 +354,8 @@ fn write_until_killed(dir: &Path) {
 #[test]
 #[ignore = "requires root"]
 fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_space() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = SmallDisk::mount(folder.path(), "1536k");
+    let directory = tempfile::tempdir().expect("a folder");
+    let disk = SmallDisk::mount(directory.path(), "1536k");
     let dir = disk.path().join("data");
     let (mut store, loaded) = open(&dir);
     let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
@@ -379,7 +379,7 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
     assert!(matches!(again, StoreError::Full { .. }), "{again}");
     // The sync watermark must not be stored without the rows that it covers.
     store
-        .set_metadata(SYNCED, Some(b"before"))
+        .set_metadata(SYNC_WATERMARK_KEY, Some(b"before"))
         .expect("a few bytes");
     let (mut changes, mut all) = (Vec::new(), Vec::new());
     for n in 0..40 {
@@ -393,7 +393,10 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
         "{refused:?}"
     );
     assert_eq!(
-        store.metadata(SYNCED).expect("readable").as_deref(),
+        store
+            .metadata(SYNC_WATERMARK_KEY)
+            .expect("readable")
+            .as_deref(),
         Some(&b"before"[..])
     );
     all.into_iter()
@@ -420,8 +423,8 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
 #[test]
 #[ignore = "requires root"]
 fn a_node_starts_on_a_full_disk_with_all_rows_and_a_higher_epoch_each_time() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = SmallDisk::mount(folder.path(), "3m");
+    let directory = tempfile::tempdir().expect("a folder");
+    let disk = SmallDisk::mount(directory.path(), "3m");
     let dir = disk.path().join("data");
     fill(&dir, 20);
     let ballast = disk.fill();
@@ -576,11 +579,11 @@ fn set_format(change: &redb::WriteTransaction, format: u64) {
         .expect("an insert");
 }
 
-const WHOLE: usize = 120;
+const INTACT_ROW_COUNT: usize = 120;
 
 fn whole_file() -> (tempfile::TempDir, Vec<u8>) {
     let dir = tempfile::tempdir().expect("a folder");
-    fill(dir.path(), WHOLE);
+    fill(dir.path(), INTACT_ROW_COUNT);
     let whole = fs::read(file(dir.path())).expect("our file");
     (dir, whole)
 }
@@ -591,14 +594,14 @@ fn check_altered(dir: &Path, what: &str, every_row: bool) -> usize {
     let opened = std::panic::catch_unwind(|| Store::open(dir, 1, Wall(0)));
     match opened.unwrap_or_else(|_| panic!("{what}: it panicked")) {
         Ok((_store, loaded)) => {
-            let aside = if every_row {
+            let quarantined = if every_row {
                 0
             } else {
                 loaded.quarantined.len()
             };
             assert_eq!(
-                names(&loaded).len() + aside,
-                WHOLE,
+                names(&loaded).len() + quarantined,
+                INTACT_ROW_COUNT,
                 "{what}: rows are missing and nobody said so"
             );
             assert!(!loaded.is_first_start, "{what}");

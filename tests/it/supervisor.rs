@@ -20,21 +20,21 @@ use crate::support::daemon::kill;
 struct Supervisor {
     child: Child,
     address: SocketAddr,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl Supervisor {
     /// Spawns a supervisor without waiting for it to listen.
     fn start(settings: Json, command: &[&str]) -> Self {
-        let folder = tempfile::tempdir().expect("a directory");
-        let log = File::create(folder.path().join("log")).expect("a log");
-        Self::start_with_log(settings, command, folder, log)
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let log = File::create(temp_dir.path().join("log")).expect("a log");
+        Self::start_with_log(settings, command, temp_dir, log)
     }
 
     fn start_with_log(
         mut settings: Json,
         command: &[&str],
-        folder: tempfile::TempDir,
+        temp_dir: tempfile::TempDir,
         log: File,
     ) -> Self {
         // A unique loopback address avoids port conflicts.
@@ -46,11 +46,11 @@ impl Supervisor {
             4200,
         ));
         settings["listen"] = json!(address);
-        settings["exit_file"] = json!(folder.path().join("exit"));
+        settings["exit_file"] = json!(temp_dir.path().join("exit"));
         let child = Command::new(env!("CARGO_BIN_EXE_maelstrom-supervisor"))
             .args(command)
             .env("MAELSTROM_SUPERVISOR", settings.to_string())
-            .current_dir(folder.path())
+            .current_dir(temp_dir.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a log"))
             .stderr(log)
@@ -59,7 +59,7 @@ impl Supervisor {
         Self {
             child,
             address,
-            folder,
+            temp_dir,
         }
     }
 
@@ -78,7 +78,7 @@ impl Supervisor {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
     fn log(&self) -> String {
@@ -124,7 +124,7 @@ struct Reply {
     body: Vec<u8>,
     trailers: BTreeMap<String, String>,
     /// Whether the response was complete.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Reply {
@@ -138,9 +138,9 @@ impl Reply {
             headers: fields(&mut stream).unwrap_or_default(),
             body: Vec::new(),
             trailers: BTreeMap::new(),
-            is_whole: false,
+            is_complete: false,
         };
-        reply.is_whole = match reply.headers.get("content-length") {
+        reply.is_complete = match reply.headers.get("content-length") {
             Some(length) => {
                 let length: u64 = length.parse().expect("a length");
                 let read = stream.take(length).read_to_end(&mut reply.body);

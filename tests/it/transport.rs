@@ -97,7 +97,7 @@ struct Node {
 
 struct NodeSpec {
     id: u64,
-    called: u64,
+    claimed_id: u64,
     start: u64,
     listen: SocketAddr,
     http: u16,
@@ -113,7 +113,7 @@ fn plan(id: u64) -> NodeSpec {
     let listen = "127.0.0.1:0".parse().expect("an address");
     NodeSpec {
         id,
-        called: id,
+        claimed_id: id,
         start: 1,
         listen,
         http: 0,
@@ -143,8 +143,8 @@ fn start(plan: NodeSpec) -> Node {
         .and_then(|trust| trust.with_earlier(&[], &ended))
         .expect("trust");
     let hello = Hello {
-        node: NodeId(plan.called),
-        name: format!("node-{}", plan.called).parse().expect("a name"),
+        node: NodeId(plan.claimed_id),
+        name: format!("node-{}", plan.claimed_id).parse().expect("a name"),
         address: plan.listen,
         start: plan.start,
         version: "0.1.0".to_owned(),
@@ -258,7 +258,7 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
         }
         let one_transport = one.transport.clone();
         let call = one_transport.call(two.id, two.at, Bytes::from_static(b"what?"), TEST_TIMEOUT);
-        let answer = async {
+        let response = async {
             match two.next().await {
                 TransportEvent::Call { from, bytes, reply } => {
                     assert_eq!((from, &*bytes), (one.id, &b"what?"[..]));
@@ -267,7 +267,7 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
                 other => panic!("{other:?}"),
             }
         };
-        let (answered, ()) = tokio::join!(call, answer);
+        let (answered, ()) = tokio::join!(call, response);
         assert_eq!(answered.expect("an answer"), "that");
         assert!(one.transport.rtt(two.id).is_some());
         assert!(one.transport.datagram_max() >= 1162);
@@ -439,7 +439,7 @@ async fn an_expired_certificate_is_renewed() {
 async fn a_node_whose_id_differs_from_its_certificate_is_refused() {
     let mut one = node(1);
     let forger = start(NodeSpec {
-        called: 3,
+        claimed_id: 3,
         ..plan(2)
     });
     let error = forger.dial(&one).await.expect_err("refused");
@@ -631,7 +631,7 @@ async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
 }
 
 #[tokio::test]
-async fn a_call_without_an_answer_ends_by_its_deadline_or_when_the_reply_is_dropped() {
+async fn a_call_without_a_response_ends_at_its_deadline_or_when_the_reply_is_dropped() {
     let (one, mut two) = (node(1), node(2));
     one.dial(&two).await.expect("connected");
     let (id, at) = (two.id, two.at);
@@ -737,7 +737,7 @@ async fn random_and_truncated_packets_disturb_no_connection() {
         let _ = socket.send_to(&packet, two.at);
     }
     let two = serve(two);
-    let answer = one
+    let response = one
         .transport
         .call(
             NodeId(2),
@@ -746,14 +746,14 @@ async fn random_and_truncated_packets_disturb_no_connection() {
             TEST_TIMEOUT,
         )
         .await;
-    assert_eq!(answer.as_deref(), Ok(&b"well?"[..]));
+    assert_eq!(response.as_deref(), Ok(&b"well?"[..]));
 }
 
 #[tokio::test]
 async fn data_streams_have_a_connection_of_their_own_and_work_in_both_directions() {
     let (one, two) = (node(1), node(2));
     let out = one.transport.open_data(two.id, two.at, TEST_TIMEOUT).await;
-    let (mut answer, mut out) = out.expect("a stream").into_halves();
+    let (mut response, mut out) = out.expect("a stream").into_halves();
     out.write_all(b"request").await.expect("written");
     out.shutdown().await.expect("ended");
     let (from, stream) = soon(two.transport.accept_data()).await.expect("a stream");
@@ -765,7 +765,7 @@ async fn data_streams_have_a_connection_of_their_own_and_work_in_both_directions
     stream.write_all(b"response").await.expect("written");
     stream.shutdown().await.expect("ended");
     text.clear();
-    answer.read_to_string(&mut text).await.expect("read");
+    response.read_to_string(&mut text).await.expect("read");
     assert_eq!(text, "response");
     // The other side opens a stream on the same connection.
     let back = two.transport.open_data(one.id, one.at, TEST_TIMEOUT).await;
@@ -830,8 +830,8 @@ async fn opening_a_stream_to_an_unreachable_node_fails_at_once_until_it_is_reach
 #[tokio::test]
 async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     let (one, two) = (node(1), node(2));
-    let weather = Arc::default();
-    let relay = Relay::start(two.at.port(), &weather);
+    let faults = Arc::default();
+    let relay = Relay::start(two.at.port(), &faults);
     // Retry if the connection times out before the peer is marked unresponsive, which happens on a
     // machine so busy that a round trip takes half a second.
     let (_stream, _there, mut silence) = loop {
@@ -850,12 +850,12 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
         let changed = tokio::time::timeout(Duration::from_secs(2), silence.changed()).await;
         let _ = changed.expect_err("all was acknowledged");
 
-        weather.set_loss(1000);
+        faults.set_loss(1000);
         stream.write_all(b"still there?").await.expect("written");
         tokio::select! {
             changed = silence.wait_for(|is_silent| *is_silent) => drop(changed.expect("it is still open")),
             () = eventually("it ends", || one.transport.connections().is_empty()) => {
-                weather.heal();
+                faults.heal();
                 continue;
             }
         }
@@ -868,7 +868,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
             .err(),
         Some(DialError::Silent)
     );
-    weather.heal();
+    faults.heal();
     soon(silence.wait_for(|is_silent| !is_silent))
         .await
         .expect("it is still open");
@@ -879,7 +879,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
 
     // With total packet loss the connection eventually times out. Until it is reestablished,
     // opening a stream fails immediately.
-    weather.set_loss(1000);
+    faults.set_loss(1000);
     eventually("it ends", || one.transport.connections().is_empty()).await;
     let again = || one.transport.open_data(two.id, relay.address, TEST_TIMEOUT);
     let mut error = again().await.err();
@@ -889,7 +889,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
         error = again().await.err();
     }
     assert_eq!(error, Some(DialError::Backoff));
-    weather.heal();
+    faults.heal();
     for _ in 0..1_000 {
         if one
             .transport
@@ -922,7 +922,7 @@ async fn streams_fail_fast_after_a_handshake_timeout() {
 async fn a_stream_that_is_idle_for_long_stays_open() {
     let (one, two) = (node(1), node(2));
     let out = one.transport.open_data(two.id, two.at, TEST_TIMEOUT).await;
-    let (mut answer, mut out) = out.expect("a stream").into_halves();
+    let (mut response, mut out) = out.expect("a stream").into_halves();
     out.write_all(b"slow?").await.expect("written");
     out.shutdown().await.expect("ended");
     let (_, stream) = soon(two.transport.accept_data()).await.expect("a stream");
@@ -932,7 +932,7 @@ async fn a_stream_that_is_idle_for_long_stays_open() {
     stream.write_all(b"done").await.expect("written");
     stream.shutdown().await.expect("ended");
     let mut text = String::new();
-    answer.read_to_string(&mut text).await.expect("read");
+    response.read_to_string(&mut text).await.expect("read");
     assert_eq!(text, "done");
 }
 
@@ -1024,9 +1024,9 @@ async fn an_address_of_the_other_family_is_refused_with_an_explanation() {
 
 // ---- a peer in a separate process that tests can kill ----
 
-const CHILD: &str = "MAELSTROM_TEST_TRANSPORT_CHILD";
+const CHILD_ENV_VAR: &str = "MAELSTROM_TEST_TRANSPORT_CHILD";
 
-/// The main function of a [`Child`].
+/// The main function of a [`PeerProcess`].
 async fn run_child(arguments: &str) {
     let (port, number) = arguments.split_once(' ').expect("port and start");
     let listen = format!("127.0.0.1:{port}").parse().expect("an address");
@@ -1044,12 +1044,12 @@ async fn run_child(arguments: &str) {
     std::future::pending::<()>().await;
 }
 
-struct Child {
+struct PeerProcess {
     process: std::process::Child,
     at: SocketAddr,
 }
 
-impl Child {
+impl PeerProcess {
     /// Starts the child on a port that stays reserved after it exits.
     fn new() -> Self {
         Self::at(unused().port(), 1)
@@ -1062,7 +1062,7 @@ impl Child {
                 "transport::a_killed_process_is_detected_by_the_next_packet_to_it",
                 "--nocapture",
             ])
-            .env(CHILD, format!("{port} {number}"))
+            .env(CHILD_ENV_VAR, format!("{port} {number}"))
             .stdout(std::process::Stdio::piped())
             .spawn()
             .expect("started");
@@ -1086,7 +1086,7 @@ impl Child {
     }
 }
 
-impl Drop for Child {
+impl Drop for PeerProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -1097,7 +1097,7 @@ impl Drop for Child {
 /// not enough: signals are asynchronous, and any packet that is still in flight counts as its ACK.
 async fn while_probing<T>(
     transport: Transport,
-    child: &Child,
+    child: &PeerProcess,
     event: impl Future<Output = T>,
 ) -> T {
     let mut event = std::pin::pin!(event);
@@ -1136,11 +1136,11 @@ async fn until_quiescent(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_process_is_detected_by_the_next_packet_to_it() {
-    // Every `Child` re-executes this test, because a test binary has no other entry point.
-    if let Ok(arguments) = std::env::var(CHILD) {
+    // Every `PeerProcess` re-executes this test, because a test binary has no other entry point.
+    if let Ok(arguments) = std::env::var(CHILD_ENV_VAR) {
         return run_child(&arguments).await;
     }
-    let mut child = Child::new();
+    let mut child = PeerProcess::new();
     let mut one = node(1);
     one.transport
         .dial(child.at, TEST_TIMEOUT)
@@ -1157,7 +1157,7 @@ async fn a_killed_process_is_detected_by_the_next_packet_to_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_end_of_a_watched_process_is_detected_without_any_packet() {
-    let mut child = Child::new();
+    let mut child = PeerProcess::new();
     let mut one = node(1);
     one.transport
         .dial(child.at, TEST_TIMEOUT)
@@ -1171,7 +1171,7 @@ async fn the_end_of_a_watched_process_is_detected_without_any_packet() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_process_is_not_reported_as_crashed() {
-    let child = Child::new();
+    let child = PeerProcess::new();
     let mut one = node(1);
     one.transport
         .dial(child.at, TEST_TIMEOUT)
@@ -1189,7 +1189,7 @@ async fn a_paused_process_is_not_reported_as_crashed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
-    let mut child = Child::new();
+    let mut child = PeerProcess::new();
     let mut one = node(1);
     one.transport
         .dial(child.at, TEST_TIMEOUT)
@@ -1197,7 +1197,7 @@ async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
         .expect("connected");
     until_quiescent(&one).await;
     child.kill();
-    let child = Child::at(child.at.port(), 2);
+    let child = PeerProcess::at(child.at.port(), 2);
     // The new process has the same key as the old one, and so can reset the old connection.
     let before = SystemTime::now();
     assert!(
@@ -1206,7 +1206,7 @@ async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
     );
     assert_eq!(one.closed().await, (NodeId(2), CloseReason::Reset));
     println!("reset after {:?}", before.elapsed().unwrap_or_default());
-    let answer = one
+    let response = one
         .transport
         .call(
             NodeId(2),
@@ -1215,7 +1215,7 @@ async fn a_process_restarted_at_the_same_address_is_known_as_a_new_one() {
             TEST_TIMEOUT,
         )
         .await;
-    assert_eq!(answer.as_deref(), Ok(&b"again"[..]));
+    assert_eq!(response.as_deref(), Ok(&b"again"[..]));
     let peer = one
         .until(|incoming| match incoming {
             TransportEvent::Connected { peer } => Some(peer),

@@ -35,7 +35,7 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
             daemon.instances()[0]["in_flight"].as_u64() >= Some(1)
         });
         let mut successor = None;
-        let answers = under_load(&[daemon.http; 4], "/", || {
+        let responses = under_load(&[daemon.http; 4], "/", || {
             daemon.signal("USR2");
             successor = Some(SuccessorProcess::of(&daemon));
             daemon.until("it answers", || daemon.is_responsive());
@@ -54,8 +54,8 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
         let (status, body) = long.join().expect("a thread");
         assert_eq!((status, body.is_empty()), (200, false), "the long request");
         assert!(
-            answers.iter().all(|(status, _)| *status == 200),
-            "{answers:?}\n{}",
+            responses.iter().all(|(status, _)| *status == 200),
+            "{responses:?}\n{}",
             daemon.log()
         );
     });
@@ -123,13 +123,13 @@ fn jobs_run_once_although_their_daemon_is_replaced_and_then_killed() {
 }
 
 #[test]
-fn a_cluster_whose_daemons_are_replaced_in_turn_answers_every_request_at_every_node() {
+fn a_rolling_daemon_upgrade_serves_every_request_at_every_node() {
     let cluster = Cluster::start("upgrade", 3);
     put(&cluster.nodes[0]);
     cluster.routed_everywhere("api");
-    let entrances: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
     let mut successors = Vec::new();
-    let answers = under_load(&entrances, "/", || {
+    let responses = under_load(&ingresses, "/", || {
         for node in &cluster.nodes {
             node.signal("USR2");
             successors.push(SuccessorProcess::of(node));
@@ -137,7 +137,7 @@ fn a_cluster_whose_daemons_are_replaced_in_turn_answers_every_request_at_every_n
             cluster.all_alive();
         }
     });
-    all_served(&cluster, &answers);
+    all_served(&cluster, &responses);
 }
 
 #[test]

@@ -78,9 +78,9 @@ fn process_is_isolated_from_node_other_processes_and_api() {
 fn root_owned_directory_warns_on_put_and_failure_names_the_file() {
     assert_root();
     let node = node("read-only");
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755)).expect("a mode");
-    let cwd = folder.path().to_string_lossy();
+    let directory = tempfile::tempdir().expect("a folder");
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755)).expect("a mode");
+    let cwd = directory.path().to_string_lossy();
     let command = "sh -c 'mkdir flows; echo the end of a stack trace >&2; exit 1'";
     let put = [
         "comp",
@@ -112,18 +112,18 @@ fn root_owned_directory_warns_on_put_and_failure_names_the_file() {
 fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
     assert_root();
     let node = node("named-users");
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a folder");
     let set_mode = |mode| {
-        std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(mode)).expect("a mode")
+        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(mode)).expect("a mode")
     };
     set_mode(0o700);
     let put = format!(
         "comp put users-closed --kind job --command id --cwd {}",
-        folder.path().display()
+        directory.path().display()
     );
     let refusal = format!(
         "user mael-users-closed may not enter {} (mode 0700)",
-        folder.path().display()
+        directory.path().display()
     );
     assert_has(
         &expect(0, &node, &put),
@@ -132,13 +132,13 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
     let (code, text) = code_and_text(&node, &["run", "users-closed"]);
     assert!(code != 0 && text.contains(&refusal), "{text}");
 
-    chown(&folder, Some(1), Some(1)).expect("owned");
+    chown(&directory, Some(1), Some(1)).expect("owned");
     // A symlink must not be trusted to select the user, because its owner could point it at any
     // user's directory.
     let links = tempfile::tempdir().expect("a folder");
     let link = links.path().join("current");
     std::fs::set_permissions(&links, std::fs::Permissions::from_mode(0o755)).expect("a mode");
-    std::os::unix::fs::symlink(&folder, &link)
+    std::os::unix::fs::symlink(&directory, &link)
         .and_then(|()| std::os::unix::fs::lchown(&link, Some(2), None))
         .expect("a link");
     let put = format!(
@@ -147,7 +147,7 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
     );
     assert_has(&expect(0, &node, &put), &["runs as user mael-users-link"]);
     for (name, more, user) in [
-        ("owner", json!({"cwd": folder.path()}), "uid=1(daemon)"),
+        ("owner", json!({"cwd": directory.path()}), "uid=1(daemon)"),
         (
             "named",
             json!({"user": "nobody:daemon"}),
@@ -164,11 +164,11 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
 fn component_env_has_no_effect_before_privileges_are_dropped() {
     assert_root();
     let node = node("preload");
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o700)).expect("a mode");
+    let directory = tempfile::tempdir().expect("a folder");
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700)).expect("a mode");
     // Use `LD_DEBUG_OUTPUT` as a probe: the dynamic loader writes that file on every exec, if the
     // current user has permission.
-    let env = json!({"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": folder.path().join("log")});
+    let env = json!({"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": directory.path().join("log")});
     assert_has(
         &run(
             &node,
@@ -178,7 +178,10 @@ fn component_env_has_no_effect_before_privileges_are_dropped() {
         ),
         &["libs"],
     );
-    assert_eq!(Path::read_dir(folder.path()).expect("a folder").count(), 0);
+    assert_eq!(
+        Path::read_dir(directory.path()).expect("a folder").count(),
+        0
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, binary};
 use crate::support::disk::SmallDisk;
 use crate::support::engine::{Engine, IMAGE};
-use crate::support::machines::Machines;
+use crate::support::machines::DockerHosts;
 use crate::support::maelctl::{self, code_and_text};
 use crate::support::workstation::{Workstation, assert_has};
 
@@ -27,36 +27,36 @@ fn put(node: &Daemon, name: &str, more: &Value) {
 /// Waits until all nodes report exactly `count` ready instances, all on the bound node. Returns its
 /// index.
 fn together(cluster: &Cluster, count: usize) -> usize {
-    let mut home = Value::Null;
+    let mut bound_node = Value::Null;
     cluster.until("all instances are ready on one node", || {
-        home = cluster.nodes[0].get_json("/v1/components/db")["home"]["node"].clone();
+        bound_node = cluster.nodes[0].get_json("/v1/components/db")["home"]["node"].clone();
         cluster.nodes.iter().all(|node| {
             let all = node.instances();
-            let is_there = |one: &Value| one["state"] == "ready" && one["node"] == home;
+            let is_there = |one: &Value| one["state"] == "ready" && one["node"] == bound_node;
             all.len() == count && all.iter().all(is_there)
         })
     });
-    let name = home.as_str().expect("a name");
+    let name = bound_node.as_str().expect("a name");
     name.trim_start_matches('n').parse().expect("a number")
 }
 
-fn volume_dir(machines: &Machines, node: usize, volume: &str) -> PathBuf {
+fn volume_dir(machines: &DockerHosts, node: usize, volume: &str) -> PathBuf {
     machines.engines[node].volumes().join(volume).join("_data")
 }
 
 /// Writes 32 MiB, plus the metadata that databases depend on: ownership, modes and links.
-fn fill(folder: &Path) {
+fn fill(directory: &Path) {
     let script = "mkdir -m 2750 empty && head -c 33554432 /dev/urandom > big && chmod 600 big && \
                   ln big twin && ln -s /nowhere link && chown -hR 70:71 . && chmod 700 .";
     let mut shell = Command::new("sh");
-    let status = shell.args(["-c", script]).current_dir(folder).status();
+    let status = shell.args(["-c", script]).current_dir(directory).status();
     assert!(status.expect("it runs").success());
 }
 
 fn assert_same(one: &Path, other: &Path) {
     for name in [".", "empty", "big", "twin", "link"] {
-        let [one, other] = [one, other].map(|folder| {
-            let path = folder.join(name);
+        let [one, other] = [one, other].map(|directory| {
+            let path = directory.join(name);
             let meta = path.symlink_metadata().expect(name);
             let links = meta.is_file().then(|| meta.nlink());
             let mode = meta.permissions().mode();
@@ -65,19 +65,19 @@ fn assert_same(one: &Path, other: &Path) {
         assert_eq!(one, other, "{name}");
     }
     let [one, other] =
-        [one, other].map(|folder| std::fs::read(folder.join("big")).expect("a file"));
+        [one, other].map(|directory| std::fs::read(directory.join("big")).expect("a file"));
     assert!(one == other);
 }
 
-fn check(node: &Daemon, words: &[&str], code: i32, part: &str) {
-    let (is, text) = code_and_text(node, words);
-    assert!(is == code && text.contains(part), "{words:?}: {is} {text}");
+fn check(node: &Daemon, args: &[&str], code: i32, part: &str) {
+    let (is, text) = code_and_text(node, args);
+    assert!(is == code && text.contains(part), "{args:?}: {is} {text}");
 }
 
 #[test]
 #[ignore = "requires root and dockerd"]
 fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothing() {
-    let machines = Machines::start("move", 2);
+    let machines = DockerHosts::start("move", 2);
     let mut cluster = machines.cluster();
     let db =
         json!({"volumes": ["data:/data"], "env": {"BIND": "0.0.0.0", "WITNESS": "/data/lines"}});
@@ -178,7 +178,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
 #[test]
 #[ignore = "requires root and dockerd"]
 fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
-    let machines = Machines::start("remove", 1);
+    let machines = DockerHosts::start("remove", 1);
     let cluster = machines.cluster();
     let node = &cluster.nodes[0];
     // The process ignores this signal, so it exits only after the grace period.
@@ -200,20 +200,20 @@ fn wait_for_event(node: &Daemon, text: &str) {
 #[test]
 #[ignore = "requires root and dockerd"]
 fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
-    let machines = Machines::start("missing", 2);
+    let machines = DockerHosts::start("missing", 2);
     let mut cluster = machines.cluster();
     put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
-    let home = together(&cluster, 1);
-    let other = 1 - home;
+    let bound_node = together(&cluster, 1);
+    let other = 1 - bound_node;
     let move_away = ["volume", "move", "data", &format!("n{other}")];
 
-    let killed = cluster.kill_9(home);
-    machines.engines[home].clear();
-    machines.engines[home].call("DELETE", "/volumes/data", None);
-    cluster.start_again(home, killed);
+    let killed = cluster.kill_9(bound_node);
+    machines.engines[bound_node].clear();
+    machines.engines[bound_node].call("DELETE", "/volumes/data", None);
+    cluster.start_again(bound_node, killed);
     cluster.all_alive();
 
-    let node = &cluster.nodes[home];
+    let node = &cluster.nodes[bound_node];
     wait_for_event(node, "volume data is missing");
     check(node, &["volume", "ls"], 0, "no (missing)");
     // Retry, because the restarted node may not have received the target node's status yet.
@@ -222,11 +222,11 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
             .1
             .contains("volume data is missing")
     });
-    assert!(!volume_dir(&machines, home, "data").exists());
+    assert!(!volume_dir(&machines, bound_node, "data").exists());
 
     check(node, &["volume", "rm", "data"], 0, "removed");
     check(node, &["restart", "db"], 0, "");
-    assert_eq!(together(&cluster, 1), home);
+    assert_eq!(together(&cluster, 1), bound_node);
 
     // The loss of a moved volume must be detected even if no instance has mounted it on the target
     // node yet.
@@ -237,7 +237,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     wait_for_event(node, &format!("volume data is missing on node n{other}"));
     assert!(!volume_dir(&machines, other, "data").exists());
 
-    let remove_old_copy = ["volume", "rm", "data", "--on", &format!("n{home}")];
+    let remove_old_copy = ["volume", "rm", "data", "--on", &format!("n{bound_node}")];
     check(node, &remove_old_copy, 6, "the only one left");
     cluster.kill_9(other);
     check(
@@ -246,13 +246,13 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
         6,
         "the state of its copy is unknown",
     );
-    assert!(volume_dir(&machines, home, "data").exists());
+    assert!(volume_dir(&machines, bound_node, "data").exists());
 }
 
 #[test]
 #[ignore = "requires root and dockerd"]
 fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
-    let machines = Machines::start("takeover", 2);
+    let machines = DockerHosts::start("takeover", 2);
     let engine = &machines.engines[1];
     let run = |service: &str, mode: &str| {
         let body = json!({
@@ -350,7 +350,7 @@ fn follow_remedy(node: &Daemon, reason: &str) {
 #[test]
 #[ignore = "requires root and dockerd"]
 fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
-    let mut machines = Machines::start("recreated", 1);
+    let mut machines = DockerHosts::start("recreated", 1);
     let mut cluster = machines.cluster();
     let data = volume_dir(&machines, 0, "data");
     let engine = &mut machines.engines[0];
@@ -384,7 +384,7 @@ fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
 #[test]
 #[ignore = "requires root and dockerd"]
 fn a_volume_is_recognized_by_either_marker_after_the_data_root_was_copied() {
-    let mut machines = Machines::start("copied", 1);
+    let mut machines = DockerHosts::start("copied", 1);
     let mut cluster = machines.cluster();
     let engine = &mut machines.engines[0];
     engine.call("POST", "/volumes/create", Some(&json!({"Name": "adopted"})));
@@ -414,7 +414,7 @@ fn a_volume_is_recognized_by_either_marker_after_the_data_root_was_copied() {
 #[test]
 #[ignore = "requires root and dockerd"]
 fn claims_follow_a_host_that_gets_a_new_node_id() {
-    let machines = Machines::start("rejoin", 1);
+    let machines = DockerHosts::start("rejoin", 1);
     let mut cluster = machines.cluster();
     let engine = &machines.engines[0];
     // A volume added later is not listed in the node binding.

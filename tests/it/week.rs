@@ -50,7 +50,7 @@ $SQL -c "insert into runs values ('the backup begins')" &&
 const MIGRATION: &str = r#"$SQL -c "insert into runs values ('a migration')""#;
 
 /// Drain timeout during an upgrade.
-const DRAIN: Duration = Duration::from_secs(4);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 const TABLES: &str =
     "create table orders (id text); create table handled (id text); create table runs (what text)";
@@ -140,9 +140,9 @@ impl Drop for StopGuard<'_> {
 }
 
 impl<'a> CustomerLoad<'a> {
-    fn new(entrances: &'a [SocketAddr]) -> Self {
+    fn new(ingresses: &'a [SocketAddr]) -> Self {
         Self {
-            entrances,
+            entrances: ingresses,
             accepted: Mutex::default(),
             is_over: AtomicBool::new(false),
         }
@@ -155,7 +155,7 @@ impl<'a> CustomerLoad<'a> {
     }
 
     fn order(&self) {
-        for (number, entrance) in self.entrances.iter().cycle().enumerate() {
+        for (number, ingress) in self.entrances.iter().cycle().enumerate() {
             if self.is_over.load(Ordering::Relaxed) {
                 return;
             }
@@ -163,9 +163,9 @@ impl<'a> CustomerLoad<'a> {
             let request = format!(
                 "POST /{id} HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
             );
-            let answer =
-                TcpStream::connect(entrance).and_then(|stream| try_exchange(stream, &request));
-            if answer.is_ok_and(|(status, _)| status == 200) {
+            let response =
+                TcpStream::connect(ingress).and_then(|stream| try_exchange(stream, &request));
+            if response.is_ok_and(|(status, _)| status == 200) {
                 self.accepted.lock().expect("no panic").insert(id);
             }
             thread::sleep(Duration::from_millis(50));
@@ -181,9 +181,9 @@ impl<'a> CustomerLoad<'a> {
 }
 
 /// Runs `maelctl` and asserts that it succeeds.
-fn ctl(node: &Daemon, words: &[&str]) {
-    let (code, text) = code_and_text(node, words);
-    assert_eq!(code, 0, "{words:?}: {text}\n{}", node.log());
+fn ctl(node: &Daemon, args: &[&str]) {
+    let (code, text) = code_and_text(node, args);
+    assert_eq!(code, 0, "{args:?}: {text}\n{}", node.log());
 }
 
 /// Deploys the database, the shop and related resources. The database is bound to the third node.
@@ -262,14 +262,19 @@ fn restore_test(cluster: &Cluster) {
         .output()
         .expect("it runs");
     assert!(restored.status.success(), "{restored:?}");
-    let look = Daemon::start_in(data, "process", &["--alone"]);
-    assert!(components(&look).contains("shop"), "{}", look.log());
+    let standalone = Daemon::start_in(data, "process", &["--alone"]);
+    assert!(
+        components(&standalone).contains("shop"),
+        "{}",
+        standalone.log()
+    );
     consistently(Duration::from_secs(2), "no worker starts", || {
-        look.instances()
+        standalone
+            .instances()
             .iter()
             .all(|one| one["component"] != "worker")
     });
-    drop(look);
+    drop(standalone);
     let _ = std::fs::remove_file(file);
 }
 
@@ -316,8 +321,8 @@ fn maintenance_loses_no_order_and_duplicates_no_work() {
     let database = Database::create();
     let mut cluster = Cluster::start_with("week", 3, &["--drain-timeout", "4s"]);
     deploy(&cluster, &database);
-    let entrances: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
-    let customers = CustomerLoad::new(&entrances);
+    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let customers = CustomerLoad::new(&ingresses);
     let mut successors = Vec::new();
     thread::scope(|scope| {
         let _shop_closes = customers.open(scope);
@@ -355,7 +360,7 @@ fn maintenance_loses_no_order_and_duplicates_no_work() {
             cluster.all_alive();
         }
         // Wait out the drain timeout.
-        thread::sleep(DRAIN);
+        thread::sleep(DRAIN_TIMEOUT);
         database.ask("insert into runs values ('an upgrade')");
         cluster.until("the backup ends", || runs("the backup ends") > 0);
         customers.are_served(&cluster);

@@ -31,8 +31,11 @@ fn a_worker_always_runs_and_gets_no_events() {
     daemon.until("none runs", || daemon.instances().is_empty());
 
     let source = json!({"component": "mails", "http": {"host": "mails.localhost"}});
-    let (status, answer) = daemon.api("PUT", "/v1/sources/mails", &source.to_string());
-    assert!(status == 400 && answer.contains("is a worker"), "{answer}");
+    let (status, response) = daemon.api("PUT", "/v1/sources/mails", &source.to_string());
+    assert!(
+        status == 400 && response.contains("is a worker"),
+        "{response}"
+    );
     let (code, text) = maelctl(&daemon, &["invoke", "mails"]);
     assert!(code == 1 && text.contains("is a worker"), "{code} {text}");
 }
@@ -41,7 +44,7 @@ fn a_worker_always_runs_and_gets_no_events() {
 fn process_without_a_port_is_detected_as_a_worker() {
     let daemon = Daemon::start("process");
     let file = daemon.dir.join("begins");
-    let words = [
+    let args = [
         "comp",
         "put",
         "mails",
@@ -52,7 +55,7 @@ fn process_without_a_port_is_detected_as_a_worker() {
     ];
     let program = format!("sh -c '{}'", script(&file));
     let more = ["--wait", "--command", &program];
-    let (code, text) = maelctl(&daemon, &[&words[..], &more].concat());
+    let (code, text) = maelctl(&daemon, &[&args[..], &more].concat());
     assert!(
         code == 0 && text.contains("it is a worker"),
         "{code} {text}"
@@ -60,7 +63,7 @@ fn process_without_a_port_is_detected_as_a_worker() {
     // Put the same definition without `kind`, then again with a change to a field that applies
     // without a restart.
     for live in [&[][..], &["--health-interval", "1s"]] {
-        let (code, text) = maelctl(&daemon, &[&words[..], &more, live].concat());
+        let (code, text) = maelctl(&daemon, &[&args[..], &more, live].concat());
         assert!(
             code == 0 && !text.contains("no longer set"),
             "{code} {text}"
@@ -88,16 +91,16 @@ fn a_server_that_opens_no_port_is_no_worker() {
 #[test]
 fn worker_processes_finish_in_flight_work() {
     let daemon = Daemon::start("process");
-    let (begun, done) = (daemon.dir.join("begun"), daemon.dir.join("done"));
+    let (started_at, done) = (daemon.dir.join("begun"), daemon.dir.join("done"));
     let task = format!(
         "echo > {}; sleep 2; echo > {}",
-        begun.display(),
+        started_at.display(),
         done.display()
     );
     let script = format!("trap 'wait; exit' TERM; ({task}) & wait; sleep 100");
     let worker = json!({"kind": "worker", "command": ["sh", "-c", script]});
     daemon.put("components", "mails", &worker.to_string());
-    daemon.until("a task has begun", || begun.exists());
+    daemon.until("a task has begun", || started_at.exists());
     assert_eq!(maelctl(&daemon, &["scale", "mails", "0"]).0, 0);
     daemon.until("none runs", || daemon.instances().is_empty());
     assert!(done.exists(), "the task was cut off");

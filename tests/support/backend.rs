@@ -59,8 +59,8 @@ pub fn run() -> anyhow::Result<ExitCode> {
         version: std::env::var("VERSION").unwrap_or_default(),
         record: None,
     };
-    if let Ok(folder) = std::env::var("RECORD") {
-        let path = Path::new(&folder).join(std::process::id().to_string());
+    if let Ok(directory) = std::env::var("RECORD") {
+        let path = Path::new(&directory).join(std::process::id().to_string());
         let mut file = OpenOptions::new()
             .create(true)
             .append(true)
@@ -215,11 +215,11 @@ impl Backend {
             }
             _ => length.to_string(),
         };
-        let answer = format!(
+        let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}",
             text.len()
         );
-        stream.write_all(answer.as_bytes()).await
+        stream.write_all(response.as_bytes()).await
     }
 }
 
@@ -244,9 +244,9 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn read(folder: &Path) -> anyhow::Result<Self> {
+    pub fn read(directory: &Path) -> anyhow::Result<Self> {
         let mut record = Self::default();
-        for entry in std::fs::read_dir(folder)? {
+        for entry in std::fs::read_dir(directory)? {
             let text = std::fs::read_to_string(entry?.path())?;
             for line in text.lines() {
                 match line.strip_prefix("start ") {

@@ -19,24 +19,24 @@ pub type StatusAndBody = (u16, String);
 
 /// Sends requests to `api` while `during` runs, with one client per address. Returns all responses.
 pub fn under_load(
-    entrances: &[SocketAddr],
+    ingresses: &[SocketAddr],
     path: &str,
     during: impl FnOnce(),
 ) -> Vec<StatusAndBody> {
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: api.localhost\r\nConnection: close\r\n\r\n");
     let (is_done, count) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let ask = |entrance: SocketAddr| {
-        let mut answers = Vec::new();
+    let run_client = |ingress: SocketAddr| {
+        let mut responses = Vec::new();
         while !is_done.load(Ordering::Relaxed) {
-            let answer =
-                TcpStream::connect(entrance).and_then(|stream| try_exchange(stream, &request));
-            answers.push(answer.unwrap_or_default());
+            let response =
+                TcpStream::connect(ingress).and_then(|stream| try_exchange(stream, &request));
+            responses.push(response.unwrap_or_default());
             count.fetch_add(1, Ordering::Relaxed);
         }
-        answers
+        responses
     };
-    let until_answered = || {
+    let await_responses = || {
         let (start, before) = (Instant::now(), count.load(Ordering::Relaxed));
         while count.load(Ordering::Relaxed) < before + MIN_RESPONSES {
             assert!(
@@ -47,30 +47,30 @@ pub fn under_load(
         }
     };
     thread::scope(|scope| {
-        let ask = &ask;
-        let clients: Vec<_> = entrances
+        let run_client = &run_client;
+        let clients: Vec<_> = ingresses
             .iter()
-            .map(|entrance| scope.spawn(move || ask(*entrance)))
+            .map(|ingress| scope.spawn(move || run_client(*ingress)))
             .collect();
         // Catch a panic, because the clients would otherwise run forever.
         let result = catch_unwind(AssertUnwindSafe(|| {
-            until_answered();
+            await_responses();
             during();
-            until_answered();
+            await_responses();
         }));
         is_done.store(true, Ordering::Relaxed);
-        let answers = clients
+        let responses = clients
             .into_iter()
             .flat_map(|client| client.join().expect("a client"))
             .collect();
         result.unwrap_or_else(|panic| resume_unwind(panic));
-        answers
+        responses
     })
 }
 
 /// Asserts that every request was answered with 200.
-pub fn all_served(cluster: &Cluster, answers: &[StatusAndBody]) {
-    let failed: Vec<_> = answers
+pub fn all_served(cluster: &Cluster, responses: &[StatusAndBody]) {
+    let failed: Vec<_> = responses
         .iter()
         .filter(|(status, _)| *status != 200)
         .collect();
@@ -78,7 +78,7 @@ pub fn all_served(cluster: &Cluster, answers: &[StatusAndBody]) {
         failed.is_empty(),
         "{} of {} failed: {failed:?}\n{}",
         failed.len(),
-        answers.len(),
+        responses.len(),
         cluster.logs()
     );
 }

@@ -179,8 +179,8 @@ pub fn reset_peak(pid: u32) {
 // ---- other programs ----
 
 /// Starts nginx with one worker and with `blocks` inside its `http` section.
-pub fn start_nginx(home: &Path, blocks: &str) -> anyhow::Result<Process> {
-    fs::create_dir_all(home)?;
+pub fn start_nginx(prefix_dir: &Path, blocks: &str) -> anyhow::Result<Process> {
+    fs::create_dir_all(prefix_dir)?;
     let user = if rustix::process::geteuid().is_root() {
         "user root;"
     } else {
@@ -198,11 +198,11 @@ http {{
 }}
 "
     );
-    fs::write(home.join("nginx.conf"), config)?;
+    fs::write(prefix_dir.join("nginx.conf"), config)?;
     let mut command = Command::new("nginx");
     command
         .arg("-p")
-        .arg(home)
+        .arg(prefix_dir)
         .args(["-c", "nginx.conf", "-e", "stderr"]);
     Process::start(command)
 }
@@ -224,9 +224,9 @@ pub fn exchange(address: SocketAddr, request: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(START))?;
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Puts a definition over the admin API.
@@ -235,11 +235,11 @@ pub fn put(api: SocketAddr, path: &str, body: &serde_json::Value) -> anyhow::Res
     let head = format!(
         "PUT {path} HTTP/1.1\r\nHost: {api}\r\nConnection: close\r\nContent-Type: application/json\r\n"
     );
-    let answer = exchange(
+    let response = exchange(
         api,
         &format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()),
     )?;
-    ensure!(answer.starts_with("HTTP/1.1 2"), "PUT {path}: {answer}");
+    ensure!(response.starts_with("HTTP/1.1 2"), "PUT {path}: {response}");
     Ok(())
 }
 
@@ -247,13 +247,13 @@ pub fn wait_for_response(address: SocketAddr, host: &str) -> anyhow::Result<()> 
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     let end = Instant::now() + START;
     loop {
-        let answer = exchange(address, &request);
-        if matches!(&answer, Ok(text) if text.starts_with("HTTP/1.1 200")) {
+        let response = exchange(address, &request);
+        if matches!(&response, Ok(text) if text.starts_with("HTTP/1.1 200")) {
             return Ok(());
         }
         ensure!(
             Instant::now() < end,
-            "no 200 from {address} within {START:?}: {answer:?}"
+            "no 200 from {address} within {START:?}: {response:?}"
         );
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -279,11 +279,11 @@ pub fn until<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> a
 /// connect to.
 pub fn start_caller(
     api: SocketAddr,
-    folder: &Path,
+    directory: &Path,
     callee: &str,
     timeout: Duration,
 ) -> anyhow::Result<SocketAddr> {
-    let file = folder.join("callee");
+    let file = directory.join("callee");
     let script = format!(
         "echo $CALLEE_HOST:$CALLEE_PORT >{}; exec sleep 1d",
         file.display()

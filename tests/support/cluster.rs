@@ -37,15 +37,15 @@ pub struct Cluster {
     pub runtime: &'static str,
     /// The nodes' data directories. Declared after `nodes`, so that the daemons stop before their
     /// directories are removed.
-    dirs: Dirs,
+    dirs: DataDirGuard,
 }
 
 /// The data directories, including those of nodes that a test has stopped for good. Dropping this
 /// removes them.
 #[derive(Default)]
-struct Dirs(Vec<PathBuf>);
+struct DataDirGuard(Vec<PathBuf>);
 
-impl Drop for Dirs {
+impl Drop for DataDirGuard {
     fn drop(&mut self) {
         for dir in &self.0 {
             end_instances(dir);
@@ -59,8 +59,8 @@ impl Drop for Dirs {
 fn end_instances(dir: &Path) {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     for process in processes {
-        let folder = std::fs::read_link(process.path().join("cwd"));
-        if folder.is_ok_and(|folder| folder.starts_with(dir)) {
+        let directory = std::fs::read_link(process.path().join("cwd"));
+        if directory.is_ok_and(|directory| directory.starts_with(dir)) {
             let _ = daemon::kill(process.file_name().display(), "KILL");
         }
     }
@@ -86,13 +86,13 @@ impl Cluster {
     /// Starts nodes on loopback, each behind a relay. A node advertises its relay's address.
     pub fn start_behind_relays(test: &str, count: usize) -> Self {
         let sites: Vec<NetworkLocation> = (0..count).map(|_| Ports::free().into()).collect();
-        let weather = Arc::new(NetworkFaults::default());
+        let faults = Arc::new(NetworkFaults::default());
         let relays = sites
             .iter()
-            .map(|site| Relay::start(site.ports.peer, &weather))
+            .map(|site| Relay::start(site.ports.peer, &faults))
             .collect();
         let mut cluster = Self::empty();
-        (cluster.relays, cluster.weather) = (relays, weather);
+        (cluster.relays, cluster.weather) = (relays, faults);
         cluster.join(test, sites)
     }
 
@@ -129,7 +129,7 @@ impl Cluster {
             flags: Vec::new(),
             variables: Vec::new(),
             runtime: "process",
-            dirs: Dirs::default(),
+            dirs: DataDirGuard::default(),
         }
     }
 
@@ -202,11 +202,11 @@ impl Cluster {
         self.until_within(TEST_TIMEOUT, what, done);
     }
 
-    pub fn until_within(&self, patience: Duration, what: &str, mut done: impl FnMut() -> bool) {
+    pub fn until_within(&self, timeout: Duration, what: &str, mut done: impl FnMut() -> bool) {
         let start = std::time::Instant::now();
         while !done() {
-            if start.elapsed() > patience {
-                panic!("{what}: not within {patience:?}\n{}", self.logs());
+            if start.elapsed() > timeout {
+                panic!("{what}: not within {timeout:?}\n{}", self.logs());
             }
             std::thread::sleep(Duration::from_millis(20));
         }

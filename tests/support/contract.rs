@@ -68,22 +68,22 @@ pub trait RuntimeFixture: Send + Sync + 'static {
     fn kill<'a>(&'a self, started: &'a RunningInstance) -> BoxFuture<'a, ()>;
 }
 
-/// Defines one test per guarantee of the trait. `$bench` is an expression that builds the
+/// Defines one test per guarantee of the trait. `$fixture` is an expression that builds the
 /// [`RuntimeFixture`].
 #[macro_export]
 macro_rules! contract_tests {
-    (@test [$(#[$attribute:meta])*] $bench:expr, $name:ident) => {
+    (@test [$(#[$attribute:meta])*] $fixture:expr, $name:ident) => {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         $(#[$attribute])*
         async fn $name() {
-            contract::$name($bench).await;
+            contract::$name($fixture).await;
         }
     };
-    (@each $attributes:tt $bench:expr; $($name:ident),* $(,)?) => {
-        $($crate::contract_tests!(@test $attributes $bench, $name);)*
+    (@each $attributes:tt $fixture:expr; $($name:ident),* $(,)?) => {
+        $($crate::contract_tests!(@test $attributes $fixture, $name);)*
     };
-    ($bench:expr $(, #[$attribute:meta])*) => {
-        $crate::contract_tests!(@each [$(#[$attribute])*] $bench;
+    ($fixture:expr $(, #[$attribute:meta])*) => {
+        $crate::contract_tests!(@each [$(#[$attribute])*] $fixture;
             an_instance_starts_and_answers,
             an_instance_gets_its_identity_in_its_environment,
             an_instance_has_a_port_of_its_own,
@@ -112,16 +112,16 @@ macro_rules! contract_tests {
     };
 }
 
-pub async fn an_instance_starts_and_answers(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn an_instance_starts_and_answers(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("answers", &[]).await;
     let body = get(started.address, "/").await;
     assert!(body.contains(&format!("instance {}", spec.id)), "{body}");
     node.end(&spec.id).await;
 }
 
-pub async fn an_instance_gets_its_identity_in_its_environment(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn an_instance_gets_its_identity_in_its_environment(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("told", &[("GREETING", "hello there")]).await;
     let env = get(started.address, "/env").await;
     let id = &spec.id;
@@ -146,8 +146,8 @@ pub async fn an_instance_gets_its_identity_in_its_environment(bench: impl Runtim
     node.end(id).await;
 }
 
-pub async fn an_instance_has_a_port_of_its_own(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn an_instance_has_a_port_of_its_own(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (one, at_one) = node.start("twice", &[]).await;
     let (two, at_two) = node.start("twice", &[]).await;
     assert_ne!(at_one.address, at_two.address);
@@ -157,8 +157,8 @@ pub async fn an_instance_has_a_port_of_its_own(bench: impl RuntimeFixture) {
     node.end(&two.id).await;
 }
 
-pub async fn both_streams_are_logged_and_kept_after_the_end(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn both_streams_are_logged_and_kept_after_the_end(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("writes", &[]).await;
     get(started.address, "/log?lines=100&text=hi").await;
     node.end(&spec.id).await;
@@ -191,8 +191,8 @@ pub async fn both_streams_are_logged_and_kept_after_the_end(bench: impl RuntimeF
     );
 }
 
-pub async fn a_follower_sees_lines_as_they_come(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn a_follower_sees_lines_as_they_come(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("followed", &[]).await;
     let (_, mut follow) = node.logs.follow(&spec.component.name, 0, None);
     get(started.address, "/log?lines=1&text=live").await;
@@ -213,9 +213,9 @@ pub async fn a_follower_sees_lines_as_they_come(bench: impl RuntimeFixture) {
 }
 
 pub async fn a_frozen_instance_does_not_answer_and_resumes_where_it_was(
-    bench: impl RuntimeFixture,
+    fixture: impl RuntimeFixture,
 ) {
-    let mut node = Node::new(bench).await;
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("frozen", &[]).await;
     let mut connection = TcpStream::connect(started.address)
         .await
@@ -238,8 +238,8 @@ pub async fn a_frozen_instance_does_not_answer_and_resumes_where_it_was(
     node.end(&spec.id).await;
 }
 
-pub async fn freezing_and_thawing_twice_is_no_error(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn freezing_and_thawing_twice_is_no_error(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("again", &[]).await;
     for _ in 0..2 {
         node.runtime.freeze(&spec.id).await.expect("frozen");
@@ -251,9 +251,9 @@ pub async fn freezing_and_thawing_twice_is_no_error(bench: impl RuntimeFixture) 
     node.end(&spec.id).await;
 }
 
-pub async fn a_stopped_instance_gets_the_signal_first(bench: impl RuntimeFixture) {
-    let expected = bench.code_of_sigterm();
-    let mut node = Node::new(bench).await;
+pub async fn a_stopped_instance_gets_the_signal_first(fixture: impl RuntimeFixture) {
+    let expected = fixture.code_of_sigterm();
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("asked", &[]).await;
     node.runtime
         .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
@@ -263,9 +263,9 @@ pub async fn a_stopped_instance_gets_the_signal_first(bench: impl RuntimeFixture
     node.nothing_remains(&spec.id).await;
 }
 
-pub async fn a_frozen_instance_can_be_stopped(bench: impl RuntimeFixture) {
-    let expected = bench.code_of_sigterm();
-    let mut node = Node::new(bench).await;
+pub async fn a_frozen_instance_can_be_stopped(fixture: impl RuntimeFixture) {
+    let expected = fixture.code_of_sigterm();
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("cold", &[]).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
     node.runtime
@@ -277,14 +277,14 @@ pub async fn a_frozen_instance_can_be_stopped(bench: impl RuntimeFixture) {
 }
 
 pub async fn an_instance_that_ignores_the_signal_is_killed_after_the_grace_period(
-    bench: impl RuntimeFixture,
+    fixture: impl RuntimeFixture,
 ) {
-    let env = bench.stubborn_env();
+    let env = fixture.stubborn_env();
     let env: Vec<(&str, &str)> = env
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
-    let mut node = Node::new(bench).await;
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("stubborn", &env).await;
     node.runtime
         .stop(&spec.id, "SIGTERM", Duration::from_millis(1200))
@@ -294,8 +294,8 @@ pub async fn an_instance_that_ignores_the_signal_is_killed_after_the_grace_perio
     node.nothing_remains(&spec.id).await;
 }
 
-pub async fn stopping_an_instance_that_is_gone_is_no_error(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn stopping_an_instance_that_is_gone_is_no_error(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("gone", &[]).await;
     node.end(&spec.id).await;
     node.runtime
@@ -305,16 +305,16 @@ pub async fn stopping_an_instance_that_is_gone_is_no_error(bench: impl RuntimeFi
     assert!(node.no_more_events().await);
 }
 
-pub async fn freezing_an_instance_that_is_gone_is_an_error(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn freezing_an_instance_that_is_gone_is_an_error(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("nothing", &[]).await;
     node.end(&spec.id).await;
     assert!(node.runtime.freeze(&spec.id).await.is_err());
     assert!(node.runtime.thaw(&spec.id).await.is_err());
 }
 
-pub async fn children_of_an_instance_end_with_it(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn children_of_an_instance_end_with_it(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("parent", &[]).await;
     for _ in 0..3 {
         assert!(
@@ -333,8 +333,8 @@ pub async fn children_of_an_instance_end_with_it(bench: impl RuntimeFixture) {
     node.nothing_remains(&spec.id).await;
 }
 
-pub async fn children_end_when_the_instance_ends_by_itself(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn children_end_when_the_instance_ends_by_itself(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("orphans", &[]).await;
     assert!(
         get(started.address, "/spawn-child")
@@ -354,10 +354,10 @@ pub async fn children_end_when_the_instance_ends_by_itself(bench: impl RuntimeFi
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn an_exit_is_reported_exactly_once(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn an_exit_is_reported_exactly_once(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("once", &[]).await;
-    node.bench.kill(&started).await;
+    node.fixture.kill(&started).await;
     let exit = node.exit_of(&spec.id).await;
     assert_eq!((exit.code, exit.out_of_memory), (Some(137), false));
     node.runtime
@@ -368,9 +368,9 @@ pub async fn an_exit_is_reported_exactly_once(bench: impl RuntimeFixture) {
 }
 
 pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines(
-    bench: impl RuntimeFixture,
+    fixture: impl RuntimeFixture,
 ) {
-    let mut node = Node::new(bench).await;
+    let mut node = RuntimeHarness::new(fixture).await;
     let spec = node.spec("fails", &[("EXIT_AT_ONCE", "42")]);
     node.runtime
         .start(&spec, quiet())
@@ -394,8 +394,8 @@ pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn a_restarted_daemon_adopts_running_instances(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn a_restarted_daemon_adopts_running_instances(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("adopted", &[]).await;
     let before: u64 = get(started.address, "/count")
         .await
@@ -428,8 +428,8 @@ pub async fn a_restarted_daemon_adopts_running_instances(bench: impl RuntimeFixt
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn a_restarted_daemon_adopts_a_frozen_instance(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn a_restarted_daemon_adopts_a_frozen_instance(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("ice", &[]).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
     node.crash().await;
@@ -440,8 +440,8 @@ pub async fn a_restarted_daemon_adopts_a_frozen_instance(bench: impl RuntimeFixt
     node.end(&spec.id).await;
 }
 
-pub async fn output_written_while_no_daemon_ran_is_logged(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn output_written_while_no_daemon_ran_is_logged(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("alone", &[]).await;
     node.down();
     get(started.address, "/log?lines=1&text=alone").await;
@@ -456,8 +456,10 @@ pub async fn output_written_while_no_daemon_ran_is_logged(bench: impl RuntimeFix
     );
 }
 
-pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(
+    fixture: impl RuntimeFixture,
+) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("dead", &[]).await;
     assert!(
         get(started.address, "/spawn-child")
@@ -467,7 +469,7 @@ pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(bench: imp
             .is_ok()
     );
     node.down();
-    node.bench.kill(&started).await;
+    node.fixture.kill(&started).await;
     eventually("it is dead", || async {
         TcpStream::connect(started.address).await.is_err()
     })
@@ -477,26 +479,28 @@ pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(bench: imp
     node.nothing_remains_soon(&spec.id).await;
 }
 
-pub async fn an_instance_of_another_owner_is_not_touched(bench: impl RuntimeFixture) {
-    let mut node = Node::new(bench).await;
+pub async fn an_instance_of_another_owner_is_not_touched(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("mine", &[]).await;
     let other = tempfile::tempdir().expect("a directory");
     let logs = Arc::new(LogStore::open(other.path()).expect("a log book"));
     let (events, mut ends) = mpsc::channel(16);
-    let stranger = node
-        .bench
+    let other_runtime = node
+        .fixture
         .open(other.path(), new_owner(), logs, events)
         .await;
-    assert_eq!(stranger.adopt().await.expect("adopted"), []);
-    _ = stranger.stop(&spec.id, "SIGKILL", Duration::ZERO).await;
+    assert_eq!(other_runtime.adopt().await.expect("adopted"), []);
+    _ = other_runtime
+        .stop(&spec.id, "SIGKILL", Duration::ZERO)
+        .await;
     assert!(get(started.address, "/").await.contains(spec.id.as_str()));
     assert!(ends.try_recv().is_err());
     node.end(&spec.id).await;
 }
 
-pub async fn a_start_that_fails_leaves_nothing(bench: impl RuntimeFixture) {
-    let broken = bench.broken();
-    let mut node = Node::new(bench).await;
+pub async fn a_start_that_fails_leaves_nothing(fixture: impl RuntimeFixture) {
+    let broken = fixture.broken();
+    let mut node = RuntimeHarness::new(fixture).await;
     let mut spec = node.spec("broken", &[]);
     Arc::make_mut(&mut spec.component).workload = broken;
     let error = node
@@ -527,16 +531,16 @@ fn settings() -> Vec<SettingValue> {
 }
 
 /// The directory on this machine with the instance's setting files.
-fn files_of<B: RuntimeFixture>(node: &Node<B>, id: &InstanceId) -> PathBuf {
+fn files_of<B: RuntimeFixture>(node: &RuntimeHarness<B>, id: &InstanceId) -> PathBuf {
     Path::new("/dev/shm")
         .join(format!("maelstrom-{}", node.owner.node))
         .join(id.as_str())
 }
 
 pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_their_instance(
-    bench: impl RuntimeFixture,
+    fixture: impl RuntimeFixture,
 ) {
-    let mut node = Node::new(bench).await;
+    let mut node = RuntimeHarness::new(fixture).await;
     let mut spec = node.spec("told", &[("GREETING", "of the definition")]);
     spec.cfg = settings();
     let started = node.runtime.start(&spec, quiet()).await.expect("started");
@@ -586,19 +590,19 @@ pub async fn settings_are_variables_and_files_in_memory_that_are_removed_with_th
 }
 
 pub async fn settings_survive_a_daemon_crash_and_orphaned_ones_are_removed(
-    bench: impl RuntimeFixture,
+    fixture: impl RuntimeFixture,
 ) {
-    let mut node = Node::new(bench).await;
+    let mut node = RuntimeHarness::new(fixture).await;
     let mut spec = node.spec("kept", &[]);
     spec.cfg = settings();
     let started = node.runtime.start(&spec, quiet()).await.expect("started");
     get(started.address, "/").await;
     node.down();
-    let nobodys = files_of(&node, &InstanceId::new(&spec.component.name, unique()));
-    std::fs::create_dir(&nobodys).expect("as a daemon that was killed leaves it");
+    let orphaned_dir = files_of(&node, &InstanceId::new(&spec.component.name, unique()));
+    std::fs::create_dir(&orphaned_dir).expect("as a daemon that was killed leaves it");
     node.up().await;
     assert_eq!(node.runtime.adopt().await.expect("adopted").len(), 1);
-    assert!(!nobodys.exists());
+    assert!(!orphaned_dir.exists());
     let env = get(started.address, "/env").await;
     let dir = env
         .lines()
@@ -613,8 +617,8 @@ pub async fn settings_survive_a_daemon_crash_and_orphaned_ones_are_removed(
 }
 
 /// One runtime with its data directory, logs and events.
-struct Node<B: RuntimeFixture> {
-    bench: B,
+struct RuntimeHarness<B: RuntimeFixture> {
+    fixture: B,
     dir: tempfile::TempDir,
     owner: InstanceOwner,
     logs: Arc<LogStore>,
@@ -622,17 +626,17 @@ struct Node<B: RuntimeFixture> {
     events: mpsc::Receiver<RuntimeEvent>,
 }
 
-impl<B: RuntimeFixture> Node<B> {
-    async fn new(bench: B) -> Self {
+impl<B: RuntimeFixture> RuntimeHarness<B> {
+    async fn new(fixture: B) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let owner = new_owner();
         let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
         let (sender, events) = mpsc::channel(64);
-        let runtime = bench
+        let runtime = fixture
             .open(dir.path(), owner, Arc::clone(&logs), sender)
             .await;
         Self {
-            bench,
+            fixture,
             dir,
             owner,
             logs,
@@ -642,9 +646,9 @@ impl<B: RuntimeFixture> Node<B> {
     }
 
     fn spec(&self, name: &str, env: &[(&str, &str)]) -> InstanceSpec {
-        let (workload, port) = self.bench.testapp();
+        let (workload, port) = self.fixture.testapp();
         let mut component = component(name, workload, port);
-        component.env.extend(self.bench.extra_env());
+        component.env.extend(self.fixture.extra_env());
         component.env.extend(
             env.iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned())),
@@ -662,8 +666,8 @@ impl<B: RuntimeFixture> Node<B> {
         loop {
             let spec = self.spec(name, env);
             let started = self.runtime.start(&spec, quiet()).await.expect("started");
-            let answer = get(started.address, "/");
-            if tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, answer)
+            let response = get(started.address, "/");
+            if tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, response)
                 .await
                 .is_ok()
             {
@@ -709,19 +713,19 @@ impl<B: RuntimeFixture> Node<B> {
 
     async fn nothing_remains(&self, id: &InstanceId) {
         assert_eq!(
-            self.bench.remains(self.dir.path(), id).await,
+            self.fixture.remains(self.dir.path(), id).await,
             Vec::<String>::new()
         );
     }
 
     async fn nothing_remains_soon(&self, id: &InstanceId) {
         eventually("nothing remains", || async {
-            self.bench.remains(self.dir.path(), id).await.is_empty()
+            self.fixture.remains(self.dir.path(), id).await.is_empty()
         })
         .await;
     }
 
-    /// Simulates a dead daemon: until [`Node::up`], every call of the runtime panics.
+    /// Simulates a dead daemon: until [`RuntimeHarness::up`], every call of the runtime panics.
     fn down(&mut self) {
         self.runtime = Arc::new(DeadRuntime);
         // Replace the channel to discard events that the old runtime still sends.
@@ -733,7 +737,7 @@ impl<B: RuntimeFixture> Node<B> {
         self.events = events;
         self.logs = Arc::new(LogStore::open(self.dir.path()).expect("a log book"));
         self.runtime = self
-            .bench
+            .fixture
             .open(self.dir.path(), self.owner, Arc::clone(&self.logs), sender)
             .await;
     }
@@ -839,7 +843,7 @@ const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a GET on a new connection and returns the response body.
 pub async fn get(address: SocketAddr, path: &str) -> String {
-    let answer = tokio::time::timeout(TEST_TIMEOUT, async {
+    let response = tokio::time::timeout(TEST_TIMEOUT, async {
         // A published port accepts and closes connections before the process listens, so an open
         // port may not respond yet.
         loop {
@@ -849,7 +853,7 @@ pub async fn get(address: SocketAddr, path: &str) -> String {
             }
         }
     });
-    answer
+    response
         .await
         .unwrap_or_else(|_| panic!("no answer from {address}{path}"))
 }
@@ -859,9 +863,9 @@ pub async fn try_get(address: SocketAddr, path: &str) -> Option<String> {
     let mut connection = TcpStream::connect(address).await.ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
     connection.write_all(request.as_bytes()).await.ok()?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await.ok()?;
-    Some(answer.split_once("\r\n\r\n")?.1.to_owned())
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await.ok()?;
+    Some(response.split_once("\r\n\r\n")?.1.to_owned())
 }
 
 /// Sends one request on a connection that stays open.
@@ -879,9 +883,9 @@ async fn send(connection: &mut TcpStream, path: &str) {
 }
 
 async fn receive(connection: &mut TcpStream) -> String {
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     loop {
-        let text = String::from_utf8_lossy(&answer);
+        let text = String::from_utf8_lossy(&response);
         if let Some((head, body)) = text.split_once("\r\n\r\n") {
             let length = head
                 .lines()
@@ -891,7 +895,7 @@ async fn receive(connection: &mut TcpStream) -> String {
                 return body.to_owned();
             }
         }
-        let count = connection.read_buf(&mut answer).await.expect("an answer");
-        assert!(count > 0, "closed after {answer:?}");
+        let count = connection.read_buf(&mut response).await.expect("an answer");
+        assert!(count > 0, "closed after {response:?}");
     }
 }

@@ -168,7 +168,7 @@ pub struct Daemon {
     child: Child,
     /// Whether SIGTERM was sent. A second signal would end the daemon at once and leave its
     /// instances behind.
-    asked: std::sync::atomic::AtomicBool,
+    stop_requested: std::sync::atomic::AtomicBool,
     pub ports: Ports,
     /// The address at which peers reach this node.
     pub peer: SocketAddr,
@@ -235,7 +235,7 @@ impl Daemon {
         let (http, peer) = ((host, ports.http).into(), (host, ports.peer).into());
         Self {
             child,
-            asked: false.into(),
+            stop_requested: false.into(),
             ports,
             peer,
             http,
@@ -338,7 +338,10 @@ impl Daemon {
 
     /// Sends SIGTERM unless that was done before, and does not wait.
     pub fn request_stop(&self) {
-        if !self.asked.swap(true, std::sync::atomic::Ordering::Relaxed) {
+        if !self
+            .stop_requested
+            .swap(true, std::sync::atomic::Ordering::Relaxed)
+        {
             let _ = kill(self.pid(), "TERM");
         }
     }
@@ -481,13 +484,13 @@ pub fn try_exchange(
     request: &str,
 ) -> std::io::Result<(u16, String)> {
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    Ok(parse(&answer))
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    Ok(parse(&response))
 }
 
-fn parse(answer: &[u8]) -> (u16, String) {
-    let text = String::from_utf8_lossy(answer);
+fn parse(response: &[u8]) -> (u16, String) {
+    let text = String::from_utf8_lossy(response);
     let status = text
         .split(' ')
         .nth(1)
@@ -524,12 +527,12 @@ pub fn first_200(address: SocketAddr) {
     while start.elapsed() < TEST_TIMEOUT {
         if let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_millis(100)) {
             let _ = stream.set_read_timeout(Some(Duration::from_secs(1)));
-            let mut answer = [0; 256];
+            let mut response = [0; 256];
             if stream
                 .write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
                 .is_ok()
-                && stream.read(&mut answer).is_ok_and(|read| read > 12)
-                && &answer[9..12] == b"200"
+                && stream.read(&mut response).is_ok_and(|read| read > 12)
+                && &response[9..12] == b"200"
             {
                 return;
             }

@@ -72,13 +72,13 @@ impl Engine {
         // Use a separate process group, so that Ctrl-C does not reach the child.
         let child = command.process_group(0).spawn();
         self.child = Some(child.context("dockerd does not start")?);
-        let answers = || {
+        let responds = || {
             image::call_at(&self.socket(), "GET", "/_ping", "text/plain", b"")
                 .is_ok_and(|(is, _)| is == 200)
         };
-        let came = until(answers);
+        let is_up = until(responds);
         ensure!(
-            came,
+            is_up,
             "dockerd does not answer: {}",
             last_line(&self.dir.join("log"))
         );
@@ -94,12 +94,12 @@ impl Engine {
         let (name, tag) = IMAGE.split_once(':').context("a tag")?;
         let changes = "ENTRYPOINT%20%5B%22%2Ftestapp%22%5D";
         let path = format!("/images/create?fromSrc=-&repo={name}&tag={tag}&changes={changes}");
-        let (status, answer) =
+        let (status, response) =
             image::call_at(&self.socket(), "POST", &path, "application/x-tar", tar)?;
         ensure!(
             status == 200,
             "the image was refused: {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         Ok(())
     }
@@ -110,21 +110,21 @@ impl Engine {
             self.socket(),
             body.map(Value::to_string).unwrap_or_default(),
         );
-        let answer = image::call_at(&socket, method, path, "application/json", body.as_bytes());
-        let (status, answer) = answer.expect("Docker answers");
-        let answer = String::from_utf8_lossy(&answer);
-        assert!(status < 300, "{method} {path}: {status} {answer}");
+        let response = image::call_at(&socket, method, path, "application/json", body.as_bytes());
+        let (status, response) = response.expect("Docker answers");
+        let response = String::from_utf8_lossy(&response);
+        assert!(status < 300, "{method} {path}: {status} {response}");
     }
 
     /// The ids of all running containers.
     pub fn containers(&self) -> anyhow::Result<Vec<String>> {
-        let (status, answer) =
+        let (status, response) =
             image::call_at(&self.socket(), "GET", "/containers/json", "text/plain", b"")?;
         ensure!(
             status == 200,
             "the list of containers was refused with {status}"
         );
-        let all: Vec<Value> = serde_json::from_slice(&answer)?;
+        let all: Vec<Value> = serde_json::from_slice(&response)?;
         Ok(all
             .iter()
             .filter_map(|one| one["Id"].as_str().map(str::to_owned))

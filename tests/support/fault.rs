@@ -45,12 +45,12 @@ pub enum Fault {
 
 /// An active fault.
 #[derive(Debug, Clone)]
-struct Rule {
+struct FaultRule {
     fault: Fault,
     /// The affected actions, or all if empty.
     actions: Vec<String>,
     /// Share of calls affected, per mille.
-    of_1000: u64,
+    per_mille: u64,
 }
 
 /// Call statistics for one SQS API action, such as `ReceiveMessage`.
@@ -71,8 +71,8 @@ pub struct ActionCounters {
 }
 
 #[derive(Debug, Default)]
-struct State {
-    rules: Mutex<Vec<Rule>>,
+struct ProxyState {
+    rules: Mutex<Vec<FaultRule>>,
     counts: Mutex<BTreeMap<String, ActionCounters>>,
     random_state: AtomicU64,
     stop: AtomicBool,
@@ -85,14 +85,14 @@ struct State {
 /// The proxy in front of one server. Once dropped, it accepts no new connections.
 pub struct Proxy {
     pub address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
 }
 
 impl Proxy {
     pub fn start(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("its address");
-        let state = Arc::<State>::default();
+        let state = Arc::<ProxyState>::default();
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -106,14 +106,18 @@ impl Proxy {
         Self { address, state }
     }
 
-    /// Injects `fault` into `of_1000` per mille of calls to `actions`, or to all actions if empty.
-    pub fn set(&self, fault: Fault, actions: &[&str], of_1000: u64) {
+    /// Injects `fault` into `per_mille` per mille of calls to `actions`, or to all actions if empty.
+    pub fn set(&self, fault: Fault, actions: &[&str], per_mille: u64) {
         let actions = actions.iter().map(|&action| action.to_owned()).collect();
-        self.state.rules.lock().expect("not poisoned").push(Rule {
-            fault,
-            actions,
-            of_1000,
-        });
+        self.state
+            .rules
+            .lock()
+            .expect("not poisoned")
+            .push(FaultRule {
+                fault,
+                actions,
+                per_mille,
+            });
     }
 
     /// Removes all faults.
@@ -166,12 +170,13 @@ impl Drop for Proxy {
     }
 }
 
-impl State {
+impl ProxyState {
     fn fault(&self, action: &str) -> Option<Fault> {
         let rules = self.rules.lock().expect("not poisoned");
-        let hits = |rule: &&Rule| {
-            let meant = rule.actions.is_empty() || rule.actions.iter().any(|named| named == action);
-            meant && self.random() % 1000 < rule.of_1000
+        let hits = |rule: &&FaultRule| {
+            let applies =
+                rule.actions.is_empty() || rule.actions.iter().any(|named| named == action);
+            applies && self.random() % 1000 < rule.per_mille
         };
         rules.iter().find(hits).map(|rule| rule.fault)
     }
@@ -213,12 +218,12 @@ impl State {
 }
 
 /// An HTTP request or response.
-struct Message {
+struct HttpMessage {
     head: String,
     body: Vec<u8>,
 }
 
-impl Message {
+impl HttpMessage {
     fn header(&self, name: &str) -> Option<&str> {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(':'));
         lines
@@ -234,7 +239,7 @@ impl Message {
 }
 
 /// Forwards the calls of one connection until it closes.
-fn serve(client: &TcpStream, server: SocketAddr, state: &State) -> io::Result<()> {
+fn serve(client: &TcpStream, server: SocketAddr, state: &ProxyState) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut requests = BufReader::new(client.try_clone()?);
     let mut upstream: Option<BufReader<TcpStream>> = None;
@@ -247,27 +252,27 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &State) -> io::Result<()
             count.calls += 1;
             count.faults += u64::from(fault.is_some());
         });
-        if let Some(refusal) = fault.and_then(fault_response) {
-            (&*client).write_all(refusal.as_bytes())?;
+        if let Some(rejection) = fault.and_then(fault_response) {
+            (&*client).write_all(rejection.as_bytes())?;
             continue;
         }
-        let answer = forward_call(&mut upstream, server, &call)?;
+        let response = forward_call(&mut upstream, server, &call)?;
         if let Some(Fault::Slow(time)) = fault {
             std::thread::sleep(time);
         }
         if fault == Some(Fault::Cut) {
-            state.note(&action, |count| count.lost += answer.messages());
-            let mut whole = answer.head.into_bytes();
-            whole.extend_from_slice(&answer.body);
-            (&*client).write_all(&whole[..whole.len() - answer.body.len().div_ceil(2).max(1)])?;
+            state.note(&action, |count| count.lost += response.messages());
+            let mut whole = response.head.into_bytes();
+            whole.extend_from_slice(&response.body);
+            (&*client).write_all(&whole[..whole.len() - response.body.len().div_ceil(2).max(1)])?;
             return client.shutdown(Shutdown::Both);
         }
-        let (messages, entries) = (answer.messages(), call.messages());
+        let (messages, entries) = (response.messages(), call.messages());
         if messages > 0 {
             state.begin();
         }
-        let mut whole = answer.head.into_bytes();
-        whole.extend_from_slice(&answer.body);
+        let mut whole = response.head.into_bytes();
+        whole.extend_from_slice(&response.body);
         let (all, last) = whole.split_at(whole.len() - 1);
         (&*client).write_all(all)?;
         // Hold the lock while sending the last byte, so that a client never sees a response before
@@ -290,12 +295,12 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &State) -> io::Result<()
 fn forward_call(
     upstream: &mut Option<BufReader<TcpStream>>,
     server: SocketAddr,
-    call: &Message,
-) -> io::Result<Message> {
+    call: &HttpMessage,
+) -> io::Result<HttpMessage> {
     let mut whole = call.head.clone().into_bytes();
     whole.extend_from_slice(&call.body);
     loop {
-        let is_old = upstream.is_some();
+        let is_reused = upstream.is_some();
         let mut stream = match upstream.take() {
             Some(stream) => stream,
             None => {
@@ -305,31 +310,31 @@ fn forward_call(
                 BufReader::new(stream)
             }
         };
-        let answer = stream
+        let response = stream
             .get_mut()
             .write_all(&whole)
             .and_then(|()| read(&mut stream));
-        match answer {
-            Ok(Some(answer)) => {
-                if !answer
+        match response {
+            Ok(Some(response)) => {
+                if !response
                     .header("connection")
                     .is_some_and(|value| value.eq_ignore_ascii_case("close"))
                 {
                     *upstream = Some(stream);
                 }
-                return Ok(answer);
+                return Ok(response);
             }
             // No response: the server had closed the idle connection. Retry on a new one.
-            Ok(None) if is_old => {}
+            Ok(None) if is_reused => {}
             Ok(None) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Err(error) if is_old && error.kind() != io::ErrorKind::WouldBlock => {}
+            Err(error) if is_reused && error.kind() != io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
     }
 }
 
 /// Reads one message. Returns `None` at the end of the connection.
-fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Option<Message>> {
+fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Option<HttpMessage>> {
     let mut head = Vec::new();
     loop {
         let before = head.len();
@@ -345,7 +350,7 @@ fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Option<Message>> {
         }
     }
     let head = String::from_utf8(head).map_err(io::Error::other)?;
-    let mut message = Message {
+    let mut message = HttpMessage {
         head,
         body: Vec::new(),
     };

@@ -46,33 +46,33 @@ pub fn call_at(
     );
     stream.write_all(head.as_bytes())?;
     stream.write_all(body)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    let end = answer
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    let end = response
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
         .ok_or(io::ErrorKind::InvalidData)?;
-    let status = String::from_utf8_lossy(&answer[..end]);
+    let status = String::from_utf8_lossy(&response[..end]);
     let status = status
         .split(' ')
         .nth(1)
         .and_then(|text| text.parse().ok())
         .ok_or(io::ErrorKind::InvalidData)?;
-    Ok((status, answer[end + 4..].to_vec()))
+    Ok((status, response[end + 4..].to_vec()))
 }
 
 /// Calls the Docker API with an optional JSON body and returns the JSON response. Panics unless the
 /// call succeeds.
 pub fn json(method: &str, path: &str, body: Option<&Value>) -> Value {
     let text = body.map(Value::to_string).unwrap_or_default();
-    let (status, answer) =
+    let (status, response) =
         call(method, path, "application/json", text.as_bytes()).expect("Docker answers");
     assert!(
         (200..300).contains(&status),
         "{method} {path}: {status} {}",
-        String::from_utf8_lossy(&answer)
+        String::from_utf8_lossy(&response)
     );
-    serde_json::from_slice(&answer).unwrap_or(Value::Null)
+    serde_json::from_slice(&response).unwrap_or(Value::Null)
 }
 
 /// All containers with a label, running or not.
@@ -143,12 +143,12 @@ impl TestImage {
             format!("ENTRYPOINT%20%5B%22%2Ftestapp%22%5D&changes=LABEL%20{LABEL}%3D{pid}");
         let path =
             format!("/images/create?fromSrc=-&repo={repository}&tag={tag}&changes={changes}");
-        let (status, answer) =
+        let (status, response) =
             call("POST", &path, "application/x-tar", &tar).expect("Docker answers");
         assert!(
             status == 200,
             "{status} {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         Self { name }
     }

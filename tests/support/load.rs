@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum failure messages retained. All failures are counted.
-const SHOWN: usize = 20;
+const FAILURE_REASONS_MAX: usize = 20;
 
 /// A connection with one request at a time.
 pub struct Connection {
@@ -50,14 +50,14 @@ impl Connection {
 
     /// Sends a request and awaits the complete response.
     pub async fn exchange(&mut self, request: &[u8]) -> Result<HttpResponse, String> {
-        let answered = async {
+        let attempt = async {
             self.stream
                 .write_all(request)
                 .await
                 .map_err(|error| format!("sending: {error}"))?;
             self.read_response().await
         };
-        tokio::time::timeout(REQUEST_TIMEOUT, answered)
+        tokio::time::timeout(REQUEST_TIMEOUT, attempt)
             .await
             .unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
@@ -152,47 +152,47 @@ pub struct ClosedLoopResult {
     pub took: Duration,
 }
 
-/// Sends `total` requests, split evenly across `entrances` with `connections` to each. A request
-/// succeeds if it gets a 200 that `is_right` accepts.
+/// Sends `total` requests, split evenly across `ingresses` with `connections` to each. A request
+/// succeeds if it gets a 200 that `is_expected` accepts.
 pub async fn closed(
-    entrances: &[SocketAddr],
+    ingresses: &[SocketAddr],
     connections: usize,
     total: u64,
     request: &[u8],
-    is_right: fn(&HttpResponse) -> bool,
+    is_expected: fn(&HttpResponse) -> bool,
 ) -> ClosedLoopResult {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut tasks = Vec::new();
-    for (place, &entrance) in entrances.iter().enumerate() {
-        let quota = total / entrances.len() as u64
-            + u64::from((place as u64) < total % entrances.len() as u64);
+    for (index, &ingress) in ingresses.iter().enumerate() {
+        let quota = total / ingresses.len() as u64
+            + u64::from((index as u64) < total % ingresses.len() as u64);
         let left = Arc::new(AtomicU64::new(quota));
         for _ in 0..connections {
             let (left, request) = (Arc::clone(&left), request.to_vec());
             tasks.push(telemetry::spawn(
                 "load",
-                run(entrance, left, request, is_right),
+                run(ingress, left, request, is_expected),
             ));
         }
     }
-    let mut whole = ClosedLoopResult::default();
+    let mut merged = ClosedLoopResult::default();
     for task in tasks {
         let Ok(part) = task.await else { continue };
-        whole.asked += part.asked;
-        whole.failed += part.failed;
-        whole.reasons.extend(part.reasons);
-        whole.latencies_us.extend(part.latencies_us);
+        merged.asked += part.asked;
+        merged.failed += part.failed;
+        merged.reasons.extend(part.reasons);
+        merged.latencies_us.extend(part.latencies_us);
     }
-    whole.reasons.truncate(SHOWN);
-    whole.took = begun.elapsed();
-    whole
+    merged.reasons.truncate(FAILURE_REASONS_MAX);
+    merged.took = started_at.elapsed();
+    merged
 }
 
 async fn run(
-    entrance: SocketAddr,
+    ingress: SocketAddr,
     left: Arc<AtomicU64>,
     request: Vec<u8>,
-    is_right: fn(&HttpResponse) -> bool,
+    is_expected: fn(&HttpResponse) -> bool,
 ) -> ClosedLoopResult {
     let mut part = ClosedLoopResult::default();
     let mut connection = None;
@@ -203,29 +203,31 @@ async fn run(
         .is_ok()
     {
         part.asked += 1;
-        let begun = Instant::now();
-        let answered = async {
+        let started_at = Instant::now();
+        let attempt = async {
             let mut open = match connection.take() {
                 Some(open) => open,
-                None => Connection::open(entrance)
+                None => Connection::open(ingress)
                     .await
                     .map_err(|error| format!("connecting: {error}"))?,
             };
-            let answer = open.exchange(&request).await?;
-            if !answer.closes {
+            let response = open.exchange(&request).await?;
+            if !response.closes {
                 connection = Some(open);
             }
-            if answer.status == 200 && is_right(&answer) {
+            if response.status == 200 && is_expected(&response) {
                 Ok(())
             } else {
-                Err(shown(&answer))
+                Err(shown(&response))
             }
         };
-        match answered.await {
-            Ok(()) => part.latencies_us.push(begun.elapsed().as_secs_f64() * 1e6),
+        match attempt.await {
+            Ok(()) => part
+                .latencies_us
+                .push(started_at.elapsed().as_secs_f64() * 1e6),
             Err(reason) => {
                 part.failed += 1;
-                if part.reasons.len() < SHOWN {
+                if part.reasons.len() < FAILURE_REASONS_MAX {
                     part.reasons.push(reason);
                 }
             }
@@ -234,8 +236,8 @@ async fn run(
     part
 }
 
-fn shown(answer: &HttpResponse) -> String {
-    format!("{} {}", answer.status, answer.body.trim())
+fn shown(response: &HttpResponse) -> String {
+    format!("{} {}", response.status, response.body.trim())
 }
 
 // ---- open-loop load ----
@@ -245,18 +247,18 @@ pub struct IngressPool(Mutex<Vec<IngressTarget>>);
 
 struct IngressTarget {
     address: SocketAddr,
-    is_used: bool,
+    in_rotation: bool,
     idle: Vec<Connection>,
 }
 
 impl IngressPool {
     pub fn new(addresses: &[SocketAddr]) -> Arc<Self> {
-        let entrance = |&address| IngressTarget {
+        let ingress = |&address| IngressTarget {
             address,
-            is_used: true,
+            in_rotation: true,
             idle: Vec::new(),
         };
-        Arc::new(Self(Mutex::new(addresses.iter().map(entrance).collect())))
+        Arc::new(Self(Mutex::new(addresses.iter().map(ingress).collect())))
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<IngressTarget>> {
@@ -267,44 +269,46 @@ impl IngressPool {
     pub fn restore(&self) {
         self.lock()
             .iter_mut()
-            .for_each(|entrance| entrance.is_used = true);
+            .for_each(|ingress| ingress.in_rotation = true);
     }
 
     /// Returns a connection for this request, round robin. Addresses that refuse connections are
     /// skipped, which is safe because nothing was sent to them.
     async fn connect(&self, number: u64) -> Result<(usize, Connection), String> {
         loop {
-            let (place, address, mut idle) = {
+            let (index, address, mut idle) = {
                 let mut all = self.lock();
-                let used: Vec<usize> = (0..all.len()).filter(|place| all[*place].is_used).collect();
+                let used: Vec<usize> = (0..all.len())
+                    .filter(|index| all[*index].in_rotation)
+                    .collect();
                 if used.is_empty() {
                     return Err("no entrance takes connections".to_owned());
                 }
-                let place = used[number as usize % used.len()];
-                (place, all[place].address, all[place].idle.pop())
+                let index = used[number as usize % used.len()];
+                (index, all[index].address, all[index].idle.pop())
             };
             if let Some(idle) = idle.take() {
                 if idle.is_open() {
-                    return Ok((place, idle));
+                    return Ok((index, idle));
                 }
                 continue;
             }
             match Connection::open(address).await {
-                Ok(connection) => return Ok((place, connection)),
+                Ok(connection) => return Ok((index, connection)),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
                     let mut all = self.lock();
-                    all[place].is_used = false;
-                    all[place].idle.clear();
+                    all[index].in_rotation = false;
+                    all[index].idle.clear();
                 }
                 Err(error) => return Err(format!("connecting: {error}")),
             }
         }
     }
 
-    fn give_back(&self, place: usize, connection: Connection) {
+    fn give_back(&self, index: usize, connection: Connection) {
         let mut all = self.lock();
-        if all[place].is_used {
-            all[place].idle.push(connection);
+        if all[index].in_rotation {
+            all[index].idle.push(connection);
         }
     }
 }
@@ -328,7 +332,7 @@ impl RequestResult {
 }
 
 /// Function that builds the raw HTTP request for a request ID.
-pub type Request = fn(u64) -> Vec<u8>;
+pub type RequestBuilderFn = fn(u64) -> Vec<u8>;
 
 /// Open-loop load on a dedicated thread. Runs until [`Self::end`], which awaits outstanding
 /// responses.
@@ -339,15 +343,20 @@ pub struct OpenLoop {
 
 impl OpenLoop {
     /// Sends `rate` requests per second. Ids count up from `first`.
-    pub fn start(entrances: &Arc<IngressPool>, rate: u32, first: u64, request: Request) -> Self {
+    pub fn start(
+        ingresses: &Arc<IngressPool>,
+        rate: u32,
+        first: u64,
+        request: RequestBuilderFn,
+    ) -> Self {
         let end = Arc::new(AtomicBool::new(false));
-        let (entrances, ended) = (Arc::clone(entrances), Arc::clone(&end));
+        let (ingresses, ended) = (Arc::clone(ingresses), Arc::clone(&end));
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .expect("a runtime");
-            runtime.block_on(run_open_loop(entrances, rate, first, request, ended))
+            runtime.block_on(run_open_loop(ingresses, rate, first, request, ended))
         });
         Self { end, thread }
     }
@@ -359,61 +368,61 @@ impl OpenLoop {
 }
 
 async fn run_open_loop(
-    entrances: Arc<IngressPool>,
+    ingresses: Arc<IngressPool>,
     rate: u32,
     first: u64,
-    request: Request,
+    request: RequestBuilderFn,
     ended: Arc<AtomicBool>,
 ) -> Vec<RequestResult> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut tasks = Vec::new();
     for number in 0.. {
-        let planned = begun + Duration::from_secs(1) * number / rate;
+        let planned = started_at + Duration::from_secs(1) * number / rate;
         tokio::time::sleep_until(planned.into()).await;
         if ended.load(Ordering::Relaxed) {
             break;
         }
-        let entrances = Arc::clone(&entrances);
+        let ingresses = Arc::clone(&ingresses);
         let id = first + u64::from(number);
         tasks.push(telemetry::spawn("shot", async move {
-            let (entrance, result) = one(&entrances, id, &request(id)).await;
+            let (ingress, result) = one(&ingresses, id, &request(id)).await;
             RequestResult {
                 id,
-                entrance,
+                entrance: ingress,
                 planned,
                 done: Instant::now(),
                 result,
             }
         }));
     }
-    let mut shots = Vec::with_capacity(tasks.len());
+    let mut results = Vec::with_capacity(tasks.len());
     for task in tasks {
-        shots.push(task.await.expect("no panic"));
+        results.push(task.await.expect("no panic"));
     }
-    shots
+    results
 }
 
 async fn one(
-    entrances: &IngressPool,
+    ingresses: &IngressPool,
     id: u64,
     request: &[u8],
 ) -> (Option<usize>, Result<String, String>) {
-    let (place, mut connection) = match entrances.connect(id).await {
+    let (index, mut connection) = match ingresses.connect(id).await {
         Ok(found) => found,
         Err(reason) => return (None, Err(reason)),
     };
     let result = match connection.exchange(request).await {
-        Ok(answer) => {
-            if !answer.closes {
-                entrances.give_back(place, connection);
+        Ok(response) => {
+            if !response.closes {
+                ingresses.give_back(index, connection);
             }
-            if answer.status == 200 {
-                Ok(answer.body)
+            if response.status == 200 {
+                Ok(response.body)
             } else {
-                Err(shown(&answer))
+                Err(shown(&response))
             }
         }
         Err(reason) => Err(reason),
     };
-    (Some(place), result)
+    (Some(index), result)
 }

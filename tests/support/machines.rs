@@ -11,7 +11,7 @@ use super::engine::Engine;
 use super::netns::Hosts;
 
 /// Hosts and their engines. Declare before the cluster, so that nodes are dropped first.
-pub struct Machines {
+pub struct DockerHosts {
     pub engines: Vec<Engine>,
     pub hosts: Hosts,
     test: String,
@@ -19,7 +19,7 @@ pub struct Machines {
     dir: PathBuf,
 }
 
-impl Machines {
+impl DockerHosts {
     /// Starts the machines and moves this thread into the switch's namespace, which reaches all
     /// HTTP ports.
     pub fn start(test: &str, count: u8) -> Self {
@@ -49,7 +49,7 @@ impl Machines {
     }
 }
 
-impl Drop for Machines {
+impl Drop for DockerHosts {
     fn drop(&mut self) {
         self.engines.clear();
         // Unmount the network namespace mounts that the Docker engines leave behind.

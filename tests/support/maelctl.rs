@@ -6,12 +6,12 @@ use std::process::{Command, Output, Stdio};
 use super::daemon::Daemon;
 
 /// Exit code, stdout, stderr.
-pub type Outcome = (i32, String, String);
+pub type CommandOutput = (i32, String, String);
 
 /// Builds a `maelctl` command that targets the given node address, with empty stdin.
-pub fn command(node: &str, words: &[&str]) -> Command {
+pub fn command(node: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
-    command.args(["--node", node]).args(words);
+    command.args(["--node", node]).args(args);
     command.env_remove("MAEL_NODE").stdin(Stdio::null());
     command
 }
@@ -23,16 +23,16 @@ pub fn address(node: &Daemon) -> String {
     }
 }
 
-pub fn maelctl(node: &Daemon, words: &[&str]) -> Outcome {
-    maelctl_at(&address(node), words)
+pub fn maelctl(node: &Daemon, args: &[&str]) -> CommandOutput {
+    maelctl_at(&address(node), args)
 }
 
-pub fn maelctl_at(node: &str, words: &[&str]) -> Outcome {
-    outcome(&command(node, words).output().expect("it runs"))
+pub fn maelctl_at(node: &str, args: &[&str]) -> CommandOutput {
+    outcome(&command(node, args).output().expect("it runs"))
 }
 
-pub fn maelctl_with_input(node: &Daemon, words: &[&str], input: &str) -> Outcome {
-    let mut child = command(&address(node), words)
+pub fn maelctl_with_input(node: &Daemon, args: &[&str], input: &str) -> CommandOutput {
+    let mut child = command(&address(node), args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -48,12 +48,12 @@ pub fn maelctl_with_input(node: &Daemon, words: &[&str], input: &str) -> Outcome
 }
 
 /// Runs `maelctl` and returns its exit code and combined output (stdout, then stderr).
-pub fn code_and_text(node: &Daemon, words: &[&str]) -> (i32, String) {
-    let (code, output, errors) = maelctl(node, words);
+pub fn code_and_text(node: &Daemon, args: &[&str]) -> (i32, String) {
+    let (code, output, errors) = maelctl(node, args);
     (code, output + &errors)
 }
 
-fn outcome(output: &Output) -> Outcome {
+fn outcome(output: &Output) -> CommandOutput {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (
         output.status.code().unwrap_or(-1),

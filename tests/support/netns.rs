@@ -20,7 +20,7 @@ const PREFIX: &str = "maelstrom";
 pub const SWITCH: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
 /// The number of host groups that this process has created.
-static MADE: AtomicU32 = AtomicU32::new(0);
+static NEXT_GROUP_ID: AtomicU32 = AtomicU32::new(0);
 
 /// A set of network namespaces that act as hosts, and the bridge that connects them. Removed on
 /// drop.
@@ -42,7 +42,7 @@ impl Hosts {
         let group = format!(
             "{PREFIX}-{}-{}",
             std::process::id(),
-            MADE.fetch_add(1, Ordering::Relaxed)
+            NEXT_GROUP_ID.fetch_add(1, Ordering::Relaxed)
         );
         // On failure, dropping this removes what was created so far.
         let mut made = Self {

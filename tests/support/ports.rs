@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 const PORTS: Range<u16> = 10_000..32_000;
 
 /// Ports per reservation. Each reservation costs a file descriptor.
-const BLOCK: u16 = 50;
+const PORT_BLOCK_SIZE: u16 = 50;
 
 /// A port that is free for TCP and UDP. No other test gets it until this process exits.
 pub fn free_port() -> u16 {
@@ -33,7 +33,7 @@ fn is_free(port: u16) -> bool {
 /// Reserves a block of ports. The lock is an abstract Unix socket, which the kernel releases on
 /// process exit and which is shared by all users and checkouts on the machine.
 fn reserve_block() -> Range<u16> {
-    let mut blocks = Vec::from_iter(PORTS.step_by(BLOCK.into()));
+    let mut blocks = Vec::from_iter(PORTS.step_by(PORT_BLOCK_SIZE.into()));
     // Try blocks in random order, to avoid reusing the previous test's block while its processes
     // are still exiting.
     fastrand::shuffle(&mut blocks);
@@ -41,7 +41,7 @@ fn reserve_block() -> Range<u16> {
         let name = SocketAddr::from_abstract_name(format!("maelstrom-test-ports-{first}"));
         if let Ok(lock) = name.and_then(|name| UnixDatagram::bind_addr(&name)) {
             std::mem::forget(lock);
-            return first..first + BLOCK;
+            return first..first + PORT_BLOCK_SIZE;
         }
     }
     panic!("all ports in {PORTS:?} are reserved");

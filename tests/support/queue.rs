@@ -151,12 +151,12 @@ impl Drop for Server {
 
 /// Our own SQS clients, made as a node makes them, for the server or proxy at `address`.
 pub async fn clients(address: SocketAddr) -> Clients {
-    let place = Location {
+    let location = Location {
         region: Some(REGION.to_owned()),
         endpoint: Some(format!("http://{address}")),
     };
-    let clients = Clients::new(&place).await;
-    let known = |client: &Client| {
+    let clients = Clients::new(&location).await;
+    let with_credentials = |client: &Client| {
         // The test must not change its own environment, so the credentials are set here.
         let credentials = Credentials::new("test", "test", None, None, "tests");
         Client::from_conf(
@@ -168,8 +168,8 @@ pub async fn clients(address: SocketAddr) -> Clients {
         )
     };
     Clients {
-        polls: known(&clients.polls),
-        calls: known(&clients.calls),
+        polls: with_credentials(&clients.polls),
+        calls: with_credentials(&clients.calls),
     }
 }
 
@@ -261,11 +261,11 @@ pub async fn send(
         let mut call = client.send_message_batch().queue_url(url);
         for (index, body) in chunk.iter().enumerate() {
             let group = group(body);
-            let twin = group.as_ref().map(|_| format!("{number}-{index}-{body}"));
+            let deduplication_id = group.as_ref().map(|_| format!("{number}-{index}-{body}"));
             let entry = Entry::builder().id(index.to_string()).message_body(body);
             let entry = entry
                 .set_message_group_id(group)
-                .set_message_deduplication_id(twin);
+                .set_message_deduplication_id(deduplication_id);
             call = call.entries(entry.build().expect("an entry"));
         }
         let sent = call.send().await.expect("sent");
@@ -274,8 +274,8 @@ pub async fn send(
 }
 
 /// Waits until a queue has neither visible messages nor messages in flight.
-pub async fn until_empty(client: &Client, url: &str, patience: Duration) {
-    let end = Instant::now() + patience;
+pub async fn until_empty(client: &Client, url: &str, timeout: Duration) {
+    let end = Instant::now() + timeout;
     loop {
         let mut depth = depth(client, url).await;
         // Confirm an empty result with a second read: the visible and in-flight counts are not read
@@ -288,7 +288,7 @@ pub async fn until_empty(client: &Client, url: &str, patience: Duration) {
         }
         assert!(
             Instant::now() < end,
-            "{url} has still {depth:?} after {patience:?}"
+            "{url} has still {depth:?} after {timeout:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

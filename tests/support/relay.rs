@@ -24,7 +24,7 @@ pub struct NetworkFaults {
     loss: AtomicU64,
     /// Minimum and maximum added delay in microseconds. Delays are random per packet, which causes
     /// reordering.
-    least: AtomicU64,
+    min_delay: AtomicU64,
     delay: AtomicU64,
     random_state: AtomicU64,
 }
@@ -57,9 +57,9 @@ impl NetworkFaults {
     }
 
     /// Sets the shortest delay. [`Self::set_delay`] sets the longest.
-    pub fn set_least_delay(&self, least: Duration) {
-        self.least
-            .store(least.as_micros() as u64, Ordering::Relaxed);
+    pub fn set_least_delay(&self, min_delay: Duration) {
+        self.min_delay
+            .store(min_delay.as_micros() as u64, Ordering::Relaxed);
     }
 
     pub fn set_delay(&self, longest: Duration) {
@@ -86,8 +86,8 @@ impl NetworkFaults {
         if longest == 0 {
             return out(bytes);
         }
-        let least = self.least.load(Ordering::Relaxed).min(longest);
-        let wait = Duration::from_micros(least + self.random() % (longest - least).max(1));
+        let min_delay = self.min_delay.load(Ordering::Relaxed).min(longest);
+        let wait = Duration::from_micros(min_delay + self.random() % (longest - min_delay).max(1));
         let bytes = bytes.to_vec();
         std::thread::spawn(move || {
             std::thread::sleep(wait);
@@ -103,22 +103,22 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn start(node: u16, weather: &Arc<NetworkFaults>) -> Self {
+    pub fn start(node: u16, faults: &Arc<NetworkFaults>) -> Self {
         Self::start_at(
             (Ipv4Addr::LOCALHOST, 0).into(),
             (Ipv4Addr::LOCALHOST, node).into(),
-            weather,
+            faults,
         )
     }
 
     /// Starts a relay that listens on `front` and forwards to the local address `node`, in the
     /// calling thread's network namespace.
-    pub fn start_at(front: SocketAddr, node: SocketAddr, weather: &Arc<NetworkFaults>) -> Self {
+    pub fn start_at(front: SocketAddr, node: SocketAddr, faults: &Arc<NetworkFaults>) -> Self {
         let front = UdpSocket::bind(front).expect("a relay");
         let address = front.local_addr().expect("its address");
         let stop = Arc::new(AtomicBool::new(false));
-        let (weather, ended) = (Arc::clone(weather), Arc::clone(&stop));
-        std::thread::spawn(move || serve(&front, node, &weather, &ended));
+        let (faults, ended) = (Arc::clone(faults), Arc::clone(&stop));
+        std::thread::spawn(move || serve(&front, node, &faults, &ended));
         Self { address, stop }
     }
 }
@@ -129,12 +129,7 @@ impl Drop for Relay {
     }
 }
 
-fn serve(
-    front: &UdpSocket,
-    node: SocketAddr,
-    weather: &Arc<NetworkFaults>,
-    stop: &Arc<AtomicBool>,
-) {
+fn serve(front: &UdpSocket, node: SocketAddr, faults: &Arc<NetworkFaults>, stop: &Arc<AtomicBool>) {
     let mut flows: BTreeMap<SocketAddr, Arc<UdpSocket>> = BTreeMap::new();
     front
         .set_read_timeout(Some(Duration::from_millis(100)))
@@ -149,7 +144,7 @@ fn serve(
             back.set_read_timeout(Some(Duration::from_millis(100)))
                 .expect("a timeout");
             let (reader, front) = (Arc::clone(&back), front.try_clone().expect("a handle"));
-            let (weather, stop) = (Arc::clone(weather), Arc::clone(stop));
+            let (faults, stop) = (Arc::clone(faults), Arc::clone(stop));
             std::thread::spawn(move || {
                 let mut packet = [0; 65_536];
                 while !stop.load(Ordering::Relaxed) {
@@ -163,7 +158,7 @@ fn serve(
                         continue;
                     }
                     let Ok(front) = front.try_clone() else { return };
-                    weather.send(node.port(), from.port(), &packet[..length], move |bytes| {
+                    faults.send(node.port(), from.port(), &packet[..length], move |bytes| {
                         let _ = front.send_to(bytes, from);
                     });
                 }
@@ -171,7 +166,7 @@ fn serve(
             back
         });
         let flow = Arc::clone(flow);
-        weather.send(from.port(), node.port(), &packet[..length], move |bytes| {
+        faults.send(from.port(), node.port(), &packet[..length], move |bytes| {
             let _ = flow.send_to(bytes, node);
         });
     }

@@ -19,7 +19,7 @@ pub(crate) fn tokens(text: &str) -> Vec<Token> {
     while at < chars.len() {
         let start = at;
         match (chars[at], peek(at + 1)) {
-            ('/', '/') => at += chars[at..].iter().take_while(|sign| **sign != '\n').count(),
+            ('/', '/') => at += chars[at..].iter().take_while(|ch| **ch != '\n').count(),
             ('/', '*') => at = comment_end(&chars, at),
             ('"', _) => at = string_end(&chars, at, '"'),
             // Distinguish a character literal from a lifetime, which has no closing quote after its
@@ -38,40 +38,34 @@ pub(crate) fn tokens(text: &str) -> Vec<Token> {
                 });
                 at += 2;
             }
-            (sign, _) if is_word(sign) => {
-                at += chars[at..]
-                    .iter()
-                    .take_while(|sign| is_word(**sign))
-                    .count();
+            (ch, _) if is_word(ch) => {
+                at += chars[at..].iter().take_while(|ch| is_word(**ch)).count();
                 let word: String = chars[start..at].iter().collect();
-                let hashes = chars[at..].iter().take_while(|sign| **sign == '#').count();
+                let hashes = chars[at..].iter().take_while(|ch| **ch == '#').count();
                 if matches!(word.as_str(), "r" | "br" | "cr") && peek(at + hashes) == '"' {
                     at = raw_string_end(&chars, at + hashes, hashes);
                 } else if !(matches!(word.as_str(), "b" | "c") && matches!(peek(at), '"' | '\'')) {
                     out.push(Token { line, text: word });
                 }
             }
-            (sign, _) => {
-                if !sign.is_whitespace() {
+            (ch, _) => {
+                if !ch.is_whitespace() {
                     out.push(Token {
                         line,
-                        text: sign.into(),
+                        text: ch.into(),
                     });
                 }
                 at += 1;
             }
         }
         at = at.min(chars.len());
-        line += chars[start..at]
-            .iter()
-            .filter(|sign| **sign == '\n')
-            .count();
+        line += chars[start..at].iter().filter(|ch| **ch == '\n').count();
     }
     out
 }
 
-fn is_word(sign: char) -> bool {
-    sign.is_alphanumeric() || sign == '_'
+fn is_word(ch: char) -> bool {
+    ch.is_alphanumeric() || ch == '_'
 }
 
 fn comment_end(chars: &[char], mut at: usize) -> usize {
@@ -98,9 +92,8 @@ fn string_end(chars: &[char], open: usize, quote: char) -> usize {
 }
 
 fn raw_string_end(chars: &[char], open: usize, hashes: usize) -> usize {
-    let closes = |at: &usize| {
-        chars[*at] == '"' && chars[at + 1..].iter().take(hashes).all(|sign| *sign == '#')
-    };
+    let closes =
+        |at: &usize| chars[*at] == '"' && chars[at + 1..].iter().take(hashes).all(|ch| *ch == '#');
     (open + 1..chars.len())
         .find(closes)
         .map_or(chars.len(), |end| end + 1 + hashes)
@@ -188,10 +181,10 @@ pub(crate) fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-pub(crate) fn rust_files(folders: &[&str]) -> Vec<File> {
+pub(crate) fn rust_files(directories: &[&str]) -> Vec<File> {
     let mut paths = Vec::new();
-    for folder in folders {
-        collect(&root().join(folder), &mut paths);
+    for directory in directories {
+        collect(&root().join(directory), &mut paths);
     }
     paths.sort();
     let read = |path: PathBuf| File {
@@ -205,8 +198,8 @@ pub(crate) fn rust_files(folders: &[&str]) -> Vec<File> {
     paths.into_iter().map(read).collect()
 }
 
-fn collect(folder: &Path, into: &mut Vec<PathBuf>) {
-    let Ok(entries) = fs::read_dir(folder) else {
+fn collect(directory: &Path, into: &mut Vec<PathBuf>) {
+    let Ok(entries) = fs::read_dir(directory) else {
         return; // The folder does not exist yet.
     };
     for entry in entries {

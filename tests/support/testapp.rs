@@ -259,12 +259,12 @@ fn handle_request(
     }
     if let Some(version) = request.path.strip_prefix("/file/") {
         let is_own = std::env::var("VERSION").is_ok_and(|own| own == version);
-        let (status, lasts) = if is_own {
+        let (status, cache_control) = if is_own {
             (200, "immutable")
         } else {
             (404, "no-cache")
         };
-        let head = format!("HTTP/1.1 {status} Status\r\ncache-control: {lasts}");
+        let head = format!("HTTP/1.1 {status} Status\r\ncache-control: {cache_control}");
         let length = version.len();
         write!(
             writer,
@@ -307,12 +307,12 @@ fn handle_request(
         }
         "/record" => {
             let path = request.query.get("path").map_or("", String::as_str);
-            let came = std::time::SystemTime::now()
+            let received_at = std::time::SystemTime::now()
                 .duration_since(std::time::UNIX_EPOCH)
                 .unwrap_or_default();
             let line = format!(
                 "{}\t{}\n",
-                came.as_millis(),
+                received_at.as_millis(),
                 request.text.trim_end().replace("\r\n", "\t")
             );
             // Use a single write, so that lines from concurrent instances do not interleave.
@@ -392,12 +392,12 @@ impl EventRecord<'_> {
         let env = |name: &str| std::env::var(name).unwrap_or_default();
         let is_good = !self.body.contains("fails") || self.count != "1";
         let status = if is_good { 200 } else { 500 };
-        let came = std::time::SystemTime::now()
+        let received_at = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap_or_default()
             .as_millis();
         let line = [
-            &came.to_string(),
+            &received_at.to_string(),
             &env("VERSION"),
             &env("MAELSTROM_INSTANCE_ID"),
             &status.to_string(),
@@ -410,11 +410,11 @@ impl EventRecord<'_> {
         ]
         .join("\t");
         // Use a single write, so that lines from concurrent instances do not interleave.
-        let mut ledger = std::fs::OpenOptions::new()
+        let mut file = std::fs::OpenOptions::new()
             .append(true)
             .create(true)
             .open(env("LEDGER"))?;
-        ledger.write_all(format!("{line}\n").as_bytes())?;
+        file.write_all(format!("{line}\n").as_bytes())?;
         Ok(status)
     }
 }
@@ -479,13 +479,13 @@ fn note_events() -> ! {
             body: field("body"),
         };
         let version = std::env::var("VERSION").unwrap_or_default();
-        let answer = if query.is_empty() {
+        let response = if query.is_empty() {
             "null"
         } else {
             &format!("\"{version}\"")
         };
         match note.write().expect("a ledger") {
-            200 => call("POST", &format!("{id}/response"), answer),
+            200 => call("POST", &format!("{id}/response"), response),
             _ => call("POST", &format!("{id}/error"), "{}"),
         };
     }
@@ -544,15 +544,15 @@ fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) ->
     }
     hash ^= hash >> 29;
     let most = request.number("ms", 0);
-    let pause = if body.contains("slow") {
+    let delay_ms = if body.contains("slow") {
         most * 10
     } else {
         hash % (most + 1)
     };
-    std::thread::sleep(Duration::from_millis(pause));
+    std::thread::sleep(Duration::from_millis(delay_ms));
     let first = count == "1";
     let fails = first && hash / 1000 % 100 < request.number("fail", 0);
-    let (mut status, mut answer, mut retry) = (200, String::new(), "");
+    let (mut status, mut response, mut retry) = (200, String::new(), "");
     if body.starts_with("{\"Records\"") {
         let failed = body.split("\"body\":\"").skip(1).filter_map(|record| {
             let (text, rest) = record.split_once('"')?;
@@ -560,7 +560,7 @@ fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) ->
             text.contains("poison")
                 .then(|| format!("{{\"itemIdentifier\":\"{id}\"}}"))
         });
-        answer = format!(
+        response = format!(
             "{{\"batchItemFailures\":[{}]}}",
             failed.collect::<Vec<_>>().join(",")
         );
@@ -586,10 +586,10 @@ fn job(request: &Request, reader: &mut impl BufRead, writer: &mut impl Write) ->
             String::new()
         }
     ))?;
-    let length = answer.len();
+    let length = response.len();
     write!(
         writer,
-        "HTTP/1.1 {status} Status\r\n{retry}content-length: {length}\r\n\r\n{answer}"
+        "HTTP/1.1 {status} Status\r\n{retry}content-length: {length}\r\n\r\n{response}"
     )?;
     writer.flush()
 }

@@ -72,10 +72,10 @@ fn work() {
         let id = header(&head, "lambda-runtime-aws-request-id").unwrap();
         CALLS.fetch_add(1, Ordering::Relaxed);
         let path = format!("{RUNTIME}/invocation/{id}/response");
-        let what = field(&event, "do")
+        let action = field(&event, "do")
             .or_else(|| field(&event, "rawPath"))
             .unwrap_or_default();
-        let result = match what.rsplit('/').next().unwrap() {
+        let result = match action.rsplit('/').next().unwrap() {
             "state" => {
                 format!(
                     "\"{} {}\"",
@@ -179,10 +179,10 @@ fn watch() -> ! {
             exit(0);
         }
         // Like many real extensions, wait for telemetry to report the invocation as done.
-        let mut told = String::new();
-        while !told.contains("platform.runtimeDone") {
+        let mut telemetry = String::new();
+        while !telemetry.contains("platform.runtimeDone") {
             let (mut stream, _) = listener.accept().unwrap();
-            told.push_str(&read(&mut stream).1);
+            telemetry.push_str(&read(&mut stream).1);
             stream
                 .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
                 .unwrap();

@@ -25,7 +25,7 @@ Examples:
   pass show slack-webhook | maelctl alert put team -
 ";
 
-const PUT_AFTER: &str = "\
+const PUT_AFTER_HELP: &str = "\
     The cluster sends one notification when a problem starts and another when the problem is \
     resolved. The `heartbeat` format acts as a dead man's switch: the cluster calls the URL every \
     minute while there are no open problems, so an external service can detect a total outage. \
@@ -39,9 +39,9 @@ const INPUT_MAX: usize = 64 * 1024;
     before_help = "Examples:\n  maelctl alert put https://ntfy.sh/my-secret-topic\n  maelctl alert test ntfy\n  maelctl alert ls\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Alert {
+pub(crate) enum AlertCommand {
     /// Create or replace an alert
-    Put(Put),
+    Put(PutArgs),
     /// List alerts with their last delivery and last error
     #[command(
         alias = "list",
@@ -60,8 +60,8 @@ pub(crate) enum Alert {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER, allow_missing_positional = true)]
-pub(crate) struct Put {
+#[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER_HELP, allow_missing_positional = true)]
+pub(crate) struct PutArgs {
     /// Name of the alert [default: the name of the format]
     #[arg(add = names::alerts())]
     name: Option<String>,
@@ -89,18 +89,18 @@ pub(crate) struct AlertNames {
     names: Vec<AlertName>,
 }
 
-pub(crate) async fn run(command: Alert, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: AlertCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Alert::Put(args) => put(args, context).await,
-        Alert::Ls => ls(context).await,
-        Alert::Rm(AlertNames { names }) => {
+        AlertCommand::Put(args) => put(args, context).await,
+        AlertCommand::Ls => ls(context).await,
+        AlertCommand::Rm(AlertNames { names }) => {
             let remove = async |name: &AlertName| {
                 let removed = context.client.delete_alert(name.as_str()).await?;
                 context.show(&removed, name, format!("alert {name} removed"))
             };
             context.each(&names, remove).await
         }
-        Alert::Test(AlertNames { names }) => {
+        AlertCommand::Test(AlertNames { names }) => {
             let test = async |name: &AlertName| {
                 let tested = context.client.test_alert(name.as_str()).await?;
                 let text = format!(
@@ -114,7 +114,7 @@ pub(crate) async fn run(command: Alert, context: &Context) -> Result<(), Failure
     }
 }
 
-async fn put(args: Put, context: &Context) -> Result<(), Failure> {
+async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let url = match &*args.url {
         "-" => String::from_utf8_lossy(&input::read("-", INPUT_MAX)?)
             .trim()
@@ -140,21 +140,21 @@ async fn put(args: Put, context: &Context) -> Result<(), Failure> {
         wait_ms: args.wait.map(millis),
         quiet_ms: args.quiet.map(millis),
     };
-    let answer = context.client.put_alert(&name, &spec, &expect).await;
-    if matches!(&answer, Err(ClientError::Api(error)) if error.code == ErrorCode::Conflict) {
+    let response = context.client.put_alert(&name, &spec, &expect).await;
+    if matches!(&response, Err(ClientError::Api(error)) if error.code == ErrorCode::Conflict) {
         return Err(
             Failure::new(Exit::Conflict, format!("alert {name} exists already")).hint(format!(
                 "`maelctl alert put {name} URL` replaces it; another name adds a second alert"
             )),
         );
     }
-    let answer = answer.map(|mut answer| {
-        answer.notes.push(format!(
+    let response = response.map(|mut response| {
+        response.notes.push(format!(
             "its format is {format}; `maelctl alert test {name}` tries it"
         ));
-        answer
+        response
     });
-    context.put("alert", answer, false)
+    context.put("alert", response, false)
 }
 
 async fn ls(context: &Context) -> Result<(), Failure> {

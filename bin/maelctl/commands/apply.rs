@@ -20,7 +20,7 @@ mod upload;
 
 use upload::LocalArtifacts;
 
-const APPLY: &str = "\
+const APPLY_EXAMPLES: &str = "\
 Examples:
   maelctl apply
   maelctl apply --host shop.example.com
@@ -28,7 +28,7 @@ Examples:
   maelctl apply --prune --profile workers
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     maelctl shows the planned changes and then starts a release. The release runs in the cluster \
     and continues if maelctl disconnects. If any service fails to deploy, the whole release is \
     rolled back. To revert a successful release, run `maelctl rollback PROJECT`. If Docker Compose \
@@ -59,7 +59,7 @@ pub(crate) struct ComposeArgs {
     after_help = "The command exits with code 3 if there are changes. Images are built locally but \
                   are not uploaded."
 )]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     #[command(flatten)]
     which: ComposeArgs,
     /// Public hostname of the project, which is saved for later releases
@@ -75,10 +75,10 @@ pub(crate) struct Diff {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = APPLY, after_help = AFTER)]
-pub(crate) struct Apply {
+#[command(before_help = APPLY_EXAMPLES, after_help = AFTER_HELP)]
+pub(crate) struct ApplyArgs {
     #[command(flatten)]
-    what: Diff,
+    what: DiffArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// Start the release and exit without waiting for it to finish
@@ -93,7 +93,7 @@ pub(crate) struct Apply {
     before_help = "Examples:\n  maelctl delete\n  maelctl delete -f shop/compose.yaml --yes\n",
     after_help = "The project's volumes are kept. To delete a volume, run `maelctl volume rm`."
 )]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     which: ComposeArgs,
     #[command(flatten)]
@@ -103,13 +103,13 @@ pub(crate) struct Delete {
 /// Prints the diagnostics. Fails if `result` is `None`.
 pub(super) fn report_diagnostics<T>(
     result: Option<T>,
-    notes: &Diagnostics,
+    diagnostics: &Diagnostics,
     context: &Context,
 ) -> Result<T, Failure> {
-    notes
+    diagnostics
         .take()
         .iter()
-        .for_each(|note| context.print_status(&note.to_string()));
+        .for_each(|diagnostic| context.print_status(&diagnostic.to_string()));
     result.ok_or_else(|| {
         Failure::new(
             Exit::Failure,
@@ -119,7 +119,7 @@ pub(super) fn report_diagnostics<T>(
 }
 
 impl ComposeArgs {
-    fn open(self, notes: &Diagnostics, context: &Context) -> Result<ComposeFiles, Failure> {
+    fn open(self, diagnostics: &Diagnostics, context: &Context) -> Result<ComposeFiles, Failure> {
         let failed = |error| {
             Failure::new(
                 Exit::Failure,
@@ -134,19 +134,19 @@ impl ComposeArgs {
             environment: crate::input::environment(),
             working_dir: std::env::current_dir().map_err(failed)?,
         };
-        ComposeFiles::open(&options, notes)
-            .map_or_else(|| report_diagnostics(None, notes, context), Ok)
+        ComposeFiles::open(&options, diagnostics)
+            .map_or_else(|| report_diagnostics(None, diagnostics, context), Ok)
     }
 }
 
-impl Diff {
+impl DiffArgs {
     /// Loads the project, builds its images and requests a plan from the node.
     async fn plan(
         self,
         context: &Context,
     ) -> Result<(LocalArtifacts, ReleaseQuery, ProjectPlan), Failure> {
-        let notes = Diagnostics::default();
-        let files = self.which.open(&notes, context)?;
+        let diagnostics = Diagnostics::default();
+        let files = self.which.open(&diagnostics, context)?;
         let (name, client) = (&files.name, &context.client);
         let before = match client.project(name).await {
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
@@ -157,8 +157,8 @@ impl Diff {
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.clone());
         let project = report_diagnostics(
-            files.translate(host.as_deref(), !self.no_build, &notes),
-            &notes,
+            files.translate(host.as_deref(), !self.no_build, &diagnostics),
+            &diagnostics,
             context,
         )?;
         // Report a failed project lookup only after printing the compose diagnostics, which are
@@ -209,7 +209,7 @@ fn git_commit(dir: &Path) -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failure> {
     let (_, _, plan) = args.plan(context).await?;
     project::warn(&plan, context);
     context.show(&plan, &plan.name, project::plan_text(&plan))?;
@@ -220,7 +220,7 @@ pub(crate) async fn diff(args: Diff, context: &Context) -> Result<(), Failure> {
     }
 }
 
-pub(crate) async fn apply(args: Apply, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
     let (mut artifacts, query, plan) = args.what.plan(context).await?;
     let is_changed = args.confirm.plan(&plan, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
@@ -233,14 +233,20 @@ pub(crate) async fn apply(args: Apply, context: &Context) -> Result<(), Failure>
         base: Some(plan.base.clone()),
         ..query
     };
-    let begun = context
+    let started = context
         .client
         .release(&plan.name, Some(&artifacts.spec), &query)
         .await?;
-    project::begun(&plan, &begun, (!args.detach).then_some(args.time), context).await
+    project::begun(
+        &plan,
+        &started,
+        (!args.detach).then_some(args.time),
+        context,
+    )
+    .await
 }
 
-pub(crate) async fn delete(args: Delete, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn delete(args: DeleteArgs, context: &Context) -> Result<(), Failure> {
     let files = args.which.open(&Diagnostics::default(), context)?;
     project::remove(&files.name, args.confirm, context).await
 }

@@ -16,14 +16,14 @@ Examples:
   maelctl backup - | age -r KEY > maelstrom.backup.age
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     A backup contains the components, event sources, settings, secrets and run history of the \
     whole cluster. It does not contain volume data, images or logs. Store backups securely, \
     because anyone who has a backup can join the cluster and read its secrets. To restore a \
     backup, run `maelstromd restore FILE`.";
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Output file, or `-` for stdout. An existing file is replaced only after the backup completes
     #[arg(value_name = "FILE")]

@@ -14,7 +14,7 @@ Examples:
   maelctl cert put '*.example.com' --cert wildcard.pem
 ";
 
-const PUT_AFTER: &str = "\
+const PUT_AFTER_HELP: &str = "\
     Nodes that run with --https obtain and renew certificates automatically. Uploaded certificates \
     are not renewed, but they trigger an alert two weeks before they expire.";
 
@@ -26,9 +26,9 @@ const INPUT_MAX: usize = 256 * 1024;
     before_help = "Examples:\n  maelctl cert ls\n  maelctl cert put shop.example.com --cert fullchain.pem --key privkey.pem\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Cert {
+pub(crate) enum CertCommand {
     /// Upload your own TLS certificate for a hostname
-    Put(Put),
+    Put(PutArgs),
     /// List certificates with their expiration date, next renewal attempt and last error
     #[command(
         alias = "list",
@@ -45,8 +45,8 @@ pub(crate) enum Cert {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER)]
-pub(crate) struct Put {
+#[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER_HELP)]
+pub(crate) struct PutArgs {
     /// Hostname, or a wildcard such as `*.example.com`
     #[arg(add = names::certificates())]
     name: String,
@@ -65,23 +65,23 @@ pub(crate) struct CertNames {
     names: Vec<String>,
 }
 
-pub(crate) async fn run(command: Cert, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: CertCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Cert::Put(Put { name, cert, key }) => {
+        CertCommand::Put(PutArgs { name, cert, key }) => {
             let read = |path: &str| {
                 input::read(path, INPUT_MAX)
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             };
             let chain = read(&cert)?;
             let key = key.map_or_else(|| Ok(chain.clone()), |path| read(&path))?;
-            let answer = context
+            let response = context
                 .client
                 .put_certificate(&name, &CertificateSpec { chain, key })
                 .await;
-            context.put("certificate", answer, false)
+            context.put("certificate", response, false)
         }
-        Cert::Ls => ls(context).await,
-        Cert::Rm(CertNames { names }) => {
+        CertCommand::Ls => ls(context).await,
+        CertCommand::Rm(CertNames { names }) => {
             let remove = async |name: &String| {
                 let removed = context.client.delete_certificate(name).await?;
                 context.show(&removed, name, format!("certificate {name} removed"))

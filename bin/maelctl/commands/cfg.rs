@@ -13,7 +13,7 @@ mod put;
 mod rm;
 mod show;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     A component receives the settings that it references with `maelctl comp put --cfg NAME`, plus \
     all settings that are scoped to it with --component. Each setting is passed as an environment \
     variable or as a file. Changing a setting triggers a rolling update of the components that use \
@@ -22,7 +22,7 @@ const AFTER: &str = "\
 #[derive(Debug, Subcommand)]
 #[command(
     before_help = "Examples:\n  maelctl cfg put LOG_LEVEL=debug\n  maelctl cfg put DATABASE_URL --secret --file - --component api\n  maelctl cfg ls\n",
-    after_help = AFTER,
+    after_help = AFTER_HELP,
     disable_help_subcommand = true
 )]
 pub(crate) enum SettingCommand {

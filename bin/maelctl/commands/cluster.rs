@@ -13,7 +13,7 @@ use crate::exit::Failure;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLLS_MAX: u32 = 16;
 
-const ROTATE_AFTER: &str = "\
+const ROTATE_AFTER_HELP: &str = "\
     Key rotation does not interrupt requests or restart instances. After the rotation, old join \
     tokens and old copies of data directories can no longer be used to join the cluster. Automatic \
     TLS certificates are reissued, and API tokens remain valid. If a machine was lost or \
@@ -25,9 +25,9 @@ const ROTATE_AFTER: &str = "\
     before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotation\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Cluster {
+pub(crate) enum ClusterCommand {
     /// Rotate the cluster key without downtime
-    #[command(before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotate --grace 10m\n", after_help = ROTATE_AFTER)]
+    #[command(before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotate --grace 10m\n", after_help = ROTATE_AFTER_HELP)]
     Rotate {
         /// How long the old key remains valid for offline nodes. Nodes that return later must
         /// rejoin with `maelstromd join` [default: 24h]
@@ -40,10 +40,10 @@ pub(crate) enum Cluster {
     Rotation,
 }
 
-pub(crate) async fn run(command: Cluster, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failure> {
     let view = match command {
-        Cluster::Rotation => context.client.rotation().await?,
-        Cluster::Rotate { grace } => {
+        ClusterCommand::Rotation => context.client.rotation().await?,
+        ClusterCommand::Rotate { grace } => {
             let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
             let mut view = context.client.rotate(&RotationSpec { grace_ms }).await?;
             for _ in 0..POLLS_MAX {
@@ -60,18 +60,18 @@ pub(crate) async fn run(command: Cluster, context: &Context) -> Result<(), Failu
 }
 
 fn describe(view: &RotationView, context: &Context) -> String {
-    let (number, away) = (view.number, view.waiting_for.join(", "));
+    let (number, pending_nodes) = (view.number, view.waiting_for.join(", "));
     let mut text = match &view.deadline {
         None if number == 0 => "the secret of the cluster was never rotated".to_owned(),
-        None if away.is_empty() => {
+        None if pending_nodes.is_empty() => {
             format!("secret {number} is in use, and all earlier ones have ended")
         }
         None => format!(
-            "secret {number} is in use, and all earlier ones have ended\nnot reached: {away}; a node that has missed \
+            "secret {number} is in use, and all earlier ones have ended\nnot reached: {pending_nodes}; a node that has missed \
              the rotation needs `maelstromd join`"
         ),
         Some(deadline) => format!(
-            "secret {number} is in use; the earlier one is still valid, for {} at most\nwaiting for: {away}; \
+            "secret {number} is in use; the earlier one is still valid, for {} at most\nwaiting for: {pending_nodes}; \
              `maelctl node rm` ends the wait for a node that is lost",
             context.until(deadline)
         ),

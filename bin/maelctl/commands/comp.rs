@@ -46,7 +46,7 @@ pub(crate) enum ComponentCommand {
     Rm(rm::Args),
     /// Monitor rollouts, list revisions and roll back
     #[command(subcommand)]
-    Rollout(rollout::Rollout),
+    Rollout(rollout::RolloutCommand),
 }
 
 pub(crate) async fn run(command: ComponentCommand, context: &Context) -> Result<(), Failure> {

@@ -33,7 +33,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let mut script = Vec::new();
     shell
         .write_registration(
-            names::VARIABLE,
+            names::COMPLETE_ENV_VAR,
             "maelctl",
             "maelctl",
             "maelctl",

@@ -55,16 +55,16 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Serialize)]
-struct Row {
+struct ContextRow {
     name: String,
     nodes: Vec<String>,
     current: bool,
 }
 
-fn rows(all: &Contexts) -> Vec<Row> {
+fn rows(all: &Contexts) -> Vec<ContextRow> {
     let own = (DEFAULT.to_owned(), local_nodes());
     let current = all.current.as_deref().unwrap_or(DEFAULT);
-    let row = |(name, nodes)| Row {
+    let row = |(name, nodes)| ContextRow {
         current: name == current,
         name,
         nodes,

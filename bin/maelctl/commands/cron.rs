@@ -21,16 +21,16 @@ const PROBLEM_MAX: usize = 60;
     before_help = "Examples:\n  maelctl cron ls\n  maelctl cron next nightly\n  maelctl cron history nightly\n  maelctl cron run nightly\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Cron {
+pub(crate) enum CronCommand {
     /// List schedules with their last and next run
     #[command(alias = "list", before_help = "Examples:\n  maelctl cron ls\n")]
     Ls,
     /// List the upcoming run times of a schedule
     Next(NextRunsArgs),
     /// List the past runs of a schedule, newest first
-    History(History),
+    History(HistoryArgs),
     /// Trigger a run of a schedule immediately
-    Run(Run),
+    Run(RunArgs),
     /// Pause schedules. Runs that are due while a schedule is paused are skipped
     #[command(before_help = "Examples:\n  maelctl cron pause nightly\n")]
     Pause(switch::Args),
@@ -56,7 +56,7 @@ pub(crate) struct NextRunsArgs {
 #[command(
     before_help = "Examples:\n  maelctl cron history nightly\n  maelctl cron history nightly --show-output\n"
 )]
-pub(crate) struct History {
+pub(crate) struct HistoryArgs {
     /// Name of the schedule
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
@@ -67,20 +67,20 @@ pub(crate) struct History {
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl cron run nightly\n")]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// Name of the schedule
     #[arg(value_parser = cli::name, add = names::sources())]
     name: String,
 }
 
-pub(crate) async fn run(command: Cron, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: CronCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Cron::Ls => list(context).await,
-        Cron::Next(args) => next(&args, context).await,
-        Cron::History(args) => history(&args, context).await,
-        Cron::Run(args) => trigger_run(&args, context).await,
-        Cron::Pause(args) => switch::run(&args, false, context).await,
-        Cron::Resume(args) => switch::run(&args, true, context).await,
+        CronCommand::Ls => list(context).await,
+        CronCommand::Next(args) => next(&args, context).await,
+        CronCommand::History(args) => history(&args, context).await,
+        CronCommand::Run(args) => trigger_run(&args, context).await,
+        CronCommand::Pause(args) => switch::run(&args, false, context).await,
+        CronCommand::Resume(args) => switch::run(&args, true, context).await,
     }
 }
 
@@ -131,7 +131,7 @@ async fn next(args: &NextRunsArgs, context: &Context) -> Result<(), Failure> {
     context.show(&view, view.times.join("\n"), text)
 }
 
-async fn history(args: &History, context: &Context) -> Result<(), Failure> {
+async fn history(args: &HistoryArgs, context: &Context) -> Result<(), Failure> {
     let list = context.client.runs(&args.name).await?;
     let table = context
         .table(&list.items, |run| &run.run)
@@ -168,7 +168,7 @@ fn run_duration(run: &RunView) -> String {
     }
 }
 
-async fn trigger_run(args: &Run, context: &Context) -> Result<(), Failure> {
+async fn trigger_run(args: &RunArgs, context: &Context) -> Result<(), Failure> {
     let run = context.client.trigger_run(&args.name).await?;
     let text = format!(
         "run {} was requested; `maelctl cron history {}` shows its result",

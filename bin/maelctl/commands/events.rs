@@ -19,12 +19,12 @@ Examples:
   maelctl events -f -o json | jq -r .text
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     Events have the same retention period as logs, which is 7 days by default. With --since or \
     --until, the command searches the event history of all nodes.";
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Stream new events as they occur
     #[arg(short, long)]
@@ -48,7 +48,7 @@ pub(crate) struct Args {
 }
 
 /// Default number of entries, sized for a large terminal.
-const TAIL: u32 = 100;
+const DEFAULT_TAIL: u32 = 100;
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let Args {
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         );
     }
     let (since, until) = time_spec::range(since, until, context.now)?;
-    let tail = tail.or_else(|| since.is_none().then_some(TAIL));
+    let tail = tail.or_else(|| since.is_none().then_some(DEFAULT_TAIL));
     let query = EventQuery {
         component,
         node: on,
@@ -92,7 +92,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .column("NODE", |event| &event.node)
             .column("KIND", |event| &event.kind)
             .column("SUBJECT", subject)
-            .column("WHY", why);
+            .column("WHY", describe_event);
         return context.list(&list, &table, "no events");
     }
     while let Some(event) = events.next().await? {
@@ -111,7 +111,7 @@ pub(crate) fn subject(event: &EventView) -> String {
     }
 }
 
-fn why(event: &EventView) -> String {
+fn describe_event(event: &EventView) -> String {
     match &event.by {
         Some(by) => format!("{} (by {by})", event.text),
         None => event.text.clone(),
@@ -120,7 +120,7 @@ fn why(event: &EventView) -> String {
 
 /// Formats an entry for `--follow`, in fixed-width columns.
 fn line(event: &EventView) -> String {
-    let (at, node, kind, text) = (&event.at, &event.node, &event.kind, why(event));
+    let (at, node, kind, text) = (&event.at, &event.node, &event.kind, describe_event(event));
     let text = format!("{at}  {node:<8}  {kind:<9}  {:<24}  {text}", subject(event));
     sanitized(&text).into_owned()
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use maelstrom::admin::client::Connection;
 use maelstrom::model::session::{
-    CHUNK, Exec, Frame, HEARTBEAT, SESSION_IDLE_TIMEOUT, START_TIMEOUT, WINDOW,
+    CHUNK, Exec, Frame, HEARTBEAT, INPUT_WINDOW, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::run::OWN_FAILURE;
+use super::run::CLIENT_FAILURE_EXIT_CODE;
 use super::stop::name_or_instance;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -29,7 +29,7 @@ Examples:
   maelctl exec --new -it web -- python manage.py createsuperuser
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     maelctl exits with the remote command's exit code, or with 125 if the command could not start \
     or the connection was lost. A service or function that has scaled to zero is started first. \
     When maelctl exits, the remote command and its child processes are terminated.";
@@ -38,8 +38,8 @@ const AFTER: &str = "\
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exit codes for termination by SIGHUP and SIGPIPE.
-const HUNG_UP: u8 = 129;
-const BROKEN_PIPE: u8 = 141;
+const SIGHUP_EXIT_CODE: u8 = 129;
+const SIGPIPE_EXIT_CODE: u8 = 141;
 
 /// Resets terminal modes that a disconnected full-screen application may have left on: alternate
 /// screen, hidden cursor, colors, application cursor keys, mouse reporting and bracketed paste.
@@ -47,7 +47,7 @@ const BROKEN_PIPE: u8 = 141;
 const RESET: &[u8] = b"\x1b[?1047l\x1b[?25h\x1b[m\x1b[?1;1000;1002;1003;1006;2004l\x1b[999B\r\n";
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Component name, or an instance ID from `maelctl ps`
     #[arg(value_parser = name_or_instance, add = names::components())]
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match exec(args, context).await {
         Ok(0) => Ok(()),
         Ok(code) => Err(Failure::silent(Exit::Failure).with_code(code)),
-        Err(failure) => Err(failure.with_code(OWN_FAILURE)),
+        Err(failure) => Err(failure.with_code(CLIENT_FAILURE_EXIT_CODE)),
     }
 }
 
@@ -102,11 +102,11 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
 
     let signalled = signalled()?;
     let raw_mode = (has_terminal && has_input).then(RawMode::enter);
-    let window = Semaphore::new(WINDOW);
+    let window = Semaphore::new(INPUT_WINDOW);
     let input = read_input(has_input);
     let (code, is_orderly) = tokio::select! {
         ended = print_output(&mut frames, &window) => ended,
-        () = send_input(&mut send, input, resized, &window, raw_mode.is_some()) => (Some(HUNG_UP), false),
+        () = send_input(&mut send, input, resized, &window, raw_mode.is_some()) => (Some(SIGHUP_EXIT_CODE), false),
         code = signalled => (Some(code), false),
     };
     if !is_orderly && has_terminal && context.terminal {
@@ -171,9 +171,9 @@ async fn print_output(frames: &mut FrameReader, window: &Semaphore) -> (Option<u
             Ok(Ok(())) => {}
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
                 let _ = writeln!(io::stderr(), "error: cannot write the output: {error}");
-                return (Some(OWN_FAILURE), false);
+                return (Some(CLIENT_FAILURE_EXIT_CODE), false);
             }
-            Ok(Err(_)) | Err(_) => return (Some(BROKEN_PIPE), false),
+            Ok(Err(_)) | Err(_) => return (Some(SIGPIPE_EXIT_CODE), false),
         }
     }
     (None, false)
@@ -181,13 +181,13 @@ async fn print_output(frames: &mut FrameReader, window: &Semaphore) -> (Option<u
 
 /// Streams stdin in chunks. An empty chunk marks EOF.
 fn read_input(has_input: bool) -> mpsc::Receiver<Bytes> {
-    let (pieces, input) = mpsc::channel(1);
+    let (chunks, input) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut buffer = vec![0; CHUNK];
         while has_input && let Ok(count @ 1..) = io::stdin().read(&mut buffer) {
-            let _ = pieces.blocking_send(Bytes::copy_from_slice(&buffer[..count]));
+            let _ = chunks.blocking_send(Bytes::copy_from_slice(&buffer[..count]));
         }
-        let _ = pieces.blocking_send(Bytes::new());
+        let _ = chunks.blocking_send(Bytes::new());
     });
     input
 }
@@ -203,13 +203,13 @@ async fn send_input(
     let mut heartbeat = tokio::time::interval(HEARTBEAT);
     loop {
         let next = async {
-            let room = window.acquire().await.ok()?;
-            let piece = input.recv().await?;
-            room.forget();
-            Some(piece)
+            let permit = window.acquire().await.ok()?;
+            let chunk = input.recv().await?;
+            permit.forget();
+            Some(chunk)
         };
         let frame = tokio::select! {
-            Some(piece) = next => Frame::Input(piece),
+            Some(chunk) = next => Frame::Input(chunk),
             _ = resized.recv() => Frame::Resize(terminal::size()),
             _ = heartbeat.tick() => Frame::Heartbeat,
         };
@@ -235,7 +235,7 @@ fn signalled() -> Result<impl Future<Output = u8>, Failure> {
     let mut terminate = listen(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
-            _ = hangup.recv() => HUNG_UP,
+            _ = hangup.recv() => SIGHUP_EXIT_CODE,
             _ = interrupt.recv() => Failure::INTERRUPTED,
             _ = quit.recv() => 131,
             _ = terminate.recv() => 143,

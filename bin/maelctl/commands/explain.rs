@@ -1,7 +1,7 @@
 //! `maelctl explain`: why a request failed, and why a component runs where it does.
 
 use clap::Subcommand;
-use maelstrom::admin::api::{LogQuery, PlanNode, error_line};
+use maelstrom::admin::api::{LogQuery, NodePlacementView, error_line};
 use maelstrom::model::terminal::sanitized;
 
 use crate::cli;
@@ -17,16 +17,16 @@ use crate::output::{DetailView, optional};
     args_conflicts_with_subcommands = true,
     arg_required_else_help = true
 )]
-pub(crate) struct Explain {
+pub(crate) struct ExplainArgs {
     /// Error ID from the response to a failed request
     #[arg(value_parser = error_id)]
     id: Option<String>,
     #[command(subcommand)]
-    subject: Option<Subject>,
+    subject: Option<ExplainCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Subject {
+enum ExplainCommand {
     /// Explain the scaling and placement decisions for a component
     #[command(alias = "component")]
     Comp(Args),
@@ -49,9 +49,9 @@ pub(crate) struct Args {
     name: String,
 }
 
-pub(crate) async fn run(command: Explain, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: ExplainArgs, context: &Context) -> Result<(), Failure> {
     match command.subject {
-        Some(Subject::Comp(args)) => component(&args, context).await,
+        Some(ExplainCommand::Comp(args)) => component(&args, context).await,
         None => error(&command.id.unwrap_or_default(), context).await,
     }
 }
@@ -108,12 +108,12 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
         .column("READY", |node| node.ready)
         .column("STARTING", |node| node.coming)
         .column("EVENTS", |node| node.events)
-        .column("WHY", why);
+        .column("WHY", placement_reason);
     context.show(&plan, &plan.component, format!("{details}\n\n{table}"))
 }
 
 /// Explains why a node does not run more instances.
-fn why(node: &PlanNode) -> String {
+fn placement_reason(node: &NodePlacementView) -> String {
     let refused = node.refused.as_ref().map(|reason| match node.planned {
         0 => format!("none, because it {reason}"),
         _ => format!("no more, because it {reason}"),

@@ -4,7 +4,7 @@
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use maelstrom::admin::api::{INVOKE_BODY_MAX, InvokeRequest, Timing, VersionPrecondition};
+use maelstrom::admin::api::{INVOKE_BODY_MAX, InvokeRequest, InvokeTiming, VersionPrecondition};
 use maelstrom::admin::client::{DefinitionKind, InvokeResponse};
 use maelstrom::base::time::Wall;
 
@@ -80,12 +80,12 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         timeout: args.timeout,
         arguments: None,
     };
-    let answered = context.client.invoke(&args.name, &event).await?;
-    let (status, timing) = (answered.status, answered.timing);
+    let response = context.client.invoke(&args.name, &event).await?;
+    let (status, timing) = (response.status, response.timing);
     if context.format.is_for_scripts() {
-        structured(answered, context).await?;
+        structured(response, context).await?;
     } else {
-        let (mut body, mut last) = (answered.body, None);
+        let (mut body, mut last) = (response.body, None);
         while let Some(part) = body.next().await? {
             context.data(&part)?;
             last = part.last().copied().or(last);
@@ -146,7 +146,7 @@ async fn schedule_once(args: Args, body: Option<Bytes>, context: &Context) -> Re
     let short: String = args.name.chars().take(32).collect();
     let name = format!("{short}-{}-{}", at.0, std::process::id());
     let document = serde_json::json!({"component": args.name, "once": once});
-    let answer = context
+    let response = context
         .client
         .put(
             DefinitionKind::Source,
@@ -156,7 +156,7 @@ async fn schedule_once(args: Args, body: Option<Bytes>, context: &Context) -> Re
             false,
         )
         .await;
-    context.put("event source", answer, false)
+    context.put("event source", response, false)
 }
 
 /// Resolves `-d` to a body: literal text or `@FILE`.
@@ -183,13 +183,13 @@ fn headers(pairs: &[(String, String)]) -> Result<HeaderMap, Failure> {
 }
 
 /// Prints the whole response for scripts. Invalid UTF-8 in the body is replaced.
-async fn structured(answered: InvokeResponse, context: &Context) -> Result<(), Failure> {
+async fn structured(response: InvokeResponse, context: &Context) -> Result<(), Failure> {
     let InvokeResponse {
         status,
         headers,
         timing,
         mut body,
-    } = answered;
+    } = response;
     let mut whole = BytesMut::new();
     while let Some(part) = body.next().await? {
         whole.extend_from_slice(&part);
@@ -220,7 +220,7 @@ async fn structured(answered: InvokeResponse, context: &Context) -> Result<(), F
     context.show(&value, "", "")
 }
 
-fn shown(timing: &Timing) -> String {
+fn shown(timing: &InvokeTiming) -> String {
     let phases = [
         ("queue", timing.queue_ms),
         ("pull", timing.pull_ms),

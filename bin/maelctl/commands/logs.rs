@@ -101,7 +101,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.follow {
         context.print_status("the node closed the connection");
     } else if count == 0 {
-        context.print_status(&nothing(&args.names, args.access));
+        context.print_status(&no_lines_message(&args.names, args.access));
     } else if count == TAIL_MAX && args.tail.is_none() {
         context.print_status(&format!(
             "these are the last {TAIL_MAX} lines; --until shows earlier ones"
@@ -114,7 +114,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
 }
 
-fn nothing(names: &[String], access: bool) -> String {
+fn no_lines_message(names: &[String], access: bool) -> String {
     let of = match names {
         [] => String::new(),
         [name] => format!(" for component {name}"),

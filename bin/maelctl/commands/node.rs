@@ -17,7 +17,7 @@ mod show;
     before_help = "Examples:\n  maelctl node ls\n  maelctl node show node2\n  maelctl node drain node2 --wait\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Node {
+pub(crate) enum NodeCommand {
     /// List nodes
     #[command(
         alias = "list",
@@ -28,14 +28,14 @@ pub(crate) enum Node {
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Set or remove node labels
-    Label(label::Label),
+    Label(label::LabelArgs),
     /// Rename a node
-    Rename(label::Rename),
+    Rename(label::RenameArgs),
     /// Permanently remove nodes from the cluster
     #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
     /// Mark nodes as unschedulable and move their instances to other nodes
-    Drain(mode::Drain),
+    Drain(mode::DrainArgs),
     /// Mark nodes as unschedulable without stopping their instances
     #[command(before_help = "Examples:\n  maelctl node cordon node2\n")]
     Cordon(mode::NodeSelector),
@@ -44,15 +44,15 @@ pub(crate) enum Node {
     Uncordon(mode::NodeSelector),
 }
 
-pub(crate) async fn run(command: Node, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: NodeCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Node::Ls => ls::run(context).await,
-        Node::Show(args) => show::run(&args, context).await,
-        Node::Label(args) => label::run(args, context).await,
-        Node::Rename(args) => label::rename(args, context).await,
-        Node::Rm(args) => rm::run(&args, context).await,
-        Node::Drain(args) => mode::drain(&args, context).await,
-        Node::Cordon(args) => mode::run(&args, NodeMode::Cordoned, context).await,
-        Node::Uncordon(args) => mode::run(&args, NodeMode::Active, context).await,
+        NodeCommand::Ls => ls::run(context).await,
+        NodeCommand::Show(args) => show::run(&args, context).await,
+        NodeCommand::Label(args) => label::run(args, context).await,
+        NodeCommand::Rename(args) => label::rename(args, context).await,
+        NodeCommand::Rm(args) => rm::run(&args, context).await,
+        NodeCommand::Drain(args) => mode::drain(&args, context).await,
+        NodeCommand::Cordon(args) => mode::run(&args, NodeMode::Cordoned, context).await,
+        NodeCommand::Uncordon(args) => mode::run(&args, NodeMode::Active, context).await,
     }
 }

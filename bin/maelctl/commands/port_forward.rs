@@ -20,7 +20,7 @@ Examples:
   maelctl port-forward web :8080
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     maelctl listens on 127.0.0.1 until you press Ctrl-C. If the component has scaled to zero, a \
     new connection starts an instance.";
 
@@ -29,7 +29,7 @@ const AFTER: &str = "\
 const CONNECTIONS_MAX: usize = 40;
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]

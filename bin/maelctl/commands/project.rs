@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use maelstrom::admin::api::{
-    Action, LogQuery, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
+    LogQuery, PlannedAction, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
 };
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
@@ -32,7 +32,7 @@ const PROBLEM_MAX: usize = 60;
     before_help = "Examples:\n  maelctl project ls\n  maelctl project show shop\n  maelctl project undo shop\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Project {
+pub(crate) enum ProjectCommand {
     /// List projects
     #[command(alias = "list", before_help = "Examples:\n  maelctl project ls\n")]
     Ls,
@@ -105,11 +105,8 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
-    fn confirm(self, question: &str, context: &Context) -> Result<(), Failure> {
-        if self.yes
-            || !context.is_interactive()
-            || context.confirm(&format!("{question} [y/N] "))?
-        {
+    fn confirm(self, prompt: &str, context: &Context) -> Result<(), Failure> {
+        if self.yes || !context.is_interactive() || context.confirm(&format!("{prompt} [y/N] "))? {
             Ok(())
         } else {
             Err(Failure::new(Exit::Failure, "nothing was changed"))
@@ -151,10 +148,10 @@ pub(super) fn plan_text(plan: &ProjectPlan) -> String {
         .unwrap_or(0);
     for change in &plan.changes {
         let action = match change.action {
-            Action::Create => "+ create",
-            Action::Change => "~ change",
-            Action::Remove => "- remove",
-            Action::Run => "> run   ",
+            PlannedAction::Create => "+ create",
+            PlannedAction::Change => "~ change",
+            PlannedAction::Remove => "- remove",
+            PlannedAction::Run => "> run   ",
         };
         lines.push(format!(
             "  {action} {:9} {:width$}  {}",
@@ -165,10 +162,10 @@ pub(super) fn plan_text(plan: &ProjectPlan) -> String {
     Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
 }
 
-pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Project::Ls => list(context).await,
-        Project::Show { which, wait, time } => {
+        ProjectCommand::Ls => list(context).await,
+        ProjectCommand::Show { which, wait, time } => {
             let view = context.client.project(&which.name).await?;
             if wait {
                 report_outcome(
@@ -180,14 +177,14 @@ pub(crate) async fn run(command: Project, context: &Context) -> Result<(), Failu
                 show(&view, context)
             }
         }
-        Project::History(which) => history(&which.name, context).await,
-        Project::Undo(RollbackArgs {
+        ProjectCommand::History(which) => history(&which.name, context).await,
+        ProjectCommand::Undo(RollbackArgs {
             which,
             to,
             confirm,
             time,
         }) => undo(&which.name, to, confirm, time, context).await,
-        Project::Rm { which, confirm } => remove(&which.name, confirm, context).await,
+        ProjectCommand::Rm { which, confirm } => remove(&which.name, confirm, context).await,
     }
 }
 

@@ -15,17 +15,17 @@ mod peek;
 mod purge;
 mod redrive;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     Queue commands work only on queues that an event source consumes. The node calls SQS with the \
     AWS credentials from the environment of maelstromd.";
 
 #[derive(Debug, Subcommand)]
 #[command(
     before_help = "Examples:\n  maelctl queue ls\n  maelctl queue peek jobs --dlq\n  maelctl queue redrive jobs\n",
-    after_help = AFTER,
+    after_help = AFTER_HELP,
     disable_help_subcommand = true
 )]
-pub(crate) enum Queue {
+pub(crate) enum QueueCommand {
     /// List queues and their message counts
     #[command(
         alias = "list",
@@ -40,12 +40,12 @@ pub(crate) enum Queue {
     Purge(purge::Args),
 }
 
-pub(crate) async fn run(command: Queue, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: QueueCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Queue::Ls => ls::run(context).await,
-        Queue::Peek(args) => peek::run(&args, context).await,
-        Queue::Redrive(args) => redrive::run(&args, context).await,
-        Queue::Purge(args) => purge::run(&args, context).await,
+        QueueCommand::Ls => ls::run(context).await,
+        QueueCommand::Peek(args) => peek::run(&args, context).await,
+        QueueCommand::Redrive(args) => redrive::run(&args, context).await,
+        QueueCommand::Purge(args) => purge::run(&args, context).await,
     }
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct QueueSelector {
 }
 
 /// Asks for confirmation, unless `yes` is set.
-fn confirm(question: &str, yes: bool, context: &Context) -> Result<(), Failure> {
+fn confirm(prompt: &str, yes: bool, context: &Context) -> Result<(), Failure> {
     if yes {
         return Ok(());
     }
@@ -71,7 +71,7 @@ fn confirm(question: &str, yes: bool, context: &Context) -> Result<(), Failure> 
                 .hint("nothing was changed; add --yes to confirm"),
         );
     }
-    if context.confirm(&format!("{question} [y/N] "))? {
+    if context.confirm(&format!("{prompt} [y/N] "))? {
         Ok(())
     } else {
         Err(Failure::new(Exit::Failure, "nothing was changed"))

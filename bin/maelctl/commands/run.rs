@@ -29,12 +29,12 @@ const AFTER: &str = "\
     to cancel the job and wait for it to stop. Press Ctrl-C again to exit immediately.";
 
 /// Exit code for failures of `maelctl` rather than the job, as with `docker run`.
-pub(super) const OWN_FAILURE: u8 = 125;
+pub(super) const CLIENT_FAILURE_EXIT_CODE: u8 = 125;
 
 /// Interval between polls for the job's exit code after a disconnect. The node terminates a job
 /// that has had no caller for 15 seconds.
 const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const RESULT_TRIES: u32 = 40;
+const RESULT_POLL_FAILURES_MAX: u32 = 40;
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER)]
@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match job(args, context).await {
         Ok(0) => Ok(()),
         Ok(code) => Err(Failure::silent(Exit::Failure).with_code(code)),
-        Err(failure) => Err(failure.with_code(OWN_FAILURE)),
+        Err(failure) => Err(failure.with_code(CLIENT_FAILURE_EXIT_CODE)),
     }
 }
 
@@ -73,8 +73,8 @@ async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
         arguments: Some(args.arguments),
     };
     let run = print_outputs(&args.name, &event, context);
-    let at_once = format!("job {} was not started", args.name);
-    interrupt::cancel_on_interrupt(run, &at_once, context).await?
+    let interrupt_message = format!("job {} was not started", args.name);
+    interrupt::cancel_on_interrupt(run, &interrupt_message, context).await?
 }
 
 /// Streams the job's stdout and stderr, and returns its exit code.
@@ -84,7 +84,7 @@ async fn print_outputs(
     context: &Context,
 ) -> Result<u8, Failure> {
     let mut outputs = match context.client.invoke(name, event).await {
-        Ok(answered) => Some(answered.body),
+        Ok(response) => Some(response.body),
         // The daemon exited before any output. The job may still be running.
         Err(ClientError::Protocol { .. }) => None,
         Err(error) => return Err(error.into()),
@@ -92,19 +92,19 @@ async fn print_outputs(
     let mut received = BytesMut::new();
     // Both an error and EOF without an exit code mean the connection was lost.
     while let Some(outputs) = &mut outputs
-        && let Ok(Some(part)) = outputs.next().await
+        && let Ok(Some(chunk)) = outputs.next().await
     {
-        received.extend_from_slice(&part);
-        while let Some((output, piece)) = next_frame(&mut received) {
+        received.extend_from_slice(&chunk);
+        while let Some((output, payload)) = next_frame(&mut received) {
             match output {
-                1 => context.data(&piece)?,
+                1 => context.data(&payload)?,
                 // Ignore write errors: if stderr is closed, there is nowhere to report them.
-                2 => drop(std::io::stderr().write_all(&piece)),
+                2 => drop(std::io::stderr().write_all(&payload)),
                 _ => {
-                    let code = std::str::from_utf8(&piece)
+                    let code = std::str::from_utf8(&payload)
                         .ok()
                         .and_then(|code| code.parse().ok());
-                    return Ok(code.unwrap_or(OWN_FAILURE));
+                    return Ok(code.unwrap_or(CLIENT_FAILURE_EXIT_CODE));
                 }
             }
         }
@@ -114,7 +114,7 @@ async fn print_outputs(
         "the connection to job {name} was lost; waiting for its exit code. {hint}"
     ));
     match exit_code(context).await {
-        Some(code) => Ok(u8::try_from(code).unwrap_or(OWN_FAILURE)),
+        Some(code) => Ok(u8::try_from(code).unwrap_or(CLIENT_FAILURE_EXIT_CODE)),
         None => {
             let message = format!("the result of job {name} is not known: its node is gone");
             Err(Failure::new(Exit::Failure, message).hint(hint))
@@ -126,7 +126,7 @@ async fn print_outputs(
 /// the node stays unreachable.
 async fn exit_code(context: &Context) -> Option<i32> {
     let mut failures = 0;
-    while failures < RESULT_TRIES {
+    while failures < RESULT_POLL_FAILURES_MAX {
         match context.client.call().await {
             Ok(call) if call.exit_code.is_some() => return call.exit_code,
             Ok(_) => failures = 0,

@@ -25,17 +25,17 @@ pub(crate) struct Args {
 
 /// Parses a count or range into a patch for the definition.
 fn changes(text: &str) -> anyhow::Result<Value> {
-    let wrong = |_| anyhow::anyhow!("must be a number such as 3, or a range such as 1-10");
+    let invalid = |_| anyhow::anyhow!("must be a number such as 3, or a range such as 1-10");
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    let (min, max): (u32, u32) = (min.parse().map_err(wrong)?, max.parse().map_err(wrong)?);
+    let (min, max): (u32, u32) = (min.parse().map_err(invalid)?, max.parse().map_err(invalid)?);
     Ok(if (min, max) == (0, 0) {
-        changes_to_none()
+        scale_to_zero_patch()
     } else {
         json!({"instances": {"min": min, "max": max, "per_node": null}})
     })
 }
 
-fn changes_to_none() -> Value {
+fn scale_to_zero_patch() -> Value {
     // Set the minimum instance count explicitly, because it defaults to 1 for workers.
     json!({"instances": {"min": 0}, "min": null})
 }
@@ -43,7 +43,7 @@ fn changes_to_none() -> Value {
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let (name, changes) = (&args.name, &args.changes);
     let query = PutQuery {
-        end_instances: *changes == changes_to_none(),
+        end_instances: *changes == scale_to_zero_patch(),
         ..PutQuery::default()
     };
     comp::change(

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{Change, InstanceView, PutResponse};
+use maelstrom::admin::api::{InstanceView, PutOutcome, PutResponse};
 use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::{InstanceId, NameError};
 
@@ -63,31 +63,31 @@ enum StopResponse {
 
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
     // Send all stop requests first, so that none waits for an earlier target's instances to exit.
-    let mut answers = VecDeque::new();
+    let mut responses = VecDeque::new();
     for name in &args.names {
-        let answer = request_stop(name, context).await;
-        let is_over = answer
+        let response = request_stop(name, context).await;
+        let is_fatal = response
             .as_ref()
             .is_err_and(|failure| failure.exit == Exit::Unreachable);
-        answers.push_back(answer);
-        if is_over {
+        responses.push_back(response);
+        if is_fatal {
             break;
         }
     }
     context
         .each(&args.names, async |name| {
-            match answers.pop_front().transpose()? {
-                Some(StopResponse::Component(answer)) => {
+            match responses.pop_front().transpose()? {
+                Some(StopResponse::Component(response)) => {
                     if !args.no_wait {
                         until_empty(name, args.time, context).await?;
                     }
-                    let text = match answer.changed {
-                        Change::Unchanged => format!("component {name} is stopped already"),
-                        Change::Created | Change::Updated => format!(
+                    let text = match response.changed {
+                        PutOutcome::Unchanged => format!("component {name} is stopped already"),
+                        PutOutcome::Created | PutOutcome::Updated => format!(
                             "component {name} is stopped; `maelctl start {name}` starts it again"
                         ),
                     };
-                    context.show(&answer, name, text)
+                    context.show(&response, name, text)
                 }
                 Some(StopResponse::Instance(instance)) if args.no_wait => {
                     context.show(&instance, name, format!("instance {name} is stopping"))
@@ -111,7 +111,7 @@ async fn request_stop(name: &str, context: &Context) -> Result<StopResponse, Fai
                 context.client.stop_instance(name).await?,
             ))
         }
-        answer => Ok(StopResponse::Component(answer?)),
+        response => Ok(StopResponse::Component(response?)),
     }
 }
 
@@ -135,7 +135,7 @@ async fn until_gone(
     let hint = "it ends when its requests have ended";
     let is_gone = async || {
         let list = context.client.instances(None).await?;
-        let is_listed = list.items.iter().any(|one| one.id == id);
+        let is_listed = list.items.iter().any(|instance| instance.id == id);
         let is_unknown = list.missing_nodes.iter().any(|missing| missing == node);
         Ok((!is_listed && !is_unknown).then_some(()))
     };
@@ -145,18 +145,18 @@ async fn until_gone(
 pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
-            let answer = context.client.set_stopped(name, false).await?;
+            let response = context.client.set_stopped(name, false).await?;
             let view = context.client.component(name).await?;
             if view.definition["kind"] == "service" {
                 // Start an instance immediately only for a service; jobs and functions start on
                 // events.
                 context.client.start(name).await?;
             }
-            let text = match answer.changed {
-                Change::Unchanged => format!("component {name} was not stopped"),
-                Change::Created | Change::Updated => format!("component {name} is started"),
+            let text = match response.changed {
+                PutOutcome::Unchanged => format!("component {name} was not stopped"),
+                PutOutcome::Created | PutOutcome::Updated => format!("component {name} is started"),
             };
-            context.show(&answer, name, text)?;
+            context.show(&response, name, text)?;
             if args.wait {
                 comp::wait(name, args.time, context).await?;
             }

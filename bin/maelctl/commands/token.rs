@@ -16,7 +16,7 @@ Examples:
   maelctl token create ann --role admin --for 365d
 ";
 
-const CREATE_AFTER: &str = "\
+const CREATE_AFTER_HELP: &str = "\
     The token is displayed only once. It embeds the addresses of the nodes that expose the admin \
     API with `maelstromd serve --api`, so a client needs no other configuration.";
 
@@ -27,7 +27,7 @@ const CREATE_AFTER: &str = "\
 )]
 pub(crate) enum Token {
     /// Create an API token
-    #[command(before_help = CREATE_EXAMPLES, after_help = CREATE_AFTER)]
+    #[command(before_help = CREATE_EXAMPLES, after_help = CREATE_AFTER_HELP)]
     Create {
         /// Name of the token, which identifies its user in the audit log
         #[arg(value_parser = cli::name)]
@@ -102,19 +102,19 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
         Token::Ls => {
             let list = context.client.tokens().await?;
             let table = context
-                .table(&list.items, |one| &one.name)
-                .column("NAME", |one| &one.name)
-                .column("ROLE", |one| one.role)
-                .column("ONLY", |one| one.only.join(","))
-                .column("EXPIRES", |one| {
-                    if one.expired {
+                .table(&list.items, |entry| &entry.name)
+                .column("NAME", |entry| &entry.name)
+                .column("ROLE", |entry| entry.role)
+                .column("ONLY", |entry| entry.only.join(","))
+                .column("EXPIRES", |entry| {
+                    if entry.expired {
                         "expired".to_owned()
                     } else {
-                        context.until(&one.expires_at)
+                        context.until(&entry.expires_at)
                     }
                 })
-                .column("AGE", |one| context.ago(&one.created_at))
-                .column("CREATED BY", |one| &one.created_by);
+                .column("AGE", |entry| context.ago(&entry.created_at))
+                .column("CREATED BY", |entry| &entry.created_by);
             context.list(&list, &table, "no tokens")
         }
         Token::Revoke { names } => {

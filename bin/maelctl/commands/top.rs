@@ -25,19 +25,19 @@ Examples:
   maelctl top --once -o json | jq .rates
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     Rates are averaged over the last 10 seconds. Press q to quit. With `-o name`, the command \
     prints one open problem per line, and prints nothing if the cluster is healthy.";
 
 /// Refresh interval.
-const INTERVAL: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Request latency after which the displayed overview is marked stale. Allows for the half second
 /// that the node waits for its peers.
 const STALE_AFTER: Duration = Duration::from_secs(4);
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Print one snapshot and exit (the default if stdout is not a terminal or TERM is `dumb`)
     #[arg(long)]
@@ -46,8 +46,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let overview = context.client.overview().await?;
-    let is_for_people = matches!(context.format, Format::Table | Format::Wide);
-    if args.once || !is_for_people || !context.terminal || terminal::is_dumb() {
+    let is_human_readable = matches!(context.format, Format::Table | Format::Wide);
+    if args.once || !is_human_readable || !context.terminal || terminal::is_dumb() {
         let screen = Screen::new(&overview, context.style, columns(context));
         let mut keys = screen.problems.iter().map(|problem| &problem.key);
         if context.format == Format::Name {
@@ -58,12 +58,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let _raw = RawMode::enter();
     // Enter the alternate screen and hide the cursor.
     context.data(b"\x1b[?1049h\x1b[?25l")?;
-    let ended = tokio::select! {
+    let result = tokio::select! {
         failed = watch(overview, context) => failed,
         () = quit() => Ok(()),
     };
     context.data(b"\x1b[?25h\x1b[?1049l")?;
-    ended
+    result
 }
 
 fn columns(context: &Context) -> usize {
@@ -78,23 +78,23 @@ fn columns(context: &Context) -> usize {
 async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure> {
     loop {
         draw(&overview, None, context)?;
-        sleep(INTERVAL).await;
+        sleep(REFRESH_INTERVAL).await;
         overview = loop {
             // Keep the request alive past the timeout: the client may be failing over to another
             // node.
-            let mut asking = std::pin::pin!(context.client.overview());
-            let answer = match timeout(STALE_AFTER, &mut asking).await {
-                Ok(answer) => answer,
+            let mut request = std::pin::pin!(context.client.overview());
+            let response = match timeout(STALE_AFTER, &mut request).await {
+                Ok(response) => response,
                 Err(_) => {
                     draw(&overview, Some("the node does not answer"), context)?;
-                    asking.await
+                    request.await
                 }
             };
-            match answer {
+            match response {
                 Ok(overview) => break overview,
                 Err(error) => draw(&overview, Some(&error.to_string()), context)?,
             }
-            sleep(INTERVAL).await;
+            sleep(REFRESH_INTERVAL).await;
         };
     }
 }

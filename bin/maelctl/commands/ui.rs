@@ -40,7 +40,7 @@ Examples:
   maelctl --context production ui --no-open --port 8400
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     maelctl serves the read-only dashboard on 127.0.0.1 until you press Ctrl-C. Keep the dashboard \
     URL private, because it contains a key that grants access to logs and component definitions.";
 
@@ -51,7 +51,7 @@ const CONNECTIONS_MAX: usize = 32;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Dashboard path to open, as shown in the footer of each view
     #[arg(default_value = "/", value_parser = view)]
@@ -93,7 +93,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     } else {
         "open this address in a browser; Ctrl-C ends the page"
     });
-    let gate = Arc::new(DashboardProxy {
+    let proxy = Arc::new(DashboardProxy {
         client: context.client.clone(),
         key,
         ticket: Mutex::new(is_opened.then_some(ticket)),
@@ -103,7 +103,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
                 let (stream, _) = accepted.map_err(failed)?;
-                connections.spawn(serve(Arc::clone(&gate), stream));
+                connections.spawn(serve(Arc::clone(&proxy), stream));
             }
             Some(_) = connections.join_next() => {}
         }
@@ -134,13 +134,14 @@ fn open_browser(url: &str) -> bool {
     command.spawn().is_ok()
 }
 
-async fn serve(gate: Arc<DashboardProxy>, stream: TcpStream) {
+async fn serve(proxy: Arc<DashboardProxy>, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     let service = service_fn(|request| {
-        let gate = Arc::clone(&gate);
+        let proxy = Arc::clone(&proxy);
         async move {
             Ok::<_, Infallible>(
-                gate.handle_request(request)
+                proxy
+                    .handle_request(request)
                     .await
                     .unwrap_or_else(error_response),
             )
@@ -184,7 +185,7 @@ impl DashboardProxy {
             return denied("`maelctl ui` passes on only what the page reads");
         }
         match self.client.page(target).await {
-            Ok(answer) => Ok(answer.map(Either::Left)),
+            Ok(response) => Ok(response.map(Either::Left)),
             Err(ClientError::Api(error)) => Err(error),
             Err(error) => Err(ApiError::new(ErrorCode::Unavailable, error.to_string())),
         }
@@ -200,12 +201,12 @@ impl DashboardProxy {
     /// Redirects to the URL that contains the access key. The browser preserves the fragment, which
     /// selects the dashboard view.
     fn redirect(&self) -> ProxyResponse {
-        let mut answer = Response::new(Either::Right(Full::default()));
-        *answer.status_mut() = StatusCode::SEE_OTHER;
+        let mut response = Response::new(Either::Right(Full::default()));
+        *response.status_mut() = StatusCode::SEE_OTHER;
         let location = HeaderValue::try_from(format!("/{}/", self.key));
         let location = location.ok().map(|location| (LOCATION, location));
-        answer.headers_mut().extend(location);
-        answer
+        response.headers_mut().extend(location);
+        response
     }
 }
 
@@ -235,10 +236,10 @@ fn is_dashboard_path(target: &str) -> bool {
 
 fn error_response(error: ApiError) -> ProxyResponse {
     let body = serde_json::to_vec(&error).unwrap_or_default();
-    let mut answer = Response::new(Either::Right(Full::from(body)));
-    *answer.status_mut() = error.code.status();
-    let headers = answer.headers_mut();
+    let mut response = Response::new(Either::Right(Full::from(body)));
+    *response.status_mut() = error.code.status();
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    answer
+    response
 }

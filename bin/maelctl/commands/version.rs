@@ -4,23 +4,23 @@ use crate::context::Context;
 use crate::exit::Failure;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    let mine = env!("CARGO_PKG_VERSION");
-    let answer = context.client.version().await;
-    let node = answer.as_ref().ok();
+    let client_version = env!("CARGO_PKG_VERSION");
+    let response = context.client.version().await;
+    let node = response.as_ref().ok();
     let value = serde_json::json!({
         "api_version": maelstrom::admin::api::API_VERSION,
-        "client": {"version": mine},
+        "client": {"version": client_version},
         "node": node.map(|node| serde_json::json!({"version": node.version, "name": node.node, "id": node.node_id})),
     });
-    let mut text = format!("maelctl {mine}");
+    let mut text = format!("maelctl {client_version}");
     if let Some(node) = node {
         text.push_str(&format!("\nnode {} {}", node.node, node.version));
     }
     context.show(&value, &text, &text)?;
-    match answer {
-        Ok(node) if node.version != mine => {
+    match response {
+        Ok(node) if node.version != client_version => {
             context.print_status(&format!(
-                "warning: maelctl has version {mine}, but the node has {}",
+                "warning: maelctl has version {client_version}, but the node has {}",
                 node.version
             ));
         }

@@ -21,9 +21,9 @@ impl DetailView {
 
     /// Adds a notice that the object was changed concurrently on two nodes, and that the value
     /// shown below is in effect.
-    pub(crate) fn conflict(&mut self, what: &str, others: &str) -> &mut Self {
+    pub(crate) fn conflict(&mut self, noun: &str, others: &str) -> &mut Self {
         let text = format!(
-            "changed on two nodes at the same time. The {what} below is in use; a new put resolves \
+            "changed on two nodes at the same time. The {noun} below is in use; a new put resolves \
              the conflict. {others}"
         );
         self.field("conflict", text)

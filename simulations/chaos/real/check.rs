@@ -46,7 +46,7 @@ impl fmt::Display for Violation {
 pub struct Property {
     /// Statement of the property, without a trailing period.
     pub name: &'static str,
-    evaluate: fn(&History, &mut Verdict),
+    evaluate: fn(&History, &mut CheckResult),
 }
 
 /// All properties. A new check needs a function and an entry here.
@@ -145,7 +145,7 @@ pub const PROPERTIES: &[Property] = &[
 pub fn check(history: &History) -> Vec<Violation> {
     PROPERTIES
         .iter()
-        .flat_map(|property| property.evaluate(history).wrong)
+        .flat_map(|property| property.evaluate(history).violations)
         .collect()
 }
 
@@ -156,11 +156,11 @@ impl Property {
         self.evaluate(history).cases
     }
 
-    fn evaluate(&self, history: &History) -> Verdict {
-        let mut verdict = Verdict {
+    fn evaluate(&self, history: &History) -> CheckResult {
+        let mut verdict = CheckResult {
             property: self.name,
             cases: 0,
-            wrong: Vec::new(),
+            violations: Vec::new(),
         };
         (self.evaluate)(history, &mut verdict);
         verdict
@@ -169,18 +169,18 @@ impl Property {
 
 /// Result of a check: the number of cases examined and the violations found.
 #[derive(Debug)]
-struct Verdict {
+struct CheckResult {
     property: &'static str,
     cases: usize,
-    wrong: Vec<Violation>,
+    violations: Vec<Violation>,
 }
 
-impl Verdict {
+impl CheckResult {
     /// Records one case. `text` describes the violation if it failed.
-    fn case(&mut self, at_ms: u64, is_well: bool, text: impl FnOnce() -> String) {
+    fn case(&mut self, at_ms: u64, passed: bool, text: impl FnOnce() -> String) {
         self.cases += 1;
-        if !is_well {
-            self.wrong.push(Violation {
+        if !passed {
+            self.violations.push(Violation {
                 property: self.property,
                 text: text(),
                 at_ms,
@@ -229,8 +229,8 @@ fn is_clock_wrong(history: &History, node: Option<usize>, at_ms: u64) -> bool {
 }
 
 /// Whether the response has a 2xx status.
-pub fn is_good(answer: &ClientOutcome) -> bool {
-    matches!(answer, ClientOutcome::Status(200..=299, _))
+pub fn is_good(response: &ClientOutcome) -> bool {
+    matches!(response, ClientOutcome::Status(200..=299, _))
 }
 
 /// Formats milliseconds since the start of the run as seconds, such as `12.3 s`.
@@ -248,7 +248,7 @@ pub fn node_name(history: &History, node: usize) -> String {
 }
 
 /// The names of the affected nodes, in the order of their indexes.
-pub fn struck(history: &History, fault: &Fault) -> Vec<String> {
+pub fn affected_node_names(history: &History, fault: &Fault) -> Vec<String> {
     let nodes: BTreeSet<usize> = fault.nodes.iter().copied().collect();
     nodes
         .into_iter()
@@ -257,9 +257,9 @@ pub fn struck(history: &History, fault: &Fault) -> Vec<String> {
 }
 
 /// Describes a response briefly.
-fn outcome(answer: &ClientOutcome) -> String {
-    match answer {
+fn outcome(response: &ClientOutcome) -> String {
+    match response {
         ClientOutcome::Status(status, _) => format!("was answered with {status}"),
-        ClientOutcome::Broken(why) => format!("got no answer: {why}"),
+        ClientOutcome::Broken(reason) => format!("got no answer: {reason}"),
     }
 }

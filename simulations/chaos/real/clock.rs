@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Start of the run on the monotonic and wall clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
-    begun: Instant,
+    started_at: Instant,
     /// Start of the run as Unix time in milliseconds.
     pub began: u64,
 }
@@ -28,7 +28,7 @@ pub struct Clock {
 impl Clock {
     pub fn start() -> Self {
         Self {
-            begun: Instant::now(),
+            started_at: Instant::now(),
             began: wall(),
         }
     }
@@ -37,8 +37,13 @@ impl Clock {
         self.at(Instant::now())
     }
 
-    pub fn at(&self, moment: Instant) -> u64 {
-        u64::try_from(moment.saturating_duration_since(self.begun).as_millis()).unwrap_or(u64::MAX)
+    pub fn at(&self, instant: Instant) -> u64 {
+        u64::try_from(
+            instant
+                .saturating_duration_since(self.started_at)
+                .as_millis(),
+        )
+        .unwrap_or(u64::MAX)
     }
 
     /// Converts milliseconds since 1970 to milliseconds since the start of the run.

@@ -14,7 +14,7 @@ use super::workload::SCHEDULES;
 /// One line of the test application's event log, describing an event that a component handled.
 struct EventRecord<'a> {
     /// Arrival time in Unix milliseconds.
-    came: u64,
+    received_ms: u64,
     is_good: bool,
     query: &'a str,
     /// The receive count of a message, or empty for other events.
@@ -27,13 +27,13 @@ struct EventRecord<'a> {
 impl<'a> EventRecord<'a> {
     fn read(line: &'a str) -> Option<Self> {
         let mut parts = line.splitn(10, '\t');
-        let came = parts.next()?.parse().ok()?;
+        let received_ms = parts.next()?.parse().ok()?;
         let (_version, _instance) = (parts.next()?, parts.next()?);
         let is_good = parts.next()? == "200";
         let _method = parts.next()?;
         let (query, count, source) = (parts.next()?, parts.next()?, parts.next()?);
         Some(Self {
-            came,
+            received_ms,
             is_good,
             query,
             count,
@@ -46,19 +46,19 @@ impl<'a> EventRecord<'a> {
 
 /// Adds request delivery counts, message outcomes and cron runs to the history. Every run scheduled
 /// before `paused` (Unix milliseconds) is expected to have fired.
-pub fn enter(history: &mut History, notes: &str, clock: &Clock, paused: u64) {
-    let notes: Vec<EventRecord<'_>> = notes.lines().filter_map(EventRecord::read).collect();
+pub fn enter(history: &mut History, records: &str, clock: &Clock, paused: u64) {
+    let records: Vec<EventRecord<'_>> = records.lines().filter_map(EventRecord::read).collect();
     let mut requests = BTreeMap::<u64, u32>::new();
     let mut messages = BTreeMap::<&str, Vec<(u64, bool)>>::new();
-    for note in &notes {
-        if !note.source.is_empty() {
-            history.fires.extend(fire(note, clock));
-        } else if !note.count.is_empty() {
+    for record in &records {
+        if !record.source.is_empty() {
+            history.fires.extend(fire(record, clock));
+        } else if !record.count.is_empty() {
             messages
-                .entry(queues::id(note.body))
+                .entry(queues::id(record.body))
                 .or_default()
-                .push((clock.of_wall(note.came), note.is_good));
-        } else if let Some(id) = note
+                .push((clock.of_wall(record.received_ms), record.is_good));
+        } else if let Some(id) = record
             .query
             .split('&')
             .find_map(|pair| pair.strip_prefix("id=")?.parse().ok())
@@ -105,14 +105,14 @@ pub fn enter(history: &mut History, notes: &str, clock: &Clock, paused: u64) {
     }
 }
 
-fn fire(note: &EventRecord<'_>, clock: &Clock) -> Option<CronFiring> {
-    let planned = Wall::parse(note.planned)?.0;
+fn fire(record: &EventRecord<'_>, clock: &Clock) -> Option<CronFiring> {
+    let planned = Wall::parse(record.planned)?.0;
     let (.., at_most_once) = SCHEDULES
         .into_iter()
-        .find(|(name, ..)| *name == note.source)?;
-    let at_ms = clock.of_wall(note.came);
+        .find(|(name, ..)| *name == record.source)?;
+    let at_ms = clock.of_wall(record.received_ms);
     Some(CronFiring {
-        source: note.source.to_owned(),
+        source: record.source.to_owned(),
         at_most_once,
         planned,
         at_ms,
@@ -122,11 +122,11 @@ fn fire(note: &EventRecord<'_>, clock: &Clock) -> Option<CronFiring> {
 
 /// Returns an instance whose heartbeats are interleaved with another's, which means that both ran
 /// concurrently.
-pub fn two_at_once(witness: &str) -> Option<String> {
-    let mut stretches: Vec<&str> = witness.lines().collect();
-    stretches.dedup();
+pub fn find_concurrent_instance(heartbeats: &str) -> Option<String> {
+    let mut instance_ids: Vec<&str> = heartbeats.lines().collect();
+    instance_ids.dedup();
     let mut seen = BTreeSet::new();
-    stretches
+    instance_ids
         .iter()
         .find(|id| !seen.insert(**id))
         .map(|id| (*id).to_owned())
@@ -143,7 +143,7 @@ mod tests {
         let clock = Clock::start();
         let at = |ms: u64| clock.began + ms;
         let planned = |ms: u64| Wall(at(ms));
-        let notes = [
+        let records = [
             format!("{}\tw1\tweb-1\t200\tGET\tid=7&ms=20\t\t\t\t", at(5)),
             format!("{}\tw1\tweb-2\t200\tGET\tid=7&ms=20\t\t\t\t", at(9)),
             format!(
@@ -176,7 +176,7 @@ mod tests {
             }],
             ..History::default()
         };
-        enter(&mut history, &notes.join("\n"), &clock, at(7_000));
+        enter(&mut history, &records.join("\n"), &clock, at(7_000));
         assert_eq!(history.requests[0].handled, 2);
         assert_eq!(history.messages[0].handled, [(20, false), (30, true)]);
         let fires: BTreeMap<u64, bool> = history
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn interleaved_instances_are_detected_as_concurrent() {
-        assert_eq!(two_at_once("a\na\nb\nb\nc\n"), None);
-        assert_eq!(two_at_once("a\nb\na\n"), Some("a".to_owned()));
+        assert_eq!(find_concurrent_instance("a\na\nb\nb\nc\n"), None);
+        assert_eq!(find_concurrent_instance("a\nb\na\n"), Some("a".to_owned()));
     }
 }

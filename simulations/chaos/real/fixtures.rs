@@ -32,7 +32,7 @@ pub fn silence() -> ClientOutcome {
     ClientOutcome::Broken("timed out".to_owned())
 }
 
-pub fn request(method: &str, due_ms: u64, answer: ClientOutcome, handled: u32) -> Request {
+pub fn request(method: &str, due_ms: u64, response: ClientOutcome, handled: u32) -> Request {
     let (method, component) = (method.to_owned(), "api".to_owned());
     Request {
         id: due_ms,
@@ -41,12 +41,12 @@ pub fn request(method: &str, due_ms: u64, answer: ClientOutcome, handled: u32) -
         entrance: 0,
         method,
         component,
-        answer,
+        answer: response,
         handled,
     }
 }
 
-pub fn write(at_ms: u64, key: &str, value: &str, answer: ClientOutcome) -> Write {
+pub fn write(at_ms: u64, key: &str, value: &str, response: ClientOutcome) -> Write {
     let value = Some(value.to_owned()).filter(|value| !value.is_empty());
     Write {
         at_ms,
@@ -54,7 +54,7 @@ pub fn write(at_ms: u64, key: &str, value: &str, answer: ClientOutcome) -> Write
         node: 0,
         key: key.to_owned(),
         value,
-        answer,
+        answer: response,
     }
 }
 

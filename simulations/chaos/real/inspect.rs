@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::clock;
-use super::event_records::two_at_once;
+use super::event_records::find_concurrent_instance;
 use super::nodes::{API_TIMEOUT, Node};
 use super::testbed::{Testbed, lock};
 use super::workload::{BOX, SCALE, SCHEDULES};
@@ -20,7 +20,7 @@ const RUNS_TIMEOUT: Duration = Duration::from_secs(40);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pauses all schedules and waits until none of their runs is in progress.
-pub fn pause_schedules(stage: &Testbed) {
+pub fn pause_schedules(testbed: &Testbed) {
     for (name, ..) in SCHEDULES {
         let disabled = || {
             let answer = |node: &Node| {
@@ -31,23 +31,23 @@ pub fn pause_schedules(stage: &Testbed) {
                     API_TIMEOUT,
                 )
             };
-            stage
+            testbed
                 .nodes
                 .iter()
                 .any(|node| matches!(answer(node), Ok((200, _))))
         };
         if !clock::until(RUNS_TIMEOUT, disabled) && !clock::is_interrupted() {
-            stage.find(format!("the schedule {name} could not be paused"));
+            testbed.find(format!("the schedule {name} could not be paused"));
         }
     }
     let is_over = |run: &Value| run["status"] != "running" && run["status"] != "waiting";
     for (name, ..) in SCHEDULES {
-        let runs = || stage.nodes[0].list(&format!("/v1/sources/{name}/runs"), API_TIMEOUT);
+        let runs = || testbed.nodes[0].list(&format!("/v1/sources/{name}/runs"), API_TIMEOUT);
         if !clock::until(RUNS_TIMEOUT, || {
             runs().is_some_and(|runs| runs.iter().all(is_over))
         }) && !clock::is_interrupted()
         {
-            stage.find(format!(
+            testbed.find(format!(
                 "runs of the paused schedule {name} did not end within {RUNS_TIMEOUT:?}"
             ));
         }
@@ -78,40 +78,40 @@ pub fn registry_snapshot(node: &Node) -> Option<BTreeMap<String, String>> {
 }
 
 /// The smallest and largest number of instances when idle, including the strict singleton.
-pub fn wanted(stage: &Testbed) -> (u32, u32) {
+pub fn wanted(testbed: &Testbed) -> (u32, u32) {
     let scales = SCALE
         .into_iter()
-        .filter(|(name, ..)| stage.has_docker() || *name != BOX);
-    scales.fold((1, 1), |(least, most), (_, min, max)| {
-        (least + min, most + max)
+        .filter(|(name, ..)| testbed.has_docker() || *name != BOX);
+    scales.fold((1, 1), |(lower, upper), (_, min, max)| {
+        (lower + min, upper + max)
     })
 }
 
 /// Reports orphaned processes, and listed instances that are not running.
-pub fn orphans(stage: &Testbed) {
+pub fn orphans(testbed: &Testbed) {
     // Retry the comparison: an instance that is starting or stopping may briefly be running but
     // unlisted, or listed but not running.
     let mut found = Vec::new();
     let is_clean = clock::until(Duration::from_secs(10), || {
-        found = differences(stage);
+        found = differences(testbed);
         found.is_empty()
     });
     if !is_clean {
-        found.into_iter().for_each(|what| stage.find(what));
+        found.into_iter().for_each(|what| testbed.find(what));
     }
 }
 
-fn differences(stage: &Testbed) -> Vec<String> {
+fn differences(testbed: &Testbed) -> Vec<String> {
     let mut known = BTreeMap::new();
-    for node in &stage.nodes {
+    for node in &testbed.nodes {
         for one in node.list("/v1/instances", API_TIMEOUT).unwrap_or_default() {
             if let (Some(handle), Some(id)) = (one["handle"].as_str(), one["id"].as_str()) {
                 known.insert(handle.to_owned(), id.to_owned());
             }
         }
     }
-    let mut running: BTreeSet<String> = stage.instances().iter().map(u32::to_string).collect();
-    for engine in stage.engines.iter().flatten() {
+    let mut running: BTreeSet<String> = testbed.instances().iter().map(u32::to_string).collect();
+    for engine in testbed.engines.iter().flatten() {
         running.extend(lock(engine).containers().unwrap_or_default());
     }
     let orphans = running.iter().filter(|handle| !known.contains_key(*handle));
@@ -128,14 +128,14 @@ fn differences(stage: &Testbed) -> Vec<String> {
 }
 
 /// Stops all nodes gracefully and reports everything that still runs afterwards.
-pub fn end(stage: &Testbed) {
+pub fn end(testbed: &Testbed) {
     std::thread::scope(|scope| {
-        for node in &stage.nodes {
+        for node in &testbed.nodes {
             scope.spawn(move || {
-                if let Err(why) = node.stop()
+                if let Err(reason) = node.stop()
                     && !clock::is_interrupted()
                 {
-                    stage.find(why);
+                    testbed.find(reason);
                 }
             });
         }
@@ -143,32 +143,32 @@ pub fn end(stage: &Testbed) {
     if clock::is_interrupted() {
         return;
     }
-    if !clock::until(EXIT_TIMEOUT, || stage.processes().is_empty()) {
-        stage.find(format!(
+    if !clock::until(EXIT_TIMEOUT, || testbed.processes().is_empty()) {
+        testbed.find(format!(
             "processes {:?} run on after all nodes were stopped in order",
-            stage.processes()
+            testbed.processes()
         ));
     }
-    for engine in stage.engines.iter().flatten() {
+    for engine in testbed.engines.iter().flatten() {
         let left = lock(engine).containers().unwrap_or_default();
         if !left.is_empty() {
-            stage.find(format!(
+            testbed.find(format!(
                 "containers {left:?} run on after all nodes were stopped in order"
             ));
         }
     }
-    if let Some(id) =
-        two_at_once(&std::fs::read_to_string(stage.ledger.witness()).unwrap_or_default())
-    {
-        stage.find(format!(
+    if let Some(id) = find_concurrent_instance(
+        &std::fs::read_to_string(testbed.record_dir.witness()).unwrap_or_default(),
+    ) {
+        testbed.find(format!(
             "the strict singleton {id} lived at the same time as another one"
         ));
     }
-    for node in &stage.nodes {
+    for node in &testbed.nodes {
         let log = std::fs::read_to_string(&node.log).unwrap_or_default();
         let panics = log.lines().filter(|line| line.contains("panic"));
         panics
             .take(3)
-            .for_each(|line| stage.find(format!("{} panicked: {line}", node.name)));
+            .for_each(|line| testbed.find(format!("{} panicked: {line}", node.name)));
     }
 }

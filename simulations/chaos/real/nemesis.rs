@@ -32,37 +32,37 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(2);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Grace period of a secret rotation for absent nodes.
-const GRACE: Duration = Duration::from_secs(20);
+const ROTATION_GRACE: Duration = Duration::from_secs(20);
 
 /// Maximum packet delay, as on a poor intercontinental link.
 const DELAY_MS: u64 = 400;
 
 /// Maximum packet loss, per mille.
-const LOSS: u64 = 250;
+const LOSS_MAX_PER_MILLE: u64 = 250;
 
 /// The largest clock shift. Certificates tolerate a day.
 const SHIFT_SECONDS: i64 = 20;
 
 /// Returns the fault kinds this run supports, each with its eligible nodes.
-pub fn supported_faults(stage: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind, Vec<usize>)> {
+pub fn supported_faults(testbed: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind, Vec<usize>)> {
     use clap::ValueEnum as _;
     let wanted = |kind: &&FaultKind| only.is_empty() || only.contains(kind);
-    let all: Vec<usize> = (0..stage.nodes.len()).collect();
-    let with_programs = Vec::from_iter(
+    let all: Vec<usize> = (0..testbed.nodes.len()).collect();
+    let process_nodes = Vec::from_iter(
         all.iter()
             .copied()
-            .filter(|index| stage.engines[*index].is_none()),
+            .filter(|index| testbed.engines[*index].is_none()),
     );
     let places = |kind: FaultKind| match kind {
-        FaultKind::Delay => stage.ground.behind_relays(),
-        FaultKind::Disk => stage.disks.clone(),
+        FaultKind::Delay => testbed.network.behind_relays(),
+        FaultKind::Disk => testbed.disks.clone(),
         // At least one process-runtime node must stay up.
-        FaultKind::Rotate if with_programs.len() < 3 => Vec::new(),
-        FaultKind::Crash | FaultKind::Rotate => with_programs.clone(),
+        FaultKind::Rotate if process_nodes.len() < 3 => Vec::new(),
+        FaultKind::Crash | FaultKind::Rotate => process_nodes.clone(),
         FaultKind::Docker | FaultKind::Engine => all
             .iter()
             .copied()
-            .filter(|index| stage.engines[*index].is_some())
+            .filter(|index| testbed.engines[*index].is_some())
             .collect(),
         FaultKind::Clock if faketime().is_none() => Vec::new(),
         _ => all.clone(),
@@ -75,62 +75,64 @@ pub fn supported_faults(stage: &Testbed, only: &[FaultKind]) -> Vec<(FaultKind, 
 }
 
 /// Injects an episode's faults concurrently and returns once all are healed.
-pub fn run_episode(stage: &Testbed, episode: &FaultEpisode) {
+pub fn run_episode(testbed: &Testbed, episode: &FaultEpisode) {
     std::thread::scope(|scope| {
-        for strike in &episode.strikes {
-            scope.spawn(|| run_fault(stage, strike));
+        for fault in &episode.faults {
+            scope.spawn(|| run_fault(testbed, fault));
         }
     });
 }
 
-fn run_fault(stage: &Testbed, strike: &PlannedFault) {
-    let nodes: Vec<&Node> = strike
+fn run_fault(testbed: &Testbed, fault: &PlannedFault) {
+    let nodes: Vec<&Node> = fault
         .nodes
         .iter()
-        .map(|index| &stage.nodes[*index])
+        .map(|index| &testbed.nodes[*index])
         .collect();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-    stage.clock.print_status(&format!(
+    testbed.clock.print_status(&format!(
         "{} of {} for {:.1} s",
-        strike.kind.name(),
+        fault.kind.name(),
         names.join(", "),
-        strike.lasts.as_secs_f64()
+        fault.duration.as_secs_f64()
     ));
-    let from_ms = stage.clock.ms();
-    if let Err(error) = inject(stage, strike, &nodes) {
-        stage.find(format!(
+    let from_ms = testbed.clock.ms();
+    if let Err(error) = inject(testbed, fault, &nodes) {
+        testbed.find(format!(
             "{} of {}: {error:#}",
-            strike.kind.name(),
+            fault.kind.name(),
             names.join(", ")
         ));
     }
-    if !matches!(strike.kind, FaultKind::Upgrade | FaultKind::Rotate) {
-        stage.fault(strike.kind.name(), &strike.nodes, from_ms);
+    if !matches!(fault.kind, FaultKind::Upgrade | FaultKind::Rotate) {
+        testbed.fault(fault.kind.name(), &fault.nodes, from_ms);
     }
-    stage.clock.print_status(&format!(
+    testbed.clock.print_status(&format!(
         "{} of {} is over",
-        strike.kind.name(),
+        fault.kind.name(),
         names.join(", ")
     ));
 }
 
-fn inject(stage: &Testbed, strike: &PlannedFault, nodes: &[&Node]) -> anyhow::Result<()> {
-    let others: Vec<usize> = (0..stage.nodes.len())
-        .filter(|index| !strike.nodes.contains(index))
+fn inject(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::Result<()> {
+    let others: Vec<usize> = (0..testbed.nodes.len())
+        .filter(|index| !fault.nodes.contains(index))
         .collect();
-    let ground = &stage.ground;
-    match strike.kind {
-        FaultKind::Halves | FaultKind::Isolate => ground.split(&strike.nodes, &others),
-        FaultKind::Bridge => ground.split(&strike.nodes[1..], &others),
+    let network = &testbed.network;
+    match fault.kind {
+        FaultKind::Halves | FaultKind::Isolate => network.split(&fault.nodes, &others),
+        FaultKind::Bridge => network.split(&fault.nodes[1..], &others),
         FaultKind::OneWay => {
-            let [at, from] = strike.nodes[..] else {
+            let [at, from] = fault.nodes[..] else {
                 return Ok(());
             };
-            ground.cut(at, from);
+            network.cut(at, from);
         }
-        FaultKind::Link => ground.split(&strike.nodes[..1], &strike.nodes[1..]),
-        FaultKind::Loss => ground.lose(1 + strike.force * LOSS / 1000),
-        FaultKind::Delay => ground.delay(Duration::from_millis(1 + strike.force * DELAY_MS / 1000)),
+        FaultKind::Link => network.split(&fault.nodes[..1], &fault.nodes[1..]),
+        FaultKind::Loss => network.lose(1 + fault.intensity * LOSS_MAX_PER_MILLE / 1000),
+        FaultKind::Delay => {
+            network.delay(Duration::from_millis(1 + fault.intensity * DELAY_MS / 1000))
+        }
         FaultKind::Kill
         | FaultKind::Crash
         | FaultKind::Pause
@@ -145,86 +147,86 @@ fn inject(stage: &Testbed, strike: &PlannedFault, nodes: &[&Node]) -> anyhow::Re
             // starts them meanwhile.
             let mut in_order = nodes.to_vec();
             in_order.sort_by_key(|node| node.index);
-            let _hands: Vec<_> = in_order
+            let _guards: Vec<_> = in_order
                 .iter()
                 .map(|node| lock(&node.lifecycle_lock))
                 .collect();
-            return inject_node_fault(stage, strike, nodes);
+            return inject_node_fault(testbed, fault, nodes);
         }
-        FaultKind::Upgrade => return rolling_restart(stage, strike.lasts),
+        FaultKind::Upgrade => return rolling_restart(testbed, fault.duration),
     }
-    wait(strike.lasts);
-    ground.heal();
+    wait(fault.duration);
+    network.heal();
     Ok(())
 }
 
 fn inject_node_fault(
-    stage: &Testbed,
-    strike: &PlannedFault,
+    testbed: &Testbed,
+    fault: &PlannedFault,
     nodes: &[&Node],
 ) -> anyhow::Result<()> {
-    match strike.kind {
+    match fault.kind {
         FaultKind::Kill => nodes.iter().for_each(|node| node.kill()),
         FaultKind::Pause => nodes.iter().for_each(|node| node.signal("STOP")),
-        FaultKind::Restart => nodes.iter().for_each(|node| stop(stage, node)),
-        FaultKind::Rotate => return rotate(stage, strike, nodes),
+        FaultKind::Restart => nodes.iter().for_each(|node| stop(testbed, node)),
+        FaultKind::Rotate => return rotate(testbed, fault, nodes),
         _ => {}
     }
     for node in nodes {
-        match strike.kind {
-            FaultKind::Crash => crash(stage, node, strike),
-            FaultKind::Disk => fill(node, strike.lasts)?,
+        match fault.kind {
+            FaultKind::Crash => crash(testbed, node, fault),
+            FaultKind::Disk => fill(node, fault.duration)?,
             FaultKind::Docker | FaultKind::Engine => {
-                let engine = stage.engines[node.index]
+                let engine = testbed.engines[node.index]
                     .as_ref()
                     .context("a node without an engine")?;
                 let mut engine = lock(engine);
-                if strike.kind == FaultKind::Docker {
+                if fault.kind == FaultKind::Docker {
                     engine.stop();
-                    wait(strike.lasts);
+                    wait(fault.duration);
                     engine.begin()?;
                 } else {
                     engine.signal("STOP");
-                    wait(strike.lasts);
+                    wait(fault.duration);
                     engine.signal("CONT");
                 }
             }
-            FaultKind::Wipe => wipe(stage, node, strike.lasts)?,
-            FaultKind::Clock => shift(stage, node, strike)?,
+            FaultKind::Wipe => wipe(testbed, node, fault.duration)?,
+            FaultKind::Clock => shift(testbed, node, fault)?,
             _ => {}
         }
     }
     if matches!(
-        strike.kind,
+        fault.kind,
         FaultKind::Kill | FaultKind::Pause | FaultKind::Restart
     ) {
-        wait(strike.lasts);
+        wait(fault.duration);
         nodes.iter().for_each(|node| node.signal("CONT"));
     }
     nodes
         .iter()
-        .try_for_each(|node| ensure_running(stage, node))
+        .try_for_each(|node| ensure_running(testbed, node))
 }
 
 /// Starts a node if it is not running. Reports an unexpected exit.
-pub fn ensure_running(stage: &Testbed, node: &Node) -> anyhow::Result<()> {
-    if let Some(how) = node.has_ended() {
-        stage.find(format!("{} ended by itself: {how}", node.name));
+pub fn ensure_running(testbed: &Testbed, node: &Node) -> anyhow::Result<()> {
+    if let Some(exit) = node.has_ended() {
+        testbed.find(format!("{} ended by itself: {exit}", node.name));
     }
     if node.is_gone() { node.start() } else { Ok(()) }
 }
 
-fn stop(stage: &Testbed, node: &Node) {
-    if let Err(why) = node.stop() {
-        stage.find(why);
+fn stop(testbed: &Testbed, node: &Node) {
+    if let Err(reason) = node.stop() {
+        testbed.find(reason);
     }
 }
 
 /// Repeatedly kills random instance processes on the node.
-fn crash(stage: &Testbed, node: &Node, strike: &PlannedFault) {
-    let mut rng = Rng::from_seed(strike.force);
-    for _ in 0..=strike.lasts.as_millis() / CRASH_INTERVAL.as_millis() {
-        let processes = stage.processes_of(node);
+fn crash(testbed: &Testbed, node: &Node, fault: &PlannedFault) {
+    let mut rng = Rng::from_seed(fault.intensity);
+    for _ in 0..=fault.duration.as_millis() / CRASH_INTERVAL.as_millis() {
+        let processes = testbed.processes_of(node);
         if !processes.is_empty() {
             let chosen = rng.below(processes.len() as u64) as usize;
             send(processes[chosen], "KILL");
@@ -234,21 +236,21 @@ fn crash(stage: &Testbed, node: &Node, strike: &PlannedFault) {
 }
 
 /// Fills the node's disk for a while.
-fn fill(node: &Node, lasts: Duration) -> anyhow::Result<()> {
+fn fill(node: &Node, duration: Duration) -> anyhow::Result<()> {
     let path = node.dir.join("ballast");
     let mut file = std::fs::File::create(&path)?;
     let block = vec![1; 64 * 1024];
     while file.write_all(&block).is_ok() {}
     // Fill the remaining disk space, which is less than one block, byte by byte.
     while file.write_all(&[1]).is_ok() {}
-    wait(lasts);
+    wait(duration);
     drop(file);
     Ok(std::fs::remove_file(path)?)
 }
 
 /// Simulates reprovisioning a machine: kills its processes, erases its data, removes the old node
 /// from the cluster and starts a new node at the same address.
-fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
+fn wipe(testbed: &Testbed, node: &Node, duration: Duration) -> anyhow::Result<()> {
     let id = node
         .get_json("/v1/version")
         .and_then(|view| Some(view["node_id"].as_str()?.to_owned()));
@@ -256,7 +258,7 @@ fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
     node.spared.store(true, Ordering::Relaxed);
     wait(REPLICATION_DELAY);
     node.kill();
-    stage.clear(node, &id);
+    testbed.clear(node, &id);
     for entry in std::fs::read_dir(&node.dir)? {
         let path = entry?.path();
         if path.is_dir() {
@@ -265,8 +267,8 @@ fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
             std::fs::remove_file(path)?
         }
     }
-    wait(lasts);
-    let other = &stage.nodes[(node.index + 1) % stage.nodes.len()];
+    wait(duration);
+    let other = &testbed.nodes[(node.index + 1) % testbed.nodes.len()];
     let removed = || {
         matches!(
             other.call("DELETE", &format!("/v1/nodes/{id}"), "", API_TIMEOUT),
@@ -288,54 +290,54 @@ fn wipe(stage: &Testbed, node: &Node, lasts: Duration) -> anyhow::Result<()> {
 
 /// Rotates the secret. Only the restarts are recorded as faults, because rotation itself must cause
 /// no failures.
-fn rotate(stage: &Testbed, strike: &PlannedFault, nodes: &[&Node]) -> anyhow::Result<()> {
-    let other = stage
+fn rotate(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::Result<()> {
+    let other = testbed
         .nodes
         .iter()
-        .find(|node| !strike.nodes.contains(&node.index));
+        .find(|node| !fault.nodes.contains(&node.index));
     let (&[in_time, late], Some(other)) = (nodes, other) else {
         anyhow::bail!("it needs three nodes");
     };
-    let from_ms = stage.clock.ms();
-    stop(stage, in_time);
-    stop(stage, late);
-    let spec = serde_json::json!({"grace_ms": GRACE.as_millis()}).to_string();
-    let answer = other.call("POST", "/v1/rotation", &spec, API_TIMEOUT);
-    wait(strike.lasts);
+    let from_ms = testbed.clock.ms();
+    stop(testbed, in_time);
+    stop(testbed, late);
+    let spec = serde_json::json!({"grace_ms": ROTATION_GRACE.as_millis()}).to_string();
+    let response = other.call("POST", "/v1/rotation", &spec, API_TIMEOUT);
+    wait(fault.duration);
     in_time.start()?;
-    stage.fault(FaultKind::Restart.name(), &[in_time.index], from_ms);
+    testbed.fault(FaultKind::Restart.name(), &[in_time.index], from_ms);
     let has_ended = |node: &Node| {
         node.get_json("/v1/rotation")
             .is_some_and(|view| view["deadline"].is_null())
     };
-    let others = || stage.nodes.iter().filter(|node| node.index != late.index);
-    let is_complete = clock::until(GRACE + REJOIN_TIMEOUT, || others().all(has_ended));
-    stage
+    let others = || testbed.nodes.iter().filter(|node| node.index != late.index);
+    let is_complete = clock::until(ROTATION_GRACE + REJOIN_TIMEOUT, || others().all(has_ended));
+    testbed
         .clock
         .print_status(&format!("{} starts with the old secret", late.name));
-    let is_refused = late
+    let is_rejected = late
         .start()
         .is_err_and(|error| error.to_string().contains("was rotated"));
-    stop(stage, late);
+    stop(testbed, late);
     late.join(&other.token()?)?;
     late.start()?;
-    let is_back = clock::until(REJOIN_TIMEOUT, || stage.all_see_all());
-    stage.fault(FaultKind::Restart.name(), &[late.index], from_ms);
+    let is_back = clock::until(REJOIN_TIMEOUT, || testbed.all_see_all());
+    testbed.fault(FaultKind::Restart.name(), &[late.index], from_ms);
     ensure!(
-        matches!(answer, Ok((200, _))),
-        "the rotation was refused: {answer:?}"
+        matches!(response, Ok((200, _))),
+        "the rotation was refused: {response:?}"
     );
     ensure!(
-        (is_complete && is_refused && is_back) || clock::is_interrupted(),
-        "the old secret has ended: {is_complete}; the late node was kept out: {is_refused}; all are back: {is_back}"
+        (is_complete && is_rejected && is_back) || clock::is_interrupted(),
+        "the old secret has ended: {is_complete}; the late node was kept out: {is_rejected}; all are back: {is_back}"
     );
     Ok(())
 }
 
 /// Runs the node with a shifted clock. The next start has the correct time again.
-fn shift(stage: &Testbed, node: &Node, strike: &PlannedFault) -> anyhow::Result<()> {
-    let seconds = (strike.force as i64 - 500) * SHIFT_SECONDS / 500;
-    stage
+fn shift(testbed: &Testbed, node: &Node, fault: &PlannedFault) -> anyhow::Result<()> {
+    let seconds = (fault.intensity as i64 - 500) * SHIFT_SECONDS / 500;
+    testbed
         .clock
         .print_status(&format!("{}: its clock is {seconds:+} s off", node.name));
     let library = faketime().context("no libfaketime")?;
@@ -350,31 +352,31 @@ fn shift(stage: &Testbed, node: &Node, strike: &PlannedFault) -> anyhow::Result<
         .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
         .collect();
     let started = node.start();
-    wait(strike.lasts);
+    wait(fault.duration);
     node.kill();
     node.state().env.clear();
     started
 }
 
 /// Restarts each node in turn with the target binary.
-fn rolling_restart(stage: &Testbed, lasts: Duration) -> anyhow::Result<()> {
-    for node in &stage.nodes {
+fn rolling_restart(testbed: &Testbed, duration: Duration) -> anyhow::Result<()> {
+    for node in &testbed.nodes {
         if clock::is_interrupted() {
             break;
         }
-        let (lifecycle_lock, from_ms) = (lock(&node.lifecycle_lock), stage.clock.ms());
-        stop(stage, node);
-        node.state().binary.clone_from(&stage.binary);
-        wait(lasts);
+        let (lifecycle_lock, from_ms) = (lock(&node.lifecycle_lock), testbed.clock.ms());
+        stop(testbed, node);
+        node.state().binary.clone_from(&testbed.binary);
+        wait(duration);
         node.start()?;
         drop(lifecycle_lock);
         ensure!(
-            clock::until(REJOIN_TIMEOUT, || stage.all_see_all()) || clock::is_interrupted(),
+            clock::until(REJOIN_TIMEOUT, || testbed.all_see_all()) || clock::is_interrupted(),
             "{} was not seen by all within {REJOIN_TIMEOUT:?} of its restart",
             node.name
         );
         // Record each restart as a fault of its own, because the other nodes must not be affected.
-        stage.fault(FaultKind::Upgrade.name(), &[node.index], from_ms);
+        testbed.fault(FaultKind::Upgrade.name(), &[node.index], from_ms);
         wait(RESTART_INTERVAL);
     }
     Ok(())

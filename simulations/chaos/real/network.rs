@@ -19,7 +19,7 @@ pub struct TestNetwork {
     pub sites: Vec<NetworkLocation>,
     /// The relay in front of each node, if it has one.
     relays: Vec<Option<Relay>>,
-    weather: Arc<NetworkFaults>,
+    faults: Arc<NetworkFaults>,
 }
 
 impl TestNetwork {
@@ -28,9 +28,9 @@ impl TestNetwork {
     pub fn build(count: usize, missing: &mut Vec<String>) -> anyhow::Result<Self> {
         match Hosts::try_build(u8::try_from(count)?) {
             Ok(hosts) => Self::on_hosts(hosts),
-            Err(why) => {
+            Err(reason) => {
                 missing.push(format!(
-                    "no network namespaces ({why}): the nodes are on loopback, each behind a relay for its UDP traffic"
+                    "no network namespaces ({reason}): the nodes are on loopback, each behind a relay for its UDP traffic"
                 ));
                 Ok(Self::on_loopback(count))
             }
@@ -41,7 +41,7 @@ impl TestNetwork {
         hosts
             .enter_switch()
             .context("entering the network namespace of the switch")?;
-        let (sites, weather) = (hosts.sites(), Arc::default());
+        let (sites, faults) = (hosts.sites(), Arc::default());
         // Put a UDP relay in front of every second node, because the kernel's netem is often
         // unavailable. A relay can delay packets and, like a NAT, hides that a port is closed.
         let relay = |(index, site): (usize, &NetworkLocation)| {
@@ -49,7 +49,7 @@ impl TestNetwork {
                 (site.host, RELAY_PORT).into(),
                 (site.host, site.ports.peer).into(),
             );
-            let relay = || Relay::start_at(front, node, &weather);
+            let relay = || Relay::start_at(front, node, &faults);
             (index % 2 == 1).then(|| hosts.on(index, relay)).transpose()
         };
         let relays = sites
@@ -62,22 +62,22 @@ impl TestNetwork {
             hosts: Some(hosts),
             sites,
             relays,
-            weather,
+            faults,
         })
     }
 
     fn on_loopback(count: usize) -> Self {
         let sites: Vec<NetworkLocation> = (0..count).map(|_| Ports::free().into()).collect();
-        let weather = Arc::default();
+        let faults = Arc::default();
         let relays = sites
             .iter()
-            .map(|site| Some(Relay::start(site.ports.peer, &weather)))
+            .map(|site| Some(Relay::start(site.ports.peer, &faults)))
             .collect();
         Self {
             hosts: None,
             sites,
             relays,
-            weather,
+            faults,
         }
     }
 
@@ -118,7 +118,7 @@ impl TestNetwork {
         match &self.hosts {
             Some(hosts) => hosts.cut(at, from),
             None => self
-                .weather
+                .faults
                 .cut(self.sites[from].ports.peer, self.sites[at].ports.peer),
         }
     }
@@ -134,20 +134,20 @@ impl TestNetwork {
     pub fn lose(&self, of_1000: u64) {
         match &self.hosts {
             Some(hosts) => hosts.lose(&format!("0.{of_1000:03}")),
-            None => self.weather.set_loss(of_1000),
+            None => self.faults.set_loss(of_1000),
         }
     }
 
     /// Delays relayed packets randomly, which also reorders them.
     pub fn delay(&self, longest: Duration) {
-        self.weather.set_least_delay(longest / 4);
-        self.weather.set_delay(longest);
+        self.faults.set_least_delay(longest / 4);
+        self.faults.set_delay(longest);
     }
 
     pub fn heal(&self) {
         if let Some(hosts) = &self.hosts {
             hosts.heal();
         }
-        self.weather.heal();
+        self.faults.heal();
     }
 }

@@ -38,11 +38,11 @@ pub struct Node {
     pub lifecycle_lock: Mutex<()>,
     /// While true, the registry writer threads send no writes to this node.
     pub spared: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<DaemonProcess>,
 }
 
 /// Launch configuration and the running process.
-pub struct State {
+pub struct DaemonProcess {
     child: Option<Child>,
     pub binary: PathBuf,
     /// Environment variables for the next start only.
@@ -62,7 +62,7 @@ impl Node {
         flags: Vec<String>,
     ) -> Self {
         let name = format!("n{index}");
-        let state = State {
+        let state = DaemonProcess {
             child: None,
             binary: binary.to_owned(),
             env: Vec::new(),
@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, DaemonProcess> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -110,20 +110,20 @@ impl Node {
             let child = command.process_group(0).spawn();
             state.child = Some(child.context("maelstromd does not start")?);
         }
-        let mut ended = None;
-        let answers = || {
-            ended = self.has_ended();
-            ended.is_some() || self.get_json("/v1/version").is_some()
+        let mut exit = None;
+        let is_up_or_exited = || {
+            exit = self.has_ended();
+            exit.is_some() || self.get_json("/v1/version").is_some()
         };
-        let came = clock::until(START_TIMEOUT, answers);
+        let is_up = clock::until(START_TIMEOUT, is_up_or_exited);
         ensure!(
-            ended.is_none(),
+            exit.is_none(),
             "{} ended when it was started: {}",
             self.name,
-            ended.unwrap_or_default()
+            exit.unwrap_or_default()
         );
         ensure!(
-            came,
+            is_up,
             "{} does not answer within {START_TIMEOUT:?} of its start",
             self.name
         );
@@ -199,13 +199,13 @@ impl Node {
             return Ok(());
         };
         send(child.id(), "TERM");
-        let mut ended = None;
-        let is_over = || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some()
+        let mut exit = None;
+        let has_exited = || {
+            exit = child.try_wait().ok().flatten();
+            exit.is_some()
         };
-        clock::until_uninterruptible(STOP_TIMEOUT, is_over);
-        match ended {
+        clock::until_uninterruptible(STOP_TIMEOUT, has_exited);
+        match exit {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(format!(
                 "{} was asked to stop and ended with {status}",
@@ -230,15 +230,15 @@ impl Node {
         body: &str,
         timeout: Duration,
     ) -> Result<(u16, String), String> {
-        let asked = || {
+        let exchange = || {
             let stream = UnixStream::connect(self.dir.join("maelstrom.sock"))?;
             stream.set_read_timeout(Some(timeout))?;
             stream.set_write_timeout(Some(timeout))?;
             try_exchange(stream, &request(method, path, body))
         };
-        match asked() {
+        match exchange() {
             Ok((0, _)) => Err(format!("no answer within {timeout:?}, or it broke off")),
-            Ok(answer) => Ok(answer),
+            Ok(response) => Ok(response),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -15,7 +15,7 @@ use maelstrom::base::rng::Rng;
 
 /// Range of the delay between episodes in milliseconds. Longer delays exceed the recovery deadline
 /// (`check.rs`).
-const REST_MS: (u64, u64) = (3_000, 16_000);
+const EPISODE_GAP_MS: (u64, u64) = (3_000, 16_000);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum FaultKind {
@@ -124,29 +124,29 @@ pub struct PlannedFault {
     /// Indexes of the affected nodes. For a partition, the nodes on one side. For a bridge
     /// partition, the node that reaches both sides, followed by the nodes on one side.
     pub nodes: Vec<usize>,
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Fault intensity, drawn uniformly from 0 to 999. Scales the packet loss, delay or clock
     /// shift.
-    pub force: u64,
+    pub intensity: u64,
 }
 
 /// Simultaneous faults, and the pause after them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FaultEpisode {
-    pub strikes: Vec<PlannedFault>,
+    pub faults: Vec<PlannedFault>,
     pub rest: Duration,
 }
 
 /// The rolling upgrade for a run that starts on an older binary.
 pub fn upgrade(nodes: usize) -> FaultEpisode {
-    let strike = PlannedFault {
+    let fault = PlannedFault {
         kind: FaultKind::Upgrade,
         nodes: (0..nodes).collect(),
-        lasts: Duration::from_secs(1),
-        force: 0,
+        duration: Duration::from_secs(1),
+        intensity: 0,
     };
     FaultEpisode {
-        strikes: vec![strike],
+        faults: vec![fault],
         rest: Duration::from_secs(10),
     }
 }
@@ -155,28 +155,28 @@ pub fn upgrade(nodes: usize) -> FaultEpisode {
 pub struct FaultPlan {
     rng: Rng,
     /// Supported fault kinds, each with its eligible nodes.
-    able: Vec<(FaultKind, Vec<usize>)>,
+    supported: Vec<(FaultKind, Vec<usize>)>,
     nodes: usize,
     bag: Vec<(FaultKind, Vec<usize>)>,
 }
 
 impl FaultPlan {
-    pub fn new(seed: u64, nodes: usize, able: Vec<(FaultKind, Vec<usize>)>) -> Self {
+    pub fn new(seed: u64, nodes: usize, supported: Vec<(FaultKind, Vec<usize>)>) -> Self {
         Self {
             rng: Rng::from_seed(seed).child("faults"),
-            able,
+            supported,
             nodes,
             bag: Vec::new(),
         }
     }
 
-    fn between(&mut self, (least, most): (u64, u64)) -> u64 {
-        least + self.rng.below(most - least + 1)
+    fn between(&mut self, (min, max): (u64, u64)) -> u64 {
+        min + self.rng.below(max - min + 1)
     }
 
     fn draw(&mut self) -> (FaultKind, Vec<usize>) {
         if self.bag.is_empty() {
-            self.bag = self.able.clone();
+            self.bag = self.supported.clone();
         }
         let at = self.rng.below(self.bag.len() as u64) as usize;
         self.bag.swap_remove(at)
@@ -185,11 +185,11 @@ impl FaultPlan {
     fn strike(
         &mut self,
         (kind, places): (FaultKind, Vec<usize>),
-        spared: &BTreeSet<usize>,
+        excluded: &BTreeSet<usize>,
     ) -> PlannedFault {
         let mut free: Vec<usize> = places
             .into_iter()
-            .filter(|node| !spared.contains(node))
+            .filter(|node| !excluded.contains(node))
             .collect();
         let count = match kind {
             FaultKind::Halves => self.nodes / 2,
@@ -206,12 +206,12 @@ impl FaultPlan {
         while nodes.len() < count && !free.is_empty() {
             nodes.push(free.swap_remove(self.rng.below(free.len() as u64) as usize));
         }
-        let lasts = Duration::from_millis(self.between(kind.duration_range_ms()));
+        let duration = Duration::from_millis(self.between(kind.duration_range_ms()));
         PlannedFault {
             kind,
             nodes,
-            lasts,
-            force: self.rng.below(1000),
+            duration,
+            intensity: self.rng.below(1000),
         }
     }
 }
@@ -220,33 +220,33 @@ impl Iterator for FaultPlan {
     type Item = FaultEpisode;
 
     fn next(&mut self) -> Option<FaultEpisode> {
-        if self.able.is_empty() {
+        if self.supported.is_empty() {
             return None;
         }
         let first = self.draw();
         let first = self.strike(first, &BTreeSet::new());
-        let mut strikes = vec![first];
+        let mut faults = vec![first];
         // One in three faults is combined with a second one.
-        if self.rng.below(3) == 0 && !strikes[0].kind.is_exclusive() {
+        if self.rng.below(3) == 0 && !faults[0].kind.is_exclusive() {
             let second = self.draw();
-            let spared: BTreeSet<usize> =
-                if second.0.is_network_fault() || strikes[0].kind.is_network_fault() {
+            let excluded: BTreeSet<usize> =
+                if second.0.is_network_fault() || faults[0].kind.is_network_fault() {
                     BTreeSet::new()
                 } else {
-                    strikes[0].nodes.iter().copied().collect()
+                    faults[0].nodes.iter().copied().collect()
                 };
-            let is_free = !(second.0.is_network_fault() && strikes[0].kind.is_network_fault());
+            let is_free = !(second.0.is_network_fault() && faults[0].kind.is_network_fault());
             if is_free
                 && !second.0.is_exclusive()
-                && second.1.iter().any(|node| !spared.contains(node))
+                && second.1.iter().any(|node| !excluded.contains(node))
             {
-                strikes.push(self.strike(second, &spared));
+                faults.push(self.strike(second, &excluded));
             } else {
                 self.bag.push(second);
             }
         }
-        let rest = Duration::from_millis(self.between(REST_MS));
-        Some(FaultEpisode { strikes, rest })
+        let rest = Duration::from_millis(self.between(EPISODE_GAP_MS));
+        Some(FaultEpisode { faults, rest })
     }
 }
 
@@ -255,11 +255,11 @@ mod tests {
     use super::*;
 
     fn plan(seed: u64) -> Vec<FaultEpisode> {
-        let able = FaultKind::value_variants()
+        let supported = FaultKind::value_variants()
             .iter()
             .map(|kind| (*kind, (0..5).collect()))
             .collect();
-        FaultPlan::new(seed, 5, able).take(200).collect()
+        FaultPlan::new(seed, 5, supported).take(200).collect()
     }
 
     #[test]
@@ -271,8 +271,8 @@ mod tests {
     #[test]
     fn simultaneous_faults_can_be_undone_one_by_one() {
         for seed in 0..50 {
-            for FaultEpisode { strikes, .. } in plan(seed) {
-                let kinds: Vec<FaultKind> = strikes.iter().map(|strike| strike.kind).collect();
+            for FaultEpisode { faults, .. } in plan(seed) {
+                let kinds: Vec<FaultKind> = faults.iter().map(|fault| fault.kind).collect();
                 assert!(
                     kinds.iter().filter(|kind| kind.is_network_fault()).count() < 2,
                     "seed {seed}: {kinds:?}"
@@ -282,15 +282,13 @@ mod tests {
                     "seed {seed}: {kinds:?}"
                 );
                 assert!(
-                    strikes.iter().all(|strike| !strike.nodes.is_empty()),
-                    "seed {seed}: {strikes:?}"
+                    faults.iter().all(|fault| !fault.nodes.is_empty()),
+                    "seed {seed}: {faults:?}"
                 );
-                let of_nodes = strikes
-                    .iter()
-                    .filter(|strike| !strike.kind.is_network_fault());
-                let struck: Vec<usize> = of_nodes.flat_map(|strike| strike.nodes.clone()).collect();
+                let of_nodes = faults.iter().filter(|fault| !fault.kind.is_network_fault());
+                let struck: Vec<usize> = of_nodes.flat_map(|fault| fault.nodes.clone()).collect();
                 let once: BTreeSet<&usize> = struck.iter().collect();
-                assert_eq!(once.len(), struck.len(), "seed {seed}: {strikes:?}");
+                assert_eq!(once.len(), struck.len(), "seed {seed}: {faults:?}");
             }
         }
     }
@@ -300,8 +298,8 @@ mod tests {
         let kinds = |episodes: &[FaultEpisode]| -> BTreeSet<FaultKind> {
             episodes
                 .iter()
-                .flat_map(|episode| &episode.strikes)
-                .map(|strike| strike.kind)
+                .flat_map(|episode| &episode.faults)
+                .map(|fault| fault.kind)
                 .collect()
         };
         let all = FaultKind::value_variants().len();

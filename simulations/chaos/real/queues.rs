@@ -29,23 +29,23 @@ const RATE: u32 = 2;
 
 /// The receive count at which a message is dead-lettered. Each fault may cost a receive, and a
 /// message may hit several faults.
-const RECEIVES: u32 = 50;
+const MAX_RECEIVE_COUNT: u32 = 50;
 
 /// The visibility timeout in seconds, as in the event sources.
-const VISIBILITY: u32 = 10;
+const VISIBILITY_TIMEOUT_SECS: u32 = 10;
 
 /// Timeout for queues to drain after the last fault: the longest visibility timeout and retry
 /// backoff, plus a margin.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// One in this many messages is marked to fail on its first delivery.
-const FAILS: u64 = 10;
+const FAIL_ONE_IN: u64 = 10;
 
 /// A queue and its dead-letter queue.
 pub struct Queue {
     name: &'static str,
     url: String,
-    dead: String,
+    dlq_url: String,
 }
 
 /// Creates the queues. They must exist before their event sources.
@@ -54,8 +54,10 @@ pub fn create(server: SocketAddr) -> anyhow::Result<Vec<Queue>> {
         let client = queue::clients(server).await.calls;
         let mut queues = Vec::new();
         for (name, _) in QUEUES {
-            let (url, dead) = queue::create_with_dlq(&client, name, RECEIVES, VISIBILITY).await;
-            queues.push(Queue { name, url, dead });
+            let (url, dlq_url) =
+                queue::create_with_dlq(&client, name, MAX_RECEIVE_COUNT, VISIBILITY_TIMEOUT_SECS)
+                    .await;
+            queues.push(Queue { name, url, dlq_url });
         }
         Ok(queues)
     })
@@ -64,7 +66,7 @@ pub fn create(server: SocketAddr) -> anyhow::Result<Vec<Queue>> {
 /// Sends messages until `is_over`, waits until the queues are empty, and records what happened to
 /// each message. `waiting` always has the current number of messages in the queues.
 pub fn send(
-    stage: &Testbed,
+    testbed: &Testbed,
     server: SocketAddr,
     queues: &[Queue],
     seed: u64,
@@ -76,26 +78,26 @@ pub fn send(
         let client = queue::clients(server).await.calls;
         let mut messages = Vec::new();
         let mut rng = Rng::from_seed(seed).child("messages");
-        let mut places = BTreeMap::<String, u64>::new();
+        let mut sequences = BTreeMap::<String, u64>::new();
         while !is_over() {
             for queue in queues {
-                messages.push(send_one(stage, &client, queue, &mut rng, &mut places).await);
+                messages.push(send_one(testbed, &client, queue, &mut rng, &mut sequences).await);
             }
             count(&client, queues, waiting).await;
             tokio::time::sleep(Duration::from_secs(1) / RATE).await;
         }
-        let mut patience = DRAIN_TIMEOUT.as_secs();
-        while patience > 0
+        let mut seconds_left = DRAIN_TIMEOUT.as_secs();
+        while seconds_left > 0
             && count(&client, queues, waiting).await > 0
             && !super::clock::is_interrupted()
         {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            patience -= 1;
+            seconds_left -= 1;
         }
         for queue in queues {
             for (url, name) in [
                 (&queue.url, queue.name.to_owned()),
-                (&queue.dead, format!("{} (dead letters)", queue.name)),
+                (&queue.dlq_url, format!("{} (dead letters)", queue.name)),
             ] {
                 for body in rest(&client, url).await? {
                     let left = messages.iter_mut().find(|message| message.id == id(&body));
@@ -104,36 +106,42 @@ pub fn send(
                 }
             }
         }
-        stage.history().messages = messages;
+        testbed.history().messages = messages;
         Ok(())
     })
 }
 
 async fn send_one(
-    stage: &Testbed,
+    testbed: &Testbed,
     client: &Client,
     queue: &Queue,
     rng: &mut Rng,
-    places: &mut BTreeMap<String, u64>,
+    sequences: &mut BTreeMap<String, u64>,
 ) -> Message {
     let group = queue
         .name
         .ends_with(".fifo")
         .then(|| format!("g{}", rng.below(GROUPS)));
-    let place = places.entry(group.clone().unwrap_or_default()).or_default();
-    *place += 1;
-    let fails = if rng.below(FAILS) == 0 { " fails" } else { "" };
+    let sequence = sequences
+        .entry(group.clone().unwrap_or_default())
+        .or_default();
+    *sequence += 1;
+    let fails = if rng.below(FAIL_ONE_IN) == 0 {
+        " fails"
+    } else {
+        ""
+    };
     let id = format!(
-        "{}-{}-{place}",
+        "{}-{}-{sequence}",
         queue.name,
         group.as_deref().unwrap_or("all")
     );
-    let sent_ms = stage.clock.ms();
+    let sent_ms = testbed.clock.ms();
     queue::send(client, &queue.url, &[format!("{id}{fails}")], |_| {
         group.clone()
     })
     .await;
-    let group = group.map(|group| (group, *place));
+    let group = group.map(|group| (group, *sequence));
     Message {
         id,
         queue: queue.name.to_owned(),

@@ -7,13 +7,15 @@ mod impact;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::check::{PROPERTIES, RECOVERY_MS, Violation, is_good, overlaps_fault, seconds, struck};
+use super::check::{
+    PROPERTIES, RECOVERY_MS, Violation, affected_node_names, is_good, overlaps_fault, seconds,
+};
 use super::history::{Fault, History};
 use impact::{Quantiles, duration, rows};
 
 /// Maximum violations listed per property. The first few usually reveal the cause; the recorded
 /// history contains the rest.
-const SHOWN: usize = 5;
+const LISTED_VIOLATIONS_MAX: usize = 5;
 
 /// The report as Markdown. It refers to an image `timeline.svg` in the same directory.
 pub fn markdown(history: &History, violations: &[Violation]) -> String {
@@ -83,7 +85,7 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
             format!("{} times", violations.len())
         };
         let _ = writeln!(out, "**Not true: {property}** ({times})\n");
-        for violation in violations.iter().take(SHOWN) {
+        for violation in violations.iter().take(LISTED_VIOLATIONS_MAX) {
             let _ = writeln!(
                 out,
                 "- {}  \n  {}",
@@ -91,8 +93,12 @@ fn found(out: &mut String, history: &History, violations: &[Violation]) {
                 around(history, violation.at_ms)
             );
         }
-        if violations.len() > SHOWN {
-            let _ = writeln!(out, "- and {} more", violations.len() - SHOWN);
+        if violations.len() > LISTED_VIOLATIONS_MAX {
+            let _ = writeln!(
+                out,
+                "- and {} more",
+                violations.len() - LISTED_VIOLATIONS_MAX
+            );
         }
         out.push('\n');
     }
@@ -123,7 +129,7 @@ fn around(history: &History, at_ms: u64) -> String {
 }
 
 fn describe(history: &History, fault: &Fault) -> String {
-    let nodes = struck(history, fault);
+    let nodes = affected_node_names(history, fault);
     let is_all = nodes.is_empty() || nodes.len() >= history.nodes.len();
     let nodes = if is_all {
         "all nodes".to_owned()
@@ -168,8 +174,8 @@ fn workload_table(out: &mut String, history: &History) {
     ] {
         let _ = writeln!(out, "| {what} | {all} | {good} |");
     }
-    let answered = requests.iter().filter(|request| is_good(&request.answer));
-    let Quantiles { p50, p99, longest } = Quantiles::of(answered);
+    let succeeded = requests.iter().filter(|request| is_good(&request.answer));
+    let Quantiles { p50, p99, longest } = Quantiles::of(succeeded);
     let _ = writeln!(
         out,
         "\nAnswers took {p50} in the median, {p99} at p99 and {longest} at most.\n"
@@ -202,17 +208,18 @@ fn faults(out: &mut String, history: &History) {
         "| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |"
     );
     for row in rows(history) {
-        let Quantiles { p50, p99, longest } = &row.took;
+        let Quantiles { p50, p99, longest } = &row.latency;
         let percent = row.failed as f64 * 100.0 / row.requests.max(1) as f64;
         let failed = if row.failed == 0 {
             "0".to_owned()
         } else {
             format!("{} ({percent:.1} %)", row.failed)
         };
-        let (kind, felt, most) = (escape_cell(&row.kind), &row.felt, &row.felt_most);
+        let (kind, impact_median, upper) =
+            (escape_cell(&row.kind), &row.impact_median, &row.impact_max);
         let _ = writeln!(
             out,
-            "| {kind} | {} | {} | {failed} | {p50} | {p99} | {longest} | {felt} | {most} |",
+            "| {kind} | {} | {} | {failed} | {p50} | {p99} | {longest} | {impact_median} | {upper} |",
             row.times, row.requests
         );
     }
@@ -222,15 +229,15 @@ fn faults(out: &mut String, history: &History) {
 /// Lists all properties with their number of cases, so that a check without cases does not look
 /// like a passed one.
 fn property_table(out: &mut String, history: &History, violations: &[Violation]) {
-    let wrong = by_property(violations);
+    let violated = by_property(violations);
     let _ = writeln!(
         out,
         "## What was judged\n\n| property | cases | |\n| --- | ---: | --- |"
     );
     for property in PROPERTIES {
         let cases = property.cases(history);
-        let verdict = match (wrong.get(property.name), cases) {
-            (Some(wrong), _) => format!("**{} violated**", wrong.len()),
+        let verdict = match (violated.get(property.name), cases) {
+            (Some(violated), _) => format!("**{} violated**", violated.len()),
             (None, 0) => "**never tried**".to_owned(),
             (None, _) => "holds".to_owned(),
         };

@@ -12,22 +12,22 @@ use super::workload::{BOX, CALLER, FUNCTION, WEB};
 
 /// First request ID for the container component, [`BOX`]. The IDs below it suffice for an hour of
 /// requests to the process component.
-const BOXES: u64 = 10_000_000;
+const FIRST_CONTAINER_REQUEST_ID: u64 = 10_000_000;
 
 /// The first id of the requests to [`FUNCTION`].
-const FUNCTIONS: u64 = 20_000_000;
+const FIRST_FUNCTION_REQUEST_ID: u64 = 20_000_000;
 
 /// First request ID for the service mesh caller, [`CALLER`], which receives one request per second.
 /// All are POSTs, because a GET could be retried by both the ingress and the mesh.
-const CALLS: u64 = 30_000_000;
+const FIRST_MESH_REQUEST_ID: u64 = 30_000_000;
 
 /// One in this many requests is a POST, which the cluster must not retry.
-const POSTS: u64 = 4;
+const POST_ONE_IN: u64 = 4;
 
 /// Handler latency in milliseconds, so that requests are in flight whenever a fault begins.
 const HANDLING_MS: u64 = 20;
 
-pub struct Load {
+pub struct LoadGenerator {
     /// One ingress connection pool per load generator. Pools are not shared, because connections
     /// close when the thread that opened them exits.
     entrances: Vec<Arc<IngressPool>>,
@@ -35,21 +35,21 @@ pub struct Load {
     nodes: usize,
 }
 
-impl Load {
-    pub fn start(stage: &Testbed, rate: u32) -> Self {
+impl LoadGenerator {
+    pub fn start(testbed: &Testbed, rate: u32) -> Self {
         // A third of the requests goes to containers, and a sixth to a function.
-        let boxes = if stage.has_docker() { rate / 3 } else { 0 };
+        let containers = if testbed.has_docker() { rate / 3 } else { 0 };
         let functions = rate / 6;
         let parts = [
-            (rate - boxes - functions, 1),
-            (boxes, BOXES),
-            (functions, FUNCTIONS),
-            (1, CALLS),
+            (rate - containers - functions, 1),
+            (containers, FIRST_CONTAINER_REQUEST_ID),
+            (functions, FIRST_FUNCTION_REQUEST_ID),
+            (1, FIRST_MESH_REQUEST_ID),
         ]
         .into_iter()
         .filter(|(rate, _)| *rate > 0);
         let begin = |(rate, first)| {
-            let entrances = IngressPool::new(&stage.ground.http());
+            let entrances = IngressPool::new(&testbed.network.http());
             let part = OpenLoop::start(&entrances, rate, first, request);
             (entrances, part)
         };
@@ -57,7 +57,7 @@ impl Load {
         Self {
             entrances,
             parts,
-            nodes: stage.nodes.len(),
+            nodes: testbed.nodes.len(),
         }
     }
 
@@ -68,8 +68,10 @@ impl Load {
     }
 
     pub fn end(self, clock: &Clock) -> Vec<Request> {
-        let shots = self.parts.into_iter().flat_map(OpenLoop::end);
-        shots.map(|shot| record(shot, clock, self.nodes)).collect()
+        let results = self.parts.into_iter().flat_map(OpenLoop::end);
+        results
+            .map(|result| record(result, clock, self.nodes))
+            .collect()
     }
 }
 
@@ -85,7 +87,7 @@ fn request(id: u64) -> Vec<u8> {
 }
 
 fn method(id: u64) -> &'static str {
-    if id.is_multiple_of(POSTS) || id >= CALLS {
+    if id.is_multiple_of(POST_ONE_IN) || id >= FIRST_MESH_REQUEST_ID {
         "POST"
     } else {
         "GET"
@@ -94,33 +96,33 @@ fn method(id: u64) -> &'static str {
 
 fn component(id: u64) -> &'static str {
     match id {
-        CALLS.. => CALLER,
-        FUNCTIONS.. => FUNCTION,
-        BOXES.. => BOX,
+        FIRST_MESH_REQUEST_ID.. => CALLER,
+        FIRST_FUNCTION_REQUEST_ID.. => FUNCTION,
+        FIRST_CONTAINER_REQUEST_ID.. => BOX,
         _ => WEB,
     }
 }
 
-fn record(shot: RequestResult, clock: &Clock, nodes: usize) -> Request {
-    let answer = match shot.result {
+fn record(result: RequestResult, clock: &Clock, nodes: usize) -> Request {
+    let response = match result.result {
         Ok(version) => ClientOutcome::Status(200, version),
-        Err(why) => match why
+        Err(reason) => match reason
             .split_once(' ')
             .and_then(|(status, _)| status.parse().ok())
         {
             Some(status) => ClientOutcome::Status(status, String::new()),
-            None => ClientOutcome::Broken(why),
+            None => ClientOutcome::Broken(reason),
         },
     };
     Request {
-        id: shot.id,
-        due_ms: clock.at(shot.planned),
-        ended_ms: clock.at(shot.done),
+        id: result.id,
+        due_ms: clock.at(result.planned),
+        ended_ms: clock.at(result.done),
         // If no node accepted the request, attribute it to its round-robin target.
-        entrance: shot.entrance.unwrap_or(shot.id as usize % nodes),
-        method: method(shot.id).to_owned(),
-        component: component(shot.id).to_owned(),
-        answer,
+        entrance: result.entrance.unwrap_or(result.id as usize % nodes),
+        method: method(result.id).to_owned(),
+        component: component(result.id).to_owned(),
+        answer: response,
         handled: 0,
     }
 }

@@ -24,7 +24,7 @@ const PREFIX: &str = "maelstrom-chaos-";
 
 /// Size of the tmpfs mounted on each node's data directory: several times what a node needs in ten
 /// minutes.
-const DISK: &str = "256m";
+const TMPFS_SIZE: &str = "256m";
 
 /// Timeout for a new cluster's membership to converge.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,12 +43,12 @@ pub struct Testbed {
     pub engines: Vec<Option<Mutex<Engine>>>,
     /// The nodes whose data directory is a separate file system.
     pub disks: Vec<usize>,
-    pub ledger: RecordDir,
+    pub record_dir: RecordDir,
     pub queues: Option<Server>,
     /// The binary to upgrade to.
     pub binary: PathBuf,
     history: Mutex<History>,
-    pub ground: TestNetwork,
+    pub network: TestNetwork,
 }
 
 impl Testbed {
@@ -58,7 +58,7 @@ impl Testbed {
         let root = std::env::temp_dir().join(format!("{PREFIX}{}", std::process::id()));
         std::fs::create_dir_all(&root)?;
         let mut missing = Vec::new();
-        let ground = TestNetwork::build(count, &mut missing)?;
+        let network = TestNetwork::build(count, &mut missing)?;
         let binary = options.daemon.clone().unwrap_or_else(daemon::binary);
         ensure!(
             binary.exists(),
@@ -66,28 +66,28 @@ impl Testbed {
             binary.display()
         );
         let first = options.previous.as_ref().unwrap_or(&binary);
-        let ledger = RecordDir::new(&root)?;
-        let mut stage = Self {
+        let record_dir = RecordDir::new(&root)?;
+        let mut testbed = Self {
             clock,
             nodes: Vec::new(),
             engines: (0..count).map(|_| None).collect(),
             disks: Vec::new(),
-            ledger,
+            record_dir,
             queues: None,
             binary: binary.clone(),
             history: Mutex::default(),
-            ground,
+            network,
             root,
         };
-        stage.start_engines(&mut missing);
+        testbed.start_engines(&mut missing);
         for index in 0..count {
-            let node = stage.node(index, first);
-            if stage.mount(&node.dir) {
-                stage.disks.push(index);
+            let node = testbed.node(index, first);
+            if testbed.mount(&node.dir) {
+                testbed.disks.push(index);
             }
-            stage.nodes.push(node);
+            testbed.nodes.push(node);
         }
-        if stage.disks.is_empty() {
+        if testbed.disks.is_empty() {
             missing.push(
                 "no file systems of their own (mounting needs root): no disk becomes full"
                     .to_owned(),
@@ -97,7 +97,7 @@ impl Testbed {
             missing.push("no libfaketime (Debian: faketime): no clock is shifted".to_owned());
         }
         if Kind::Fauxqs.is_installed() {
-            stage.queues = Some(Server::start_on(Kind::Fauxqs, stage.ground.shared()));
+            testbed.queues = Some(Server::start_on(Kind::Fauxqs, testbed.network.shared()));
         } else {
             missing
                 .push("no SQS server (`scripts/tools fauxqs` installs it): no queues".to_owned());
@@ -105,17 +105,17 @@ impl Testbed {
         for sentence in &missing {
             clock.print_status(&format!("!!!! MISSING: {sentence}"));
         }
-        *stage.history() = History {
+        *testbed.history() = History {
             seed,
             options: options.again(seed),
             commit: crate::seed_search::commit(),
-            nodes: stage.nodes.iter().map(|node| node.name.clone()).collect(),
+            nodes: testbed.nodes.iter().map(|node| node.name.clone()).collect(),
             missing,
             began: clock.began,
             ..History::default()
         };
-        stage.form()?;
-        Ok(stage)
+        testbed.form()?;
+        Ok(testbed)
     }
 
     /// Starts a Docker engine for the last two nodes, or for the last one of three. All others run
@@ -126,7 +126,7 @@ impl Testbed {
         let mut start = || {
             let tar = image::tarball()?;
             for index in first..count {
-                let netns = self.ground.sites[index]
+                let netns = self.network.sites[index]
                     .netns
                     .clone()
                     .context("it needs network namespaces")?;
@@ -156,7 +156,7 @@ impl Testbed {
         let mut flags = vec!["--label".to_owned(), format!("runtime={runtime}")];
         flags.extend([
             "--advertise".to_owned(),
-            self.ground.peer(index).to_string(),
+            self.network.peer(index).to_string(),
         ]);
         // Give each node enough memory to host all instances of the run.
         flags.extend(["--memory", "1GiB", "--drain-timeout", "10s"].map(str::to_owned));
@@ -168,7 +168,7 @@ impl Testbed {
         }
         Node::new(
             index,
-            self.ground.sites[index].clone(),
+            self.network.sites[index].clone(),
             &self.root,
             runtime,
             binary,
@@ -177,7 +177,7 @@ impl Testbed {
     }
 
     fn mount(&self, dir: &Path) -> bool {
-        let size = format!("size={DISK}");
+        let size = format!("size={TMPFS_SIZE}");
         let mut mount = Command::new("mount");
         mount
             .args(["-t", "tmpfs", "-o", &size, "maelstrom-chaos"])
@@ -193,8 +193,8 @@ impl Testbed {
         let token = first.token()?;
         for node in &self.nodes {
             let others = (0..self.nodes.len()).filter(|other| *other != node.index);
-            let seeds =
-                others.flat_map(|other| ["--join".to_owned(), self.ground.peer(other).to_string()]);
+            let seeds = others
+                .flat_map(|other| ["--join".to_owned(), self.network.peer(other).to_string()]);
             node.state().join = seeds.collect();
             node.state().token = Some(token.clone());
         }
@@ -209,20 +209,20 @@ impl Testbed {
     }
 
     fn deploy(&self) -> anyhow::Result<()> {
-        self.put("components/web", &self.ledger.web("w0"))?;
+        self.put("components/web", &self.record_dir.web("w0"))?;
         self.put("sources/web", &workload::http(workload::WEB))?;
-        self.put("components/callee", &self.ledger.callee())?;
-        self.put("components/caller", &self.ledger.caller())?;
+        self.put("components/callee", &self.record_dir.callee())?;
+        self.put("components/caller", &self.record_dir.caller())?;
         self.put("sources/caller", &workload::http(workload::CALLER))?;
-        self.put("components/jobs", &self.ledger.jobs())?;
+        self.put("components/jobs", &self.record_dir.jobs())?;
         for (name, kind) in [(workload::TASK, "job"), (workload::FUNCTION, "function")] {
-            let document = self.ledger.event_program(name, kind);
+            let document = self.record_dir.event_program(name, kind);
             self.put(&format!("components/{name}"), &document)?;
         }
-        self.put("components/single", &self.ledger.single())?;
+        self.put("components/single", &self.record_dir.single())?;
         self.put("sources/function", &workload::http(workload::FUNCTION))?;
         if self.has_docker() {
-            self.put("components/box", &self.ledger.container("b0"))?;
+            self.put("components/box", &self.record_dir.container("b0"))?;
             self.put("sources/box", &workload::http(workload::BOX))?;
             self.put("components/keeper", &workload::volume_writer())?;
         }
@@ -248,7 +248,7 @@ impl Testbed {
             Ok((status @ 200..=299, _)) => {
                 if let Some(name) = path.strip_prefix("components/") {
                     let value = document["env"]["VERSION"].as_str().map(str::to_owned);
-                    let (ended_ms, answer) = (
+                    let (ended_ms, response) = (
                         self.clock.ms(),
                         ClientOutcome::Status(status, String::new()),
                     );
@@ -259,13 +259,13 @@ impl Testbed {
                         node: 0,
                         key,
                         value,
-                        answer,
+                        answer: response,
                     });
                 }
                 Ok(())
             }
             Ok((status, body)) => bail!("{path} was refused with {status}: {body}"),
-            Err(why) => bail!("{path} could not be put: {why}"),
+            Err(reason) => bail!("{path} could not be put: {reason}"),
         }
     }
 
@@ -286,9 +286,9 @@ impl Testbed {
 
     /// Prints and records an anomaly that the test harness detected. It is later reported as a
     /// violation.
-    pub fn find(&self, what: String) {
-        self.clock.print_status(&format!("!!!! {what}"));
-        self.history().found.push(what);
+    pub fn find(&self, finding: String) {
+        self.clock.print_status(&format!("!!!! {finding}"));
+        self.history().found.push(finding);
     }
 
     pub fn fault(&self, kind: &str, nodes: &[usize], from_ms: u64) {
@@ -329,20 +329,20 @@ impl Testbed {
             let line = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
             line.trim().parse::<u32>().ok()
         };
-        let is_first = |pid: &u32| parent(*pid).is_none_or(|parent| !all.contains(&parent));
+        let is_root = |pid: &u32| parent(*pid).is_none_or(|parent| !all.contains(&parent));
         // Exclude socket holder processes, which look like root processes because they are not
         // children of their instance. `processes` still detects leaked holders.
-        let is_keeper = |pid: &u32| {
+        let is_socket_holder = |pid: &u32| {
             let command = std::fs::read(format!("/proc/{pid}/cmdline"));
             command.is_ok_and(|command| command.starts_with(b"maelstrom-keeper\0"))
         };
-        let firsts = all.iter().copied().filter(is_first);
-        firsts.filter(|pid| !is_keeper(pid)).collect()
+        let roots = all.iter().copied().filter(is_root);
+        roots.filter(|pid| !is_socket_holder(pid)).collect()
     }
 
     /// The processes of all components, recognized by the `LEDGER` variable of this run.
     pub fn processes(&self) -> Vec<u32> {
-        processes_with(&format!("LEDGER={}", self.ledger.notes().display()))
+        processes_with(&format!("LEDGER={}", self.record_dir.notes().display()))
     }
 }
 
@@ -373,8 +373,8 @@ fn processes_with(mark: &str) -> Vec<u32> {
 }
 
 /// Number of live members reported by a node.
-pub fn alive(node: &Node, patience: Duration) -> Option<usize> {
-    let all = node.list("/v1/nodes", patience)?;
+pub fn alive(node: &Node, timeout: Duration) -> Option<usize> {
+    let all = node.list("/v1/nodes", timeout)?;
     Some(all.iter().filter(|item| item["state"] == "alive").count())
 }
 

@@ -10,7 +10,7 @@ mod series;
 
 use super::check::{Violation, check, is_good};
 use super::history::History;
-use canvas::{Axis, BAD, Canvas, GOOD, LEFT, RIGHT, clock, thousands};
+use canvas::{Axis, Canvas, FAILURE_COLOR, LEFT, RIGHT, SUCCESS_COLOR, clock, thousands};
 pub use series::quantile;
 
 /// The space between two rows.
@@ -45,18 +45,18 @@ pub fn svg(history: &History) -> String {
 /// Draws the headline: the result, run statistics and violated properties. Returns the y coordinate
 /// of its bottom edge.
 fn headline(canvas: &mut Canvas, history: &History, violations: &[Violation]) -> f64 {
-    let (colour, verdict) = match violations.len() {
-        0 => (GOOD, "Nothing was violated".to_owned()),
-        1 => (BAD, "1 violation".to_owned()),
-        count => (BAD, format!("{} violations", thousands(count))),
+    let (color, verdict) = match violations.len() {
+        0 => (SUCCESS_COLOR, "Nothing was violated".to_owned()),
+        1 => (FAILURE_COLOR, "1 violation".to_owned()),
+        count => (FAILURE_COLOR, format!("{} violations", thousands(count))),
     };
-    canvas.text(24.0, 36.0, "title", colour, &verdict);
+    canvas.text(24.0, 36.0, "title", color, &verdict);
     let failed = history
         .requests
         .iter()
         .filter(|request| !is_good(&request.answer))
         .count();
-    let mut facts = vec![
+    let mut stats = vec![
         format!("{} nodes", history.nodes.len()),
         format!("{} min", clock(history.length_ms)),
         format!("{} faults", history.faults.len()),
@@ -68,12 +68,12 @@ fn headline(canvas: &mut Canvas, history: &History, violations: &[Violation]) ->
         format!("seed {}", history.seed),
     ];
     if !history.commit.is_empty() {
-        facts.push(format!(
+        stats.push(format!(
             "commit {}",
             history.commit.chars().take(12).collect::<String>()
         ));
     }
-    canvas.text(24.0, 58.0, "note", "#555", &facts.join("  ·  "));
+    canvas.text(24.0, 58.0, "note", "#555", &stats.join("  ·  "));
     let mut y = 58.0;
     for same in violations.chunk_by(|a, b| a.property == b.property) {
         let Some(first) = same.iter().min_by_key(|violation| violation.at_ms) else {
@@ -85,7 +85,7 @@ fn headline(canvas: &mut Canvas, history: &History, violations: &[Violation]) ->
             24.0,
             y,
             "note",
-            BAD,
+            FAILURE_COLOR,
             &format!(
                 "▼ not true: {}  ·  {count} ×, first at {at}",
                 first.property
@@ -99,8 +99,8 @@ fn headline(canvas: &mut Canvas, history: &History, violations: &[Violation]) ->
 fn calm(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bottom: f64) {
     if history.calm_from_ms > 0 && history.calm_from_ms < history.length_ms {
         let x = axis.x(history.calm_from_ms);
-        canvas.line((x, top), (x, bottom), GOOD, 1.5);
-        canvas.text(x + 6.0, top + 14.0, "note", GOOD, "all is healed");
+        canvas.line((x, top), (x, bottom), SUCCESS_COLOR, 1.5);
+        canvas.text(x + 6.0, top + 14.0, "note", SUCCESS_COLOR, "all is healed");
     }
 }
 
@@ -118,7 +118,7 @@ fn marks(canvas: &mut Canvas, violations: &[Violation], axis: &Axis, top: f64, b
         if near.len() > texts.len() {
             texts.push(format!("and {} more", near.len() - texts.len()));
         }
-        canvas.dashed((x, top - 2.0), (x, bottom), BAD);
+        canvas.dashed((x, top - 2.0), (x, bottom), FAILURE_COLOR);
         canvas.mark(x, top - 2.0, &texts.join("\n"));
     }
 }

@@ -10,11 +10,11 @@ use super::testbed::{Testbed, lock};
 use super::workload::VOLUME;
 
 /// Interval between moves, which take a few seconds each.
-const PAUSE: Duration = Duration::from_secs(6);
+const MOVE_INTERVAL: Duration = Duration::from_secs(6);
 
 /// Moves the volume until `is_over`, if two nodes have Docker.
-pub fn move_repeatedly(stage: &Testbed, is_over: impl Fn() -> bool) {
-    let engines = stage.nodes.iter().zip(&stage.engines);
+pub fn move_repeatedly(testbed: &Testbed, is_over: impl Fn() -> bool) {
+    let engines = testbed.nodes.iter().zip(&testbed.engines);
     let places = engines.filter_map(|(node, engine)| {
         let volumes = lock(engine.as_ref()?).volumes();
         Some((node, volumes.join(VOLUME).join("_data/lines")))
@@ -29,17 +29,17 @@ pub fn move_repeatedly(stage: &Testbed, is_over: impl Fn() -> bool) {
         let removed = node.call("DELETE", &format!("{path}?node={name}"), "", API_TIMEOUT);
         moves += u32::from(matches!(removed, Ok((200, _))));
         let _ = node.call("POST", &format!("{path}/move?node={name}"), "", API_TIMEOUT);
-        wait(PAUSE);
+        wait(MOVE_INTERVAL);
         for (node, file) in &places {
             let lines = std::fs::read(file).unwrap_or_default();
             if lines.starts_with(&longest) {
                 longest = lines;
             } else if !longest.starts_with(&lines) {
                 let name = &node.name;
-                return stage.find(format!("an instance on {name} wrote to a stale volume"));
+                return testbed.find(format!("an instance on {name} wrote to a stale volume"));
             }
         }
     }
     let text = format!("{moves} old copies of the volume were removed after its moves");
-    stage.clock.print_status(&text);
+    testbed.clock.print_status(&text);
 }

@@ -15,17 +15,17 @@ use super::testbed::{Testbed, alive};
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Samples the cluster and restarts exited nodes until `is_over` returns true.
-pub fn watch(stage: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
+pub fn watch(testbed: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
     while !is_over() {
-        let sample = take_sample(stage, waiting);
-        stage.history().samples.push(sample);
-        for node in &stage.nodes {
+        let sample = take_sample(testbed, waiting);
+        testbed.history().samples.push(sample);
+        for node in &testbed.nodes {
             // Skip a locked node: the thread that holds the lock will restart it.
-            let Ok(_hands) = node.lifecycle_lock.try_lock() else {
+            let Ok(_guard) = node.lifecycle_lock.try_lock() else {
                 continue;
             };
-            if let Err(error) = ensure_running(stage, node) {
-                stage.find(format!("{error:#}"));
+            if let Err(error) = ensure_running(testbed, node) {
+                testbed.find(format!("{error:#}"));
             }
         }
         wait(Duration::from_secs(1));
@@ -33,16 +33,16 @@ pub fn watch(stage: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
 }
 
 /// Takes a sample of the current state.
-pub fn take_sample(stage: &Testbed, waiting: &AtomicU32) -> Sample {
-    let at_ms = stage.clock.ms();
+pub fn take_sample(testbed: &Testbed, waiting: &AtomicU32) -> Sample {
+    let at_ms = testbed.clock.ms();
     let seen = |index: usize| {
-        let seen = alive(&stage.nodes[index], SAMPLE_TIMEOUT)?;
+        let seen = alive(&testbed.nodes[index], SAMPLE_TIMEOUT)?;
         Some((index, u32::try_from(seen).ok()?))
     };
-    let alive: BTreeMap<usize, u32> = (0..stage.nodes.len()).filter_map(seen).collect();
+    let alive: BTreeMap<usize, u32> = (0..testbed.nodes.len()).filter_map(seen).collect();
     let instances = alive
         .keys()
-        .filter_map(|index| stage.nodes[*index].list("/v1/instances", SAMPLE_TIMEOUT));
+        .filter_map(|index| testbed.nodes[*index].list("/v1/instances", SAMPLE_TIMEOUT));
     // Count only instances that have a runtime handle, that is, a process or a container.
     let instances = instances
         .map(|all| all.iter().filter(|one| one["handle"].is_string()).count())

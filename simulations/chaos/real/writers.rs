@@ -14,30 +14,30 @@ use super::workload::{self, BOX, WEB};
 
 /// Number of distinct dummy components, and of settings, that the writers modify. Kept small so
 /// that writes conflict.
-const SPARES: u64 = 6;
+const DUMMY_KEYS: u64 = 6;
 
 /// Range of the delay between one writer's writes, in milliseconds.
-const PAUSE_MS: (u64, u64) = (200, 800);
+const WRITE_INTERVAL_MS: (u64, u64) = (200, 800);
 
 /// One in this many writes changes a component that is in use, which replaces its instances: about
 /// every 20 s with two writers.
-const ROLLOUT: u64 = 40;
+const ROLLOUT_ONE_IN: u64 = 40;
 
 /// Issues registry writes until `is_over` returns true.
-pub fn write(stage: &Testbed, writer: usize, seed: u64, is_over: impl Fn() -> bool) {
+pub fn write(testbed: &Testbed, writer: usize, seed: u64, is_over: impl Fn() -> bool) {
     let mut rng = Rng::from_seed(seed).child(&format!("writer {writer}"));
     for number in 1.. {
         wait(Duration::from_millis(
-            PAUSE_MS.0 + rng.below(PAUSE_MS.1 - PAUSE_MS.0),
+            WRITE_INTERVAL_MS.0 + rng.below(WRITE_INTERVAL_MS.1 - WRITE_INTERVAL_MS.0),
         ));
         if is_over() {
             return;
         }
-        let node = &stage.nodes[rng.below(stage.nodes.len() as u64) as usize];
+        let node = &testbed.nodes[rng.below(testbed.nodes.len() as u64) as usize];
         let mark = format!("{writer}-{number}");
-        let write = draw(stage, &mut rng, mark);
+        let write = draw(testbed, &mut rng, mark);
         if !node.spared.load(Ordering::Relaxed) {
-            execute_write(stage, node, write);
+            execute_write(testbed, node, write);
         }
     }
 }
@@ -50,12 +50,12 @@ struct PlannedWrite {
     put: Option<(String, String)>,
 }
 
-fn draw(stage: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
-    if rng.below(ROLLOUT) == 0 {
-        let (name, document) = if stage.has_docker() && rng.below(3) == 0 {
-            (BOX, stage.ledger.container(&mark))
+fn draw(testbed: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
+    if rng.below(ROLLOUT_ONE_IN) == 0 {
+        let (name, document) = if testbed.has_docker() && rng.below(3) == 0 {
+            (BOX, testbed.record_dir.container(&mark))
         } else {
-            (WEB, stage.ledger.web(&mark))
+            (WEB, testbed.record_dir.web(&mark))
         };
         let put = Some((mark, document.to_string()));
         return PlannedWrite {
@@ -64,7 +64,7 @@ fn draw(stage: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
             put,
         };
     }
-    let (number, is_delete) = (rng.below(SPARES), rng.below(4) == 0);
+    let (number, is_delete) = (rng.below(DUMMY_KEYS), rng.below(4) == 0);
     let put = |document: String| (!is_delete).then(|| (mark.clone(), document));
     match rng.below(2) {
         0 => {
@@ -87,26 +87,26 @@ fn draw(stage: &Testbed, rng: &mut Rng, mark: String) -> PlannedWrite {
     }
 }
 
-fn execute_write(stage: &Testbed, node: &Node, PlannedWrite { key, path, put }: PlannedWrite) {
-    let at_ms = stage.clock.ms();
+fn execute_write(testbed: &Testbed, node: &Node, PlannedWrite { key, path, put }: PlannedWrite) {
+    let at_ms = testbed.clock.ms();
     let (value, document) = put.unzip();
     let method = if value.is_some() { "PUT" } else { "DELETE" };
-    let answer = node.call(
+    let response = node.call(
         method,
         &format!("/v1/{path}"),
         &document.unwrap_or_default(),
         API_TIMEOUT,
     );
-    let answer = match answer {
+    let response = match response {
         Ok((status, _)) => ClientOutcome::Status(status, String::new()),
-        Err(why) => ClientOutcome::Broken(why),
+        Err(reason) => ClientOutcome::Broken(reason),
     };
-    stage.history().writes.push(Write {
+    testbed.history().writes.push(Write {
         at_ms,
-        ended_ms: stage.clock.ms(),
+        ended_ms: testbed.clock.ms(),
         node: node.index,
         key,
         value,
-        answer,
+        answer: response,
     });
 }

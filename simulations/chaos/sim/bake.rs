@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use maelstrom::deploy::{ChangeReason, Decision, Outcome, Revision};
+use maelstrom::deploy::{ChangeReason, Outcome, Revision, RolloutDecision};
 use maelstrom::observe::metrics::RequestOrigin;
 
 use super::faults::component;
@@ -39,20 +39,25 @@ impl Simulation {
         let Some(standby) = is_get.then(|| endpoints.try_standby()).flatten() else {
             return true;
         };
-        let is_answered = machine
+        let has_responded = machine
             .instances
             .get(&standby.instance)
             .is_some_and(|one| !one.is_frozen);
-        meter.retry_on_standby().end(is_answered);
+        meter.retry_on_standby().end(has_responded);
         standby.release(self.net.now());
-        self.seen
-            .count("the standby answered", u64::from(is_answered));
-        !is_answered
+        self.coverage
+            .count("the standby answered", u64::from(has_responded));
+        !has_responded
     }
 
     /// Checks the rollout controller's bake time decision against whether the simulated revision
     /// really returns errors.
-    pub fn check_bake_decision(&mut self, host: Host, current: &Revision, decision: &Decision) {
+    pub fn check_bake_decision(
+        &mut self,
+        host: Host,
+        current: &Revision,
+        decision: &RolloutDecision,
+    ) {
         let is_erring = self.erring.as_ref() == Some(&current.fingerprint);
         let property = match decision.outcome {
             Outcome::Errors { .. } if !is_erring => "a revision that answers well passes its trial",
@@ -78,9 +83,9 @@ impl Simulation {
     fn erring_revision(&self) -> Option<(usize, bool)> {
         let index = self.watched()?;
         let (all, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
-        let is_judged =
+        let is_baking =
             all.is_baking(current.number, Duration::ZERO) && current.why == ChangeReason::Put;
-        (self.erring.as_ref() == Some(&current.fingerprint)).then_some((index, is_judged))
+        (self.erring.as_ref() == Some(&current.fingerprint)).then_some((index, is_baking))
     }
 
     /// Sends traffic to an erroring revision, or replaces it manually if automatic rollback does

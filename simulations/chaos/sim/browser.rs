@@ -14,7 +14,7 @@ use maelstrom::base::id::{ComponentName, InstanceId};
 use maelstrom::base::time::Mono;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::placement::dispatch::{Dispatch, DispatchScope};
+use maelstrom::placement::dispatch::{DispatchScope, DispatchState};
 
 use super::request::{CLIENT_TIMEOUT, Permit, Request, RequestKind, RequestOutcome};
 use super::simulation::{SimTask, Simulation};
@@ -29,7 +29,7 @@ const AFFINITY_WAIT: Duration = Duration::from_secs(10);
 const SWEEPS_MAX: u32 = 10;
 
 /// Idle time before a simulated service is frozen.
-const IDLE: Duration = Duration::from_secs(2);
+const IDLE_FREEZE_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Browser {
@@ -71,7 +71,7 @@ impl BrowserRequestState {
 pub struct WebSocket {
     browser: usize,
     /// The ingress host and the start ID of its daemon process.
-    entrance: (Host, u64),
+    ingress: (Host, u64),
     pub permit: Permit,
     grace: GracePeriod,
     /// Number of once-per-second sweeps that found the WebSocket's instance draining.
@@ -111,8 +111,8 @@ impl Simulation {
             && now >= browser.connects_until
             && !websockets.any(|one| one.browser == index);
         let caller = browser.caller;
-        let host = caller.unwrap_or_else(|| self.chance.below(self.machines.len() as u64) as Host);
-        let next = now.after(Duration::from_millis(self.chance.below(browser.pause_ms)));
+        let host = caller.unwrap_or_else(|| self.rng.below(self.machines.len() as u64) as Host);
+        let next = now.after(Duration::from_millis(self.rng.below(browser.pause_ms)));
         self.net.later(
             host,
             next,
@@ -127,22 +127,22 @@ impl Simulation {
         let count = if opens_websocket {
             1
         } else {
-            1 + self.chance.below(3)
+            1 + self.rng.below(3)
         };
         for _ in 0..count {
-            let takes = Duration::from_millis(1 + self.chance.below(200));
+            let duration = Duration::from_millis(1 + self.rng.below(200));
             let mut request = self.new_request(
                 host,
                 name.clone(),
-                takes,
+                duration,
                 RequestKind::Client { once: false },
             );
-            request.dispatch = Dispatch::new(DispatchScope::Cluster, cookie.clone());
+            request.dispatch = DispatchState::new(DispatchScope::Cluster, cookie.clone());
             let callee = self
                 .process(host)
                 .and_then(|one| one.components.component(&name));
             if let (Some((callee, _)), Some(_)) = (callee, caller) {
-                (request.dispatch, request.may_wait) = (Dispatch::call(&callee), true);
+                (request.dispatch, request.may_wait) = (DispatchState::call(&callee), true);
             }
             request.visit = Some(BrowserRequestState {
                 browser: index,
@@ -152,7 +152,7 @@ impl Simulation {
                 has_waited: false,
                 expected: None,
             });
-            self.book.record_request(&request);
+            self.oracle.record_request(&request);
             self.later(host, now, SimTask::RequestArrival(request));
         }
     }
@@ -167,7 +167,8 @@ impl Simulation {
         if let RequestOutcome::Responded { instance, .. } = end {
             browser.cookie = instance.clone().filter(|_| browser.caller.is_none());
             if visit.has_waited {
-                self.seen.note("call waited for its callee to come back");
+                self.coverage
+                    .note("call waited for its callee to come back");
             }
         }
     }
@@ -217,13 +218,13 @@ impl Simulation {
             return;
         };
         if cookie == got {
-            return self.seen.note(if host == request.entrance.0 {
+            return self.coverage.note(if host == request.ingress.0 {
                 "client returned to its instance"
             } else {
                 "client returned through another node"
             });
         }
-        self.seen.note("client got another instance");
+        self.coverage.note("client got another instance");
         let waited = CLIENT_TIMEOUT - request.deadline.since(self.net.now());
         if waited < AFFINITY_WAIT && expected.is_some() && *expected == self.serving_process(cookie)
         {
@@ -250,13 +251,13 @@ impl Simulation {
                 let text = format!("request {} got {}", request.id, endpoint.instance);
                 self.fail("a retiring instance takes no new client", text);
             }
-            Some(_) => self.seen.note("retiring instance took its client"),
+            Some(_) => self.coverage.note("retiring instance took its client"),
             None => {
                 let live = self
                     .process(host)
                     .map(|one| one.endpoint_sets.get(&request.component).live());
                 if is_new && live.is_some_and(|live| live.iter().any(|one| one.is_retiring())) {
-                    self.seen.note("new client passed a retiring instance");
+                    self.coverage.note("new client passed a retiring instance");
                 }
             }
         }
@@ -282,7 +283,7 @@ impl Simulation {
         });
         self.machines[host].websockets.push(WebSocket {
             browser: visit.browser,
-            entrance: request.entrance,
+            ingress: request.ingress,
             permit,
             grace: GracePeriod::default(),
             sweeps: 0,
@@ -295,9 +296,9 @@ impl Simulation {
         let now = self.net.now();
         let mut closed = Vec::new();
         for mut websocket in std::mem::take(&mut self.machines[host].websockets) {
-            let (entrance, start) = websocket.entrance;
+            let (ingress, start) = websocket.ingress;
             let is_wanted = now < self.browsers[websocket.browser].until
-                && self.process(entrance).is_some_and(|one| one.start == start);
+                && self.process(ingress).is_some_and(|one| one.start == start);
             let is_over = websocket
                 .grace
                 .is_over(&websocket.permit.endpoint, None, now);
@@ -327,14 +328,15 @@ impl Simulation {
                 format!("{id} on host {host}"),
             );
         } else if is_over {
-            self.seen.note("WebSocket closed because its instance left");
+            self.coverage
+                .note("WebSocket closed because its instance left");
         } else if websocket.sweeps > SWEEPS_MAX {
             self.fail(
                 "a WebSocket is closed when its instance leaves",
                 format!("{id} on host {host} is {state:?}"),
             );
-        } else if stays && self.net.now().since(endpoint.last_release()) > IDLE {
-            self.seen.note("WebSocket kept an instance awake");
+        } else if stays && self.net.now().since(endpoint.last_release()) > IDLE_FREEZE_AFTER {
+            self.coverage.note("WebSocket kept an instance awake");
         }
     }
 

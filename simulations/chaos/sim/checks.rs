@@ -48,14 +48,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Result of one simulation.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct SimulationResult {
     /// The property that failed, and the evidence.
     pub failure: Option<(&'static str, String)>,
     /// A hash of the event trace, which must be identical across runs of the same script.
     pub trace: u64,
-    pub seen: Coverage,
+    pub coverage: Coverage,
     /// Elapsed virtual time.
-    pub lived: Duration,
+    pub virtual_time: Duration,
     /// The last events on each host, if they were logged.
     pub log: Vec<Vec<String>>,
 }
@@ -66,7 +66,7 @@ pub struct Outcome {
 pub struct ColdStartStats {
     starts: usize,
     /// Each host's placement choice for the first instance when its probe arrived.
-    firsts: BTreeMap<Host, Option<NodeId>>,
+    placements: BTreeMap<Host, Option<NodeId>>,
     /// Nodes that started an instance because their own plan placed it locally.
     planned: BTreeSet<NodeId>,
 }
@@ -78,28 +78,28 @@ impl ColdStartStats {
     /// nodes.
     fn has_too_many(&self) -> bool {
         let planned = self.planned.iter().copied().map(Some);
-        let chosen: BTreeSet<_> = self.firsts.values().copied().chain(planned).collect();
+        let chosen: BTreeSet<_> = self.placements.values().copied().chain(planned).collect();
         self.starts > chosen.len().max(1) + 1
     }
 }
 
 /// Runs a script to completion.
-pub fn simulate(script: &Script, is_logged: bool) -> Outcome {
-    let mut world = Simulation::new(script, is_logged);
+pub fn simulate(script: &Script, is_logged: bool) -> SimulationResult {
+    let mut sim = Simulation::new(script, is_logged);
     for step in &script.steps {
-        world.run_until(Mono(step.at_ms * 1_000_000));
-        world.check_full();
-        world.check_freeze();
-        if world.failure.is_some() {
+        sim.run_until(Mono(step.at_ms * 1_000_000));
+        sim.check_full();
+        sim.check_freeze();
+        if sim.failure.is_some() {
             break;
         }
-        world.act(&step.act);
-        world.check_partitions();
+        sim.act(&step.act);
+        sim.check_partitions();
     }
-    if world.failure.is_none() {
-        world.heal_and_converge();
+    if sim.failure.is_none() {
+        sim.heal_and_converge();
     }
-    world.close()
+    sim.close()
 }
 
 /// Whether the node reports itself as active.
@@ -110,14 +110,14 @@ fn is_active(process: &Process) -> bool {
 }
 
 impl Simulation {
-    fn close(mut self) -> Outcome {
-        self.failure = self.failure.take().or_else(|| self.book.fault.take());
+    fn close(mut self) -> SimulationResult {
+        self.failure = self.failure.take().or_else(|| self.oracle.fault.take());
         for host in 0..self.machines.len() {
             self.end_process(host);
         }
-        let mut seen = std::mem::take(&mut self.seen);
-        seen.add(&self.book.seen);
-        seen.count("message deleted", self.deleted_messages());
+        let mut coverage = std::mem::take(&mut self.coverage);
+        coverage.add(&self.oracle.coverage);
+        coverage.count("message deleted", self.deleted_messages());
         self.net.trace(self.count);
         let log = self
             .log
@@ -126,12 +126,12 @@ impl Simulation {
             .into_iter()
             .map(Vec::from)
             .collect();
-        let lived = Duration::from_nanos(self.net.now().0);
-        Outcome {
+        let virtual_time = Duration::from_nanos(self.net.now().0);
+        SimulationResult {
             failure: self.failure,
             trace: self.net.trace_hash(),
-            seen,
-            lived,
+            coverage,
+            virtual_time,
             log,
         }
     }
@@ -151,7 +151,7 @@ impl Simulation {
         if let Some(first) = self.first_in_plan(host, name)
             && let Some(cold) = self.cold.get_mut(name)
         {
-            cold.firsts.entry(host).or_insert(first);
+            cold.placements.entry(host).or_insert(first);
         }
     }
 
@@ -178,10 +178,10 @@ impl Simulation {
     fn check_partitions(&mut self) {
         let now = self.net.now();
         let mut found = None;
-        for (source, holders) in &self.book.holders {
+        for (source, holders) in &self.oracle.holders {
             for (a, since) in holders {
                 for (b, later) in holders.range(a + 1..) {
-                    let both_well = |host: &Host| {
+                    let both_healthy = |host: &Host| {
                         self.machines[*host]
                             .healthy_since
                             .is_some_and(|since| now.since(since) > OWNERSHIP_OVERLAP_MAX)
@@ -190,8 +190,8 @@ impl Simulation {
                     if is_long
                         && !self.is_partitioned
                         && self.air.loss <= 100
-                        && both_well(a)
-                        && both_well(b)
+                        && both_healthy(a)
+                        && both_healthy(b)
                     {
                         found = Some(format!("{source} by host {a} and host {b}"));
                     }
@@ -207,14 +207,14 @@ impl Simulation {
     fn check_full(&mut self) {
         let now = self.net.now();
         let is_long = |since: Mono| now.since(since) > DISK_FULL_DEADLINE;
-        let is_fair = |machine: &super::simulation::Machine| {
+        let is_checkable = |machine: &super::simulation::Machine| {
             machine.healthy_since.is_some_and(is_long)
                 && machine.process.as_ref().is_some_and(is_active)
         };
         if !self.full_since.is_some_and(is_long)
             || self.air.loss > 100
-            || self.book.has_wrong_clock
-            || !self.machines.iter().all(is_fair)
+            || self.oracle.has_clock_skew
+            || !self.machines.iter().all(is_checkable)
         {
             return;
         }
@@ -225,16 +225,16 @@ impl Simulation {
             return;
         }
         let names = process.sources.iter().filter(|(name, source)| {
-            matches!(source.trigger, Trigger::Cron(_)) && !self.book.at_most_once.contains(*name)
+            matches!(source.trigger, Trigger::Cron(_)) && !self.oracle.at_most_once.contains(*name)
         });
         let names: Vec<_> = names.map(|(name, _)| name.clone()).collect();
         for name in names {
-            let last = self.book.sent.get(&name).copied().unwrap_or(Mono(0));
+            let last = self.oracle.sent.get(&name).copied().unwrap_or(Mono(0));
             if is_long(last) {
                 let text = format!("{name} has sent nothing since {last:?}");
                 return self.fail("a schedule runs although no disk has room", text);
             }
-            self.seen.note("fired although no disk had room");
+            self.coverage.note("fired although no disk had room");
         }
     }
 
@@ -264,7 +264,7 @@ impl Simulation {
     fn heal_and_converge(&mut self) {
         self.calm();
         let mut end = self.net.now().after(CONVERGENCE_TIMEOUT);
-        let mut why;
+        let mut reason;
         while self.failure.is_none() {
             // The poll interval is not a whole number of seconds, to avoid lockstep with schedules,
             // which write every second.
@@ -281,17 +281,17 @@ impl Simulation {
             self.visit_erring_revision();
             match self.check_converged() {
                 Ok(()) => break,
-                Err(text) => why = text,
+                Err(text) => reason = text,
             }
             if self.net.now() > end {
-                return self.fail("all comes to rest when the faults are over", why);
+                return self.fail("all comes to rest when the faults are over", reason);
             }
         }
         self.probe();
         // Give the probe requests time to complete: a component whose starts failed during the
         // faults may still be in backoff.
         let end = self.net.now().after(PROBE_TIMEOUT);
-        while self.failure.is_none() && !self.book.open.is_empty() && self.net.now() < end {
+        while self.failure.is_none() && !self.oracle.open.is_empty() && self.net.now() < end {
             let next = self.net.now().after(Duration::from_millis(200));
             self.run_until(next);
         }
@@ -326,14 +326,18 @@ impl Simulation {
     }
 
     fn calm(&mut self) {
-        self.is_calm = true;
-        self.calm_from = self.net.now();
+        self.is_fault_free = true;
+        self.healed_at = self.net.now();
         self.heal();
         self.set_conditions(NetworkProfile::CALM);
         let now = self.net.now();
         for host in 0..self.machines.len() {
             let machine = &mut self.machines[host];
-            (machine.skew, machine.disk.rows.refuses, machine.tears) = (host as i64, false, None);
+            (
+                machine.skew,
+                machine.disk.rows.fails_writes,
+                machine.planned_power_failure,
+            ) = (host as i64, false, None);
             self.report_disk_health(host);
             self.boot(host);
             self.later(host, now, SimTask::Retry);
@@ -341,19 +345,19 @@ impl Simulation {
         self.queues.iter_mut().for_each(|queue| queue.calm(now));
         // Do what an operator would: set all nodes to active, and remove nodes that will never
         // return.
-        let there = self
+        let live_host = self
             .machines
             .iter()
             .position(|machine| machine.process.as_ref().is_some_and(|one| !one.stops));
-        let Some(there) = there else { return };
+        let Some(live_host) = live_host else { return };
         let soon = now.after(Duration::from_secs(1));
         self.run_until(soon);
         for host in 0..self.machines.len() {
-            self.set_mode(there, host, NodeMode::Active);
+            self.set_mode(live_host, host, NodeMode::Active);
         }
         for node in std::mem::take(&mut self.removed) {
             self.write_node(
-                there,
+                live_host,
                 node,
                 &NodeRow {
                     removed: true,
@@ -361,12 +365,12 @@ impl Simulation {
                 },
             );
         }
-        self.tick(there);
+        self.tick(live_host);
     }
 
     fn check_converged(&self) -> Result<(), String> {
         self.check_members()?;
-        let mut copies = BTreeSet::new();
+        let mut root_hashes = BTreeSet::new();
         let ids: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
         for (host, machine) in self.machines.iter().enumerate() {
             let Some(process) = &machine.process else {
@@ -404,16 +408,16 @@ impl Simulation {
                     }
                 }
                 for name in sent.loads.keys() {
-                    let [own, mut heard] =
+                    let [own, mut reported] =
                         [other, process].map(|one| one.node.view().status().counters(name, *id));
                     if process.node.owner(name) != Some(process.id) {
                         // Ignore the bake time counters on this node, because only the component's
                         // owner receives them. All other counters must match.
-                        heard.trial.clone_from(&own.trial);
+                        reported.trial.clone_from(&own.trial);
                     }
-                    if own != heard {
+                    if own != reported {
                         return Err(format!(
-                            "host {host} has {heard:?} of {name} on {id}, not {own:?}"
+                            "host {host} has {reported:?} of {name} on {id}, not {own:?}"
                         ));
                     }
                 }
@@ -427,7 +431,7 @@ impl Simulation {
                 return Err(format!("host {host} still waits for lost nodes"));
             }
             let registry = process.writer.replica().registry();
-            copies.insert(registry.root());
+            root_hashes.insert(registry.root());
             // Ignore requests for cron runs, which schedules keep producing indefinitely.
             let is_other =
                 |request: &super::request::Request| !matches!(request.kind, RequestKind::Run(..));
@@ -436,7 +440,12 @@ impl Simulation {
                 .values()
                 .chain(machine.flights.values().map(|flight| &flight.request));
             if here
-                .chain(process.away.values().map(|away| &away.request))
+                .chain(
+                    process
+                        .forwarded
+                        .values()
+                        .map(|forwarded| &forwarded.request),
+                )
                 .any(is_other)
             {
                 let flights: Vec<_> = machine
@@ -444,20 +453,20 @@ impl Simulation {
                     .values()
                     .map(|flight| (&flight.permit.endpoint.instance, flight.runs))
                     .collect();
-                let (waiting, away) = (
+                let (waiting, forwarded) = (
                     machine
                         .waiting
                         .values()
                         .map(|one| &one.component)
                         .collect::<Vec<_>>(),
-                    &process.away,
+                    &process.forwarded,
                 );
                 return Err(format!(
-                    "at host {host} requests are under way {flights:?}, wait {waiting:?}, are away {away:?}"
+                    "at host {host} requests are under way {flights:?}, wait {waiting:?}, are away {forwarded:?}"
                 ));
             }
         }
-        if copies.len() > 1
+        if root_hashes.len() > 1
             && let Some(text) = self.difference()
         {
             return Err(format!("the registry is not the same everywhere: {text}"));
@@ -627,7 +636,7 @@ impl Simulation {
             return Ok(());
         };
         for source in process.sources.keys() {
-            let holders = self.book.holders.get(source).map_or(0, BTreeMap::len);
+            let holders = self.oracle.holders.get(source).map_or(0, BTreeMap::len);
             if holders != 1 {
                 return Err(format!("{holders} nodes attend to {source}"));
             }
@@ -646,9 +655,9 @@ impl Simulation {
         // progress.
         let last = Wall(START_WALL_MS + self.net.now().0 / 1_000_000 - 6_000);
         // A clock that is hours ahead makes every run overdue, so check only after its correction.
-        let right = Wall(START_WALL_MS + self.calm_from.0 / 1_000_000).after(CLOCK_RECOVERY);
-        let from = if self.book.has_wrong_clock {
-            right
+        let recovered_at = Wall(START_WALL_MS + self.healed_at.0 / 1_000_000).after(CLOCK_RECOVERY);
+        let from = if self.oracle.has_clock_skew {
+            recovered_at
         } else {
             self.began
         };
@@ -659,12 +668,12 @@ impl Simulation {
             let Trigger::Cron(cron) = &source.trigger else {
                 continue;
             };
-            let (Some(ledger), Ok(rules)) =
+            let (Some(history), Ok(policy)) =
                 (process.run_history(name), SchedulePolicy::new(name, cron))
             else {
                 continue;
             };
-            let times = rules.times().following(from.max(ledger.since));
+            let times = policy.times().following(from.max(history.since));
             let mut times = times.take_while(|at| *at <= last).peekable();
             while let Some(planned) = times.next() {
                 let id = RunId {
@@ -678,18 +687,18 @@ impl Simulation {
                 let is_skipped = |(of, from, to): &(_, Wall, Wall)| {
                     *of == *name && *from < planned && planned < *to
                 };
-                let may_be_skipped = planned <= right
-                    && (self.noted.contains(&run) || self.skipped.iter().any(is_skipped))
+                let may_be_skipped = planned <= recovered_at
+                    && (self.finished_runs.contains(&run) || self.skipped.iter().any(is_skipped))
                     && (!is_newest || self.lacks_capacity(&source.component));
                 // Excuse a recent run that is recorded but has not fired: it may be queued because
                 // memory is scarce.
-                let may_wait = planned.after(CLIENT_TIMEOUT) > last && ledger.run(id).is_some();
+                let may_wait = planned.after(CLIENT_TIMEOUT) > last && history.run(id).is_some();
                 // Excuse runs skipped because too many were pending: a slow component needs longer
                 // than `CLOCK_RECOVERY` to process catch-up runs.
                 let has_overflowed = !is_newest && self.overflowed.contains(&run);
                 let is_excused = may_be_skipped || may_wait || has_overflowed;
-                if !self.book.fired.contains_key(&run) && !is_excused {
-                    return Err(format!("{id} of {name} was not fired: {ledger:?}"));
+                if !self.oracle.fired.contains_key(&run) && !is_excused {
+                    return Err(format!("{id} of {name} was not fired: {history:?}"));
                 }
             }
         }
@@ -706,7 +715,7 @@ impl Simulation {
         let running: BTreeSet<_> = running.map(|instance| instance.component.clone()).collect();
         // Select cold components for which one instance has enough permits for all probes.
         let slots = |name: &maelstrom::base::id::ComponentName| {
-            self.shape(name).map_or(0, |shape| shape.slots as usize)
+            self.shape(name).map_or(0, |profile| profile.slots as usize)
         };
         let names: Vec<_> = self.machines[0]
             .process
@@ -715,15 +724,17 @@ impl Simulation {
             .collect();
         // Check cold starts only if every machine can fit all components. Otherwise a new instance
         // may be displaced by other components starting at the same time.
-        let shapes = self.script.mix.components.iter();
-        let all = shapes
-            .map(|shape| u64::from(shape.min.max(1)) * shape.memory_mib * MIB)
+        let profiles = self.script.mix.components.iter();
+        let all = profiles
+            .map(|profile| u64::from(profile.min.max(1)) * profile.memory_mib * MIB)
             .sum();
-        let is_roomy = self.machines.iter().all(|machine| machine.memory >= all);
+        let has_headroom = self.machines.iter().all(|machine| machine.memory >= all);
         let is_cold = |name: &maelstrom::base::id::ComponentName| {
             !running.contains(name) && slots(name) >= self.machines.len()
         };
-        let cold = names.into_iter().filter(|name| is_roomy && is_cold(name));
+        let cold = names
+            .into_iter()
+            .filter(|name| has_headroom && is_cold(name));
         self.cold = cold.map(|name| (name, ColdStartStats::default())).collect();
         for host in 0..self.machines.len() {
             let names: Vec<_> = self
@@ -738,8 +749,10 @@ impl Simulation {
                     Duration::from_millis(5),
                     RequestKind::Client { once: true },
                 );
-                self.book.record_request(&request);
-                self.book.probes.insert(request.id, RequestOutcome::Broken);
+                self.oracle.record_request(&request);
+                self.oracle
+                    .probes
+                    .insert(request.id, RequestOutcome::Broken);
                 self.probed.insert(request.id, request.component.clone());
                 self.later(host, now, SimTask::RequestArrival(request));
             }
@@ -756,7 +769,7 @@ impl Simulation {
         let Some(first) = self.machines[0].process.as_ref() else {
             return Ok(());
         };
-        for (id, end) in &self.book.probes {
+        for (id, end) in &self.oracle.probes {
             let name = &self.probed[id];
             let wanted = first.components.component(name);
             let is_stopped = |(component, _): &(std::sync::Arc<maelstrom::model::Component>, _)| {
@@ -787,7 +800,7 @@ impl Simulation {
             if let Some(message) = queue
                 .deleted
                 .iter()
-                .find(|message| !self.book.handled.contains_key(&(index, **message)))
+                .find(|message| !self.oracle.handled.contains_key(&(index, **message)))
             {
                 return Err((
                     "a message is deleted after it was handled",
@@ -800,10 +813,10 @@ impl Simulation {
                 continue;
             };
             let registry = process.writer.replica().registry();
-            self.model.check(registry).map_err(|why| {
+            self.model.check(registry).map_err(|reason| {
                 (
                     "what was acknowledged is kept, and what is gone stays gone",
-                    format!("host {host}: {why}"),
+                    format!("host {host}: {reason}"),
                 )
             })?;
             if !machine
@@ -819,13 +832,13 @@ impl Simulation {
                 let needs = maelstrom::placement::scheduler::needs(component);
                 // Compare plans only between nodes with identical views: desired counts decrease
                 // over time and propagate with a delay.
-                let sees = |one: &Process| {
-                    let words: Vec<_> = self
+                let view_of = |one: &Process| {
+                    let statuses: Vec<_> = self
                         .machines
                         .iter()
                         .map(|machine| format!("{:?}", one.status_of(machine.id)))
                         .collect();
-                    (one.node.nodes().clone(), words)
+                    (one.node.nodes().clone(), statuses)
                 };
                 let plans = |one: &Process| {
                     (
@@ -836,7 +849,7 @@ impl Simulation {
                             .first(name, &needs, &[], |_| true),
                     )
                 };
-                if plans(process) != plans(first) && sees(process) == sees(first) {
+                if plans(process) != plans(first) && view_of(process) == view_of(first) {
                     let text = format!(
                         "{name}: host 0 says {:?}, host {host} {:?}",
                         plans(first),
@@ -848,7 +861,7 @@ impl Simulation {
         }
         if !self.machines[0].is_next_release {
             let later = first.writer.replica().registry().list(FUTURE_KIND).count();
-            self.seen
+            self.coverage
                 .count("row of the next release passed", later as u64);
         }
         Ok(())

@@ -79,13 +79,13 @@ pub const COVERAGE_POINTS: &[&str] = &[
 pub struct Coverage(pub BTreeMap<&'static str, u64>);
 
 impl Coverage {
-    pub fn note(&mut self, what: &'static str) {
-        self.count(what, 1);
+    pub fn note(&mut self, point: &'static str) {
+        self.count(point, 1);
     }
 
-    pub fn count(&mut self, what: &'static str, times: u64) {
+    pub fn count(&mut self, point: &'static str, times: u64) {
         if times > 0 {
-            *self.0.entry(what).or_default() += times;
+            *self.0.entry(point).or_default() += times;
         }
     }
 
@@ -93,7 +93,7 @@ impl Coverage {
         other
             .0
             .iter()
-            .for_each(|(what, times)| self.count(what, *times));
+            .for_each(|(point, times)| self.count(point, *times));
     }
 
     /// The entries of [`COVERAGE_POINTS`] that never happened.
@@ -101,7 +101,7 @@ impl Coverage {
         COVERAGE_POINTS
             .iter()
             .copied()
-            .filter(|what| !self.0.contains_key(what))
+            .filter(|point| !self.0.contains_key(point))
             .collect()
     }
 }

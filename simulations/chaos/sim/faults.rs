@@ -16,11 +16,11 @@ use maelstrom::node::binding::NodeDirectory;
 use serde_json::{Value, json};
 
 use super::bake::BAKE_TIME;
-use super::machine::{Instance, NodeRow, SETTLED};
+use super::machine::{Instance, NodeRow, REJOIN_GRACE};
 use super::request::RequestKind;
 use super::rollout::DEADLINE;
-use super::script::{Defect, HOUR_MS, NetworkProfile, ScriptAction};
-use super::simulation::{MIB, Machine, SimTask, Simulation, address, host_name, weather};
+use super::script::{HOUR_MS, NetworkProfile, ScriptAction, StartupDefect};
+use super::simulation::{MIB, Machine, SimTask, Simulation, address, host_name, link_conditions};
 use super::wire::Message;
 use crate::net::Host;
 
@@ -33,7 +33,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Time to fall back to a relay, in milliseconds: a dead connection times out after 5 s, and relay
 /// discovery needs 10 s of uptime.
-pub const ROUTE_MS: u64 = 20_000;
+pub const RELAY_FALLBACK_MS: u64 = 20_000;
 
 /// Timeout after which a disk write counts as failed, as in `src/daemon/registry`.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,21 +56,21 @@ pub fn component(index: usize) -> ComponentName {
 }
 
 impl Simulation {
-    pub fn act(&mut self, act: &ScriptAction) {
+    pub fn act(&mut self, action: &ScriptAction) {
         let now = self.net.now();
         let after = |ms: u64| now.after(Duration::from_millis(ms));
-        let host = self.host_of(act);
-        if !act.is_harmless() {
+        let host = self.host_of(action);
+        if !action.is_harmless() {
             self.last_fault_at = now;
         }
-        self.note(host, || format!("---- {act:?}"));
-        match *act {
+        self.note(host, || format!("---- {action:?}"));
+        match *action {
             ScriptAction::Power { host, back_ms } => self.power_off(host, back_ms),
             ScriptAction::Tear {
                 host,
                 is_written,
                 back_ms,
-            } => self.machines[host].tears = Some((is_written, back_ms)),
+            } => self.machines[host].planned_power_failure = Some((is_written, back_ms)),
             ScriptAction::Kill { host, back_ms } => {
                 if self.machines[host].process.is_some() {
                     self.end_process(host);
@@ -114,11 +114,11 @@ impl Simulation {
                 if both_ways {
                     self.net.cut(to, from);
                 }
-                self.disturb(&[from, to], after(ROUTE_MS));
+                self.disturb(&[from, to], after(RELAY_FALLBACK_MS));
             }
             ScriptAction::Move { host } => {
                 self.machines[host].address += 1;
-                self.disturb(&[host], after(ROUTE_MS));
+                self.disturb(&[host], after(RELAY_FALLBACK_MS));
             }
             ScriptAction::Bridge { host } => {
                 self.mark_network_broken();
@@ -141,14 +141,14 @@ impl Simulation {
                 self.mark_network_broken();
                 self.mtu = bytes;
             }
-            ScriptAction::Weather { air } => self.set_conditions(air),
+            ScriptAction::Weather { air: conditions } => self.set_conditions(conditions),
             ScriptAction::Heal => self.heal(),
             ScriptAction::Clock { host, by_ms } => {
                 self.machines[host].skew += by_ms;
-                self.book.has_wrong_clock |= by_ms >= HOUR_MS;
+                self.oracle.has_clock_skew |= by_ms >= HOUR_MS;
             }
             ScriptAction::Full { host, ms } => {
-                self.machines[host].disk.rows.refuses = true;
+                self.machines[host].disk.rows.fails_writes = true;
                 self.report_disk_health(host);
                 self.net.later(
                     host,
@@ -160,7 +160,7 @@ impl Simulation {
                 self.power_off(host, back_ms);
                 let memory = &mut self.machines[host].memory;
                 *memory = (*memory / 2).max(MEMORY_MIN);
-                self.seen.note("memory lost");
+                self.coverage.note("memory lost");
             }
             ScriptAction::Hang { host, ms } => {
                 // If the disk already hangs, extend that hang instead of replacing it, because
@@ -182,18 +182,18 @@ impl Simulation {
                 if self.machines[host].process.is_some() {
                     self.end_process(host);
                     self.boot(host);
-                    self.seen.note("renamed");
+                    self.coverage.note("renamed");
                 }
             }
             ScriptAction::Copy { host, of } => self.start_copy(host, of),
             ScriptAction::Upgrade { host } => {
                 self.machines[host].is_next_release = true;
-                let words = row(&json!({"says": "what only the next release knows"}));
+                let future_row = row(&json!({"says": "what only the next release knows"}));
                 let key = Key::new(FUTURE_KIND, &host.to_string()).expect("a name");
                 if let Some(process) = self.process(host) {
-                    process.node.publish_row(key.clone(), words.clone());
+                    process.node.publish_row(key.clone(), future_row.clone());
                 }
-                self.write(host, vec![(key, Some(words))]);
+                self.write(host, vec![(key, Some(future_row))]);
                 self.tick(host);
             }
             ScriptAction::Put { host, component } => self.put(host, component, None),
@@ -222,14 +222,14 @@ impl Simulation {
                 let key = |kind| Key::new(kind, component(index).as_str()).expect("a name");
                 let keys = [key(Kind::OVERRIDES), key(Kind::COMPONENT)];
                 if self.write(host, keys.map(|key| (key, None)).into()) {
-                    self.seen.note("component removed");
+                    self.coverage.note("component removed");
                 }
                 self.tick(host);
             }
             ScriptAction::Delete { .. } => {}
             ScriptAction::Rest { host, component } => {
                 if self.order(host, component, |overrides| overrides.stop(true)) {
-                    self.seen.note("component stopped");
+                    self.coverage.note("component stopped");
                 }
             }
             ScriptAction::Wake { host, component } => {
@@ -247,7 +247,7 @@ impl Simulation {
             ScriptAction::Note { host, key, is_put } => {
                 // Simulate up to three concurrent clients whose edits share a commit.
                 let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
-                let edits = (0..1 + self.chance.below(3)).map(|_| {
+                let edits = (0..1 + self.rng.below(3)).map(|_| {
                     self.count += 1;
                     vec![(key.clone(), is_put.then(|| row(&json!(self.count))))]
                 });
@@ -271,15 +271,15 @@ impl Simulation {
                 for _ in 0..count {
                     if self.machines[host].process.is_some() && self.machines[host].paused.is_none()
                     {
-                        let takes = Duration::from_millis(takes_ms);
+                        let duration = Duration::from_millis(takes_ms);
                         let request = self.new_request(
                             host,
                             component(index),
-                            takes,
+                            duration,
                             RequestKind::Client { once },
                         );
-                        self.book.record_request(&request);
-                        let at = Mono(now.0 + self.chance.below(20_000_000));
+                        self.oracle.record_request(&request);
+                        let at = Mono(now.0 + self.rng.below(20_000_000));
                         self.later(host, at, SimTask::RequestArrival(request));
                     }
                 }
@@ -306,13 +306,13 @@ impl Simulation {
             ScriptAction::Outage { ms } => self
                 .queues
                 .iter_mut()
-                .for_each(|queue| queue.silent_until = after(ms)),
+                .for_each(|queue| queue.outage_until = after(ms)),
         }
     }
 
     /// Returns the host under which an action is logged: its target, or host 0.
-    fn host_of(&self, act: &ScriptAction) -> Host {
-        let doc = serde_json::to_value(act).unwrap_or_default();
+    fn host_of(&self, action: &ScriptAction) -> Host {
+        let doc = serde_json::to_value(action).unwrap_or_default();
         doc["host"]
             .as_u64()
             .or_else(|| doc["from"].as_u64())
@@ -336,9 +336,9 @@ impl Simulation {
             .for_each(|machine| machine.healthy_since = None);
     }
 
-    pub fn set_conditions(&mut self, air: NetworkProfile) {
-        self.air = air;
-        self.net.set_link_conditions(weather(air));
+    pub fn set_conditions(&mut self, conditions: NetworkProfile) {
+        self.air = conditions;
+        self.net.set_link_conditions(link_conditions(conditions));
         let now = self.net.now();
         self.machines.iter_mut().for_each(|machine| {
             machine.healthy_since = machine.healthy_since.map(|since| since.max(now))
@@ -380,12 +380,12 @@ impl Simulation {
     /// (before or after the data is written). Returns whether it did.
     pub fn tear(&mut self, host: Host, is_written: bool) -> bool {
         let Some((_, back_ms)) = self.machines[host]
-            .tears
+            .planned_power_failure
             .take_if(|(after, _)| *after == is_written)
         else {
             return false;
         };
-        self.seen.note(if is_written {
+        self.coverage.note(if is_written {
             "power failed after a write"
         } else {
             "power failed during a write"
@@ -401,13 +401,13 @@ impl Simulation {
         };
         self.note(host, || "the daemon is gone".to_owned());
         let stats = process.writer.replica().stats();
-        self.seen.count("fetch finished", stats.repairs);
-        self.seen.count("delete forgotten", stats.collected);
-        self.seen.count(
+        self.coverage.count("fetch finished", stats.repairs);
+        self.coverage.count("delete forgotten", stats.collected);
+        self.coverage.count(
             "conflict",
             process.writer.replica().registry().conflicts().count() as u64,
         );
-        self.book.left(host);
+        self.oracle.left(host);
         let machine = &mut self.machines[host];
         (machine.healthy_since, machine.paused) = (None, None);
         machine.websockets.clear();
@@ -415,13 +415,13 @@ impl Simulation {
         let flights = std::mem::take(&mut machine.flights)
             .into_values()
             .map(|flight| flight.request);
-        let away = process.take_away().into_iter();
+        let forwarded = process.take_forwarded().into_iter();
         for request in waiting
             .chain(flights)
-            .chain(away)
-            .filter(|request| request.entrance.0 == host)
+            .chain(forwarded)
+            .filter(|request| request.ingress.0 == host)
         {
-            self.book.gone(&request);
+            self.oracle.gone(&request);
         }
         self.finish_jobs(host);
     }
@@ -464,7 +464,7 @@ impl Simulation {
         if !std::mem::replace(&mut process.is_draining, true) {
             process.node.drain(now);
         }
-        let is_over = is_idle && process.node.is_without_sources() && process.away.is_empty();
+        let is_over = is_idle && process.node.is_without_sources() && process.forwarded.is_empty();
         if !is_over && now.mono < by {
             self.later(
                 host,
@@ -474,11 +474,11 @@ impl Simulation {
             return self.tick(host);
         }
         process.node.leave(now);
-        let farewell = (process.id, process.start);
-        self.graceful_leaves.insert(farewell, now.mono);
+        let incarnation = (process.id, process.start);
+        self.graceful_leaves.insert(incarnation, now.mono);
         self.machines[host].instances.clear();
         self.machines[host].websockets.clear();
-        self.seen.note("stopped in peace");
+        self.coverage.note("stopped in peace");
         self.later(
             host,
             now.mono.after(LEAVE_DELAY),
@@ -491,7 +491,7 @@ impl Simulation {
         if std::mem::replace(&mut self.has_wiped, true) {
             return;
         }
-        self.seen.note("disk replaced");
+        self.coverage.note("disk replaced");
         self.end_process(host);
         self.machines[host].instances.clear();
         let old = self.machines[host].id;
@@ -506,7 +506,7 @@ impl Simulation {
         let Some(before) = self.machines[host].disk.before.take() else {
             return;
         };
-        self.seen.note("disk set back");
+        self.coverage.note("disk set back");
         self.end_process(host);
         let old = std::mem::replace(&mut self.machines[host].disk, *before);
         // Keep the list of known nodes. With an older list, the node would not wait for nodes that
@@ -523,7 +523,7 @@ impl Simulation {
         let is_healthy = |machine: &Machine| {
             let is_settled = machine
                 .healthy_since
-                .is_some_and(|since| now.since(since) > SETTLED);
+                .is_some_and(|since| now.since(since) > REJOIN_GRACE);
             is_settled && machine.paused.is_none() && machine.process.is_some()
         };
         let original = self.machines[of].id;
@@ -531,7 +531,7 @@ impl Simulation {
             return;
         }
         let copy = (self.now(host).wall.0, address(host, u8::MAX));
-        let lets_it_in = |machine: &Machine| {
+        let admits_clone = |machine: &Machine| {
             let process = machine.process.as_ref().filter(|_| is_healthy(machine));
             process.is_some_and(|process| {
                 let mut members = process.node.membership().live_members();
@@ -541,12 +541,12 @@ impl Simulation {
             })
         };
         let mut others = (0..self.machines.len()).filter(|other| *other != of);
-        match others.find(|other| lets_it_in(&self.machines[*other])) {
+        match others.find(|other| admits_clone(&self.machines[*other])) {
             Some(other) => self.fail(
                 "whoever has an ID and answers keeps it",
                 format!("host {other} lets a copy of host {of} in"),
             ),
-            None => self.seen.note("copy refused"),
+            None => self.coverage.note("copy refused"),
         }
     }
 
@@ -584,60 +584,60 @@ impl Simulation {
         is_written
     }
 
-    pub fn put(&mut self, host: Host, index: usize, defect: Option<Defect>) {
+    pub fn put(&mut self, host: Host, index: usize, defect: Option<StartupDefect>) {
         self.versions += 1;
         let version = format!("v{}", self.versions);
         self.put_at.insert(version.clone(), self.net.now());
         self.defects
             .extend(defect.map(|defect| (version.clone(), defect)));
-        let shape = self.script.mix.components[index].clone();
+        let profile = self.script.mix.components[index].clone();
         let mut doc = json!({
-            "kind": shape.kind,
+            "kind": profile.kind,
             "command": ["serve", version],
-            "memory": format!("{}MiB", shape.memory_mib),
-            "concurrency": shape.slots,
-            "instances": {"min": shape.min, "max": shape.max},
+            "memory": format!("{}MiB", profile.memory_mib),
+            "concurrency": profile.slots,
+            "instances": {"min": profile.min, "max": profile.max},
             "idle": {"stop": "6s"},
             "stop": {"grace": "2s"},
             "queue": 500,
         });
-        if shape.kind == ComponentKind::Service {
+        if profile.kind == ComponentKind::Service {
             doc["idle"]["freeze"] = "2s".into();
         }
-        if shape.strict {
+        if profile.strict {
             doc["singleton"] = "strict".into();
         }
-        if shape.rolls_back {
+        if profile.rolls_back {
             doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "trial": format!("{}s", BAKE_TIME.as_secs())});
         }
         let name = component(index);
         let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
         let mut rows = vec![(key.clone(), Some(row(&doc)))];
-        if shape.rolls_back {
+        if profile.rolls_back {
             rows.extend(self.next_revision(host, &name, &doc, ChangeReason::Put));
         }
-        if let Some(home) = shape.home {
-            doc["constraints"] = json!([format!("node={}", host_name(home))]);
+        if let Some(binding) = profile.home {
+            doc["constraints"] = json!([format!("node={}", host_name(binding))]);
             rows = vec![(key.clone(), Some(row(&doc)))];
             match self.resolve_binding(host, &name, &doc) {
-                Some(home) => rows.extend(home),
+                Some(binding) => rows.extend(binding),
                 // Skip the put: the node name to bind to is unknown or ambiguous.
                 None => return,
             }
         }
-        let has_conflict = |world: &Self| {
-            let process = world.machines[host].process.as_ref();
+        let has_conflict = |sim: &Self| {
+            let process = sim.machines[host].process.as_ref();
             process
                 .and_then(|one| one.writer.replica().registry().register(&key))
                 .is_some_and(|one| one.siblings().len() > 1)
         };
         let had_conflict = has_conflict(self);
         if self.write(host, rows) {
-            self.seen.count(
+            self.coverage.count(
                 "conflict settled",
                 u64::from(had_conflict && !has_conflict(self)),
             );
-            self.seen.note("component replaced");
+            self.coverage.note("component replaced");
             if index == 0 && !std::mem::replace(&mut self.has_sources, true) {
                 self.put_sources(host);
             }
@@ -659,7 +659,7 @@ impl Simulation {
         let names = machines.map(|one| (one.id, host_name(one.named))).collect();
         let may_have_forgotten = self.has_disk_rollbacks && self.volumes.contains_key(name);
         let process = self.process(host)?;
-        if process.homes.contains_key(name) {
+        if process.bindings.contains_key(name) {
             return Some(None);
         }
         // Skip the put if a disk rollback may have lost the node binding: while partitioned, the
@@ -669,14 +669,15 @@ impl Simulation {
         }
         let component = Component::parse(name, doc).expect("a component");
         let view = process.node.view();
-        let places = NodeDirectory {
+        let directory = NodeDirectory {
             status: &view.status(),
             names: &names,
             removed: &BTreeSet::new(),
         };
-        let home = serde_json::to_value(places.initial_binding(&component)?).expect("plain data");
+        let binding =
+            serde_json::to_value(directory.initial_binding(&component)?).expect("plain data");
         let key = Key::new(Kind::NODE_BINDING, name.as_str()).expect("a name");
-        Some(Some((key, Some(row(&home)))))
+        Some(Some((key, Some(row(&binding)))))
     }
 
     /// Creates all event sources. They use the first component.
@@ -695,9 +696,11 @@ impl Simulation {
                 "delivery": delivery, "retries": if plan.at_most_once { 0 } else { 5 },
             }});
             if plan.at_most_once {
-                self.book.at_most_once.insert(name.parse().expect("a name"));
+                self.oracle
+                    .at_most_once
+                    .insert(name.parse().expect("a name"));
             }
-            let begun = maelstrom::source::cron::RunHistory::starting_at(now);
+            let history = maelstrom::source::cron::RunHistory::starting_at(now);
             let rows = vec![
                 (
                     Key::new(Kind::SOURCE, &name).expect("a name"),
@@ -707,7 +710,7 @@ impl Simulation {
                     Key::new(Kind::RUNS, &name).expect("a name"),
                     Some(Row {
                         format: 1,
-                        bytes: begun.encode().into(),
+                        bytes: history.encode().into(),
                     }),
                 ),
             ];
@@ -732,7 +735,7 @@ impl Simulation {
             },
         );
         if mode == NodeMode::Draining {
-            self.seen.note("drained");
+            self.coverage.note("drained");
         }
         self.tick(host);
     }

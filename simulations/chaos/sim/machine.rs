@@ -29,11 +29,11 @@ use crate::registry::disk::Disk as Rows;
 
 /// Time that a host is given to rejoin after a fault. Afterward it must not be declared down as
 /// long as the network works.
-pub const SETTLED: Duration = Duration::from_secs(10);
+pub const REJOIN_GRACE: Duration = Duration::from_secs(10);
 
 /// Time after the last fault from which no healthy host may be declared down. Longer than any
-/// pending suspicion; see also `SETTLED`.
-const CALM: Duration = Duration::from_secs(5);
+/// pending suspicion; see also `REJOIN_GRACE`.
+const SUSPICION_GRACE: Duration = Duration::from_secs(5);
 
 /// Time for anti-entropy to propagate a graceful leave between hosts behind NAT, which miss each
 /// other's leave messages. Until then a newly joined node may report the leave as a failure.
@@ -73,7 +73,7 @@ pub struct Instance {
     pub strict: bool,
     pub is_frozen: bool,
     /// Thaws since the last handled request.
-    pub woken: u32,
+    pub idle_thaws: u32,
     /// Number of requests handled.
     pub handled: u32,
     /// Time at which the instance finishes the events it has accepted. Functions process events
@@ -103,14 +103,16 @@ fn with_overrides(
 ) -> (Arc<Component>, String) {
     let name = &component.name;
     let overrides = process.overrides.get(name).copied().unwrap_or_default();
-    let home = process.homes.get(name);
-    let home = home.filter(|home| component.matches_binding(home)).cloned();
+    let binding = process.bindings.get(name);
+    let binding = binding
+        .filter(|binding| component.matches_binding(binding))
+        .cloned();
     let moves = Vec::from_iter(process.moves.get(name).cloned());
-    if component.overrides == overrides && component.home == home && component.moves == moves {
+    if component.overrides == overrides && component.home == binding && component.moves == moves {
         return (component, version);
     }
     let mut component = Component::clone(&component);
-    (component.overrides, component.home, component.moves) = (overrides, home, moves);
+    (component.overrides, component.home, component.moves) = (overrides, binding, moves);
     (component.into(), version)
 }
 
@@ -173,20 +175,21 @@ impl Simulation {
                 let Ok(name) = name.parse::<ComponentName>() else {
                     return;
                 };
-                let copies = register.iter().flat_map(Register::siblings);
-                let values = copies.filter_map(|copy| Some(&copy.row.as_ref()?.bytes[..]));
+                let siblings = register.iter().flat_map(Register::siblings);
+                let values = siblings.filter_map(|sibling| Some(&sibling.row.as_ref()?.bytes[..]));
                 if key.kind() == Kind::NODE_BINDING {
-                    let home = row.and_then(|_| NodeBinding::read(values));
+                    let binding = row.and_then(|_| NodeBinding::read(values));
                     process
-                        .homes
-                        .extend(home.map(|home| (name.clone(), home.into())));
+                        .bindings
+                        .extend(binding.map(|binding| (name.clone(), binding.into())));
                 } else if key.kind() == Kind::MOVE {
                     let last = VolumeMove::read(values).map(|last| (name.clone(), last.into()));
                     process.moves.extend(last);
                 } else {
-                    let copies = register.iter().flat_map(Register::siblings);
-                    let copies = copies.map(|copy| copy.row.as_ref().map(|row| &row.bytes[..]));
-                    let overrides = OperatorOverrides::read(copies).unwrap_or_default();
+                    let siblings = register.iter().flat_map(Register::siblings);
+                    let siblings =
+                        siblings.map(|sibling| sibling.row.as_ref().map(|row| &row.bytes[..]));
+                    let overrides = OperatorOverrides::read(siblings).unwrap_or_default();
                     process.overrides.insert(name.clone(), overrides);
                 }
                 let known = process.components.all().get(&name).cloned();
@@ -297,8 +300,8 @@ impl Simulation {
         }
         if let Some(instance) = self.machines[host].instances.get_mut(id) {
             instance.is_frozen = is_frozen;
-            instance.woken += u32::from(!is_frozen);
-            if instance.woken > IDLE_THAWS_MAX {
+            instance.idle_thaws += u32::from(!is_frozen);
+            if instance.idle_thaws > IDLE_THAWS_MAX {
                 self.fail(
                     "nothing is woken for nothing",
                     format!("{id} on host {host}, {IDLE_THAWS_MAX} times"),
@@ -318,12 +321,12 @@ impl Simulation {
             component
                 .is_none_or(|(component, _)| component.overrides != OperatorOverrides::default())
         };
-        let may = machine.instances.get(id).is_none_or(|instance| {
+        let may_stop = machine.instances.get(id).is_none_or(|instance| {
             instance.strict
                 || instance.kind == ComponentKind::Job
                     && machine.process.as_ref().is_none_or(is_ended)
         }) || machine.process.as_ref().is_none_or(|process| process.stops);
-        if is_used && !may {
+        if is_used && !may_stop {
             self.fail(
                 "what is in use is not stopped",
                 format!("{id} of {name} on host {host}"),
@@ -350,22 +353,26 @@ impl Simulation {
     /// Simulates an instance that exits by itself.
     pub fn instance_exits(&mut self, host: Host, id: &InstanceId, is_success: bool) {
         let result = Some((is_success, self.net.now()));
-        let is_there = self.machines[host].instances.contains_key(id);
+        let is_present = self.machines[host].instances.contains_key(id);
         let mut jobs = self.jobs.values_mut();
-        if let Some(job) = jobs.find(|job| is_there && job.instance == *id) {
+        if let Some(job) = jobs.find(|job| is_present && job.instance == *id) {
             job.result = result;
         }
         if !is_success && let Some(instance) = self.machines[host].instances.get(id) {
             *self.crashes.entry(instance.version.clone()).or_default() += 1;
         }
         self.instance_gone(host, id);
-        let fact = ActivationInput::Exited {
+        let input = ActivationInput::Exited {
             id: id.clone(),
             how: "ended".into(),
             is_success,
             log: Vec::new(),
         };
-        self.later(host, self.net.now(), SimTask::Runtime(id.component(), fact));
+        self.later(
+            host,
+            self.net.now(),
+            SimTask::Runtime(id.component(), input),
+        );
     }
 
     /// Kills a strict singleton whose lease has expired, as the fencing watchdog does.
@@ -384,7 +391,7 @@ impl Simulation {
                 .cloned()
                 .collect();
             for id in ids {
-                self.seen.note("ended by its guard");
+                self.coverage.note("ended by its guard");
                 self.instance_exits(host, &id, false);
             }
         }
@@ -395,7 +402,7 @@ impl Simulation {
         let now = self.now(host);
         let found = self.machines[host].instances.values();
         let found = found.map(|instance| {
-            let fact = ActivationInput::Found {
+            let input = ActivationInput::Found {
                 id: instance.id.clone(),
                 fingerprint: instance.version.clone(),
                 address: ([127, 0, 0, 1], 1).into(),
@@ -403,10 +410,10 @@ impl Simulation {
                 frozen: instance.is_frozen,
                 used_until: Mono(0),
             };
-            (instance.id.clone(), fact)
+            (instance.id.clone(), input)
         });
         let found: Vec<_> = found.collect();
-        self.seen.count("instances adopted", found.len() as u64);
+        self.coverage.count("instances adopted", found.len() as u64);
         if let Some(process) = self.process(host) {
             process.node.adopt(found, now);
         }
@@ -418,64 +425,78 @@ impl Simulation {
     pub fn check_down_event(&mut self, by: Host, peer: Peer) {
         let now = self.net.now();
         self.last_down = now;
-        let about = self.at[&peer.node];
+        let subject = self.at[&peer.node];
         // Skip duplicate down events from a recently resumed node: it replays those declared during
         // its pause, which were already checked.
-        let has_woken = (self.machines[by].resumed).is_some_and(|at| now.since(at) < SETTLED);
+        let has_resumed =
+            (self.machines[by].resumed).is_some_and(|at| now.since(at) < REJOIN_GRACE);
         if !self.declared_down.contains(&peer) {
             self.declared_down.push(peer);
-        } else if has_woken {
+        } else if has_resumed {
             return;
         }
-        let machine = &self.machines[about];
+        let machine = &self.machines[subject];
         let is_healthy = machine
             .healthy_since
-            .is_some_and(|since| now.since(since) > SETTLED);
+            .is_some_and(|since| now.since(since) > REJOIN_GRACE);
         let is_this = machine
             .process
             .as_ref()
             .is_some_and(|one| *one.node.membership().me() == peer && !one.stops);
         // Failure detection must be accurate only without partitions, at up to 10 % loss and 20 ms
         // delay. `--scenario churn` measures worse networks.
-        let is_fair = !self.is_partitioned && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
+        let is_checkable =
+            !self.is_partitioned && self.air.loss <= 100 && self.air.slowest_us <= 20_000;
         // Count fault-free time from the end of the host's last pause if that pause extended into
         // the recovery phase.
-        let calm_from = self.calm_from.max(machine.resumed.unwrap_or_default());
-        let is_calm = now.since(calm_from) > CALM;
+        let healed_at = self.healed_at.max(machine.resumed.unwrap_or_default());
+        let is_fault_free = now.since(healed_at) > SUSPICION_GRACE;
         // A node that leaves right after a pause may have been declared down during the pause.
-        let was_paused = machine.resumed.is_some_and(|at| now.since(at) < SETTLED);
+        let was_paused = machine
+            .resumed
+            .is_some_and(|at| now.since(at) < REJOIN_GRACE);
         // Two hosts behind NAT communicate only through a host that both can reach.
         let is_behind = |host: &Host| self.script.mix.behind_routers.contains(host);
-        let are_apart = is_behind(&by) && is_behind(&about);
-        let has_route = !are_apart
+        let both_behind_nat = is_behind(&by) && is_behind(&subject);
+        let has_route = !both_behind_nat
             || self.machines.iter().enumerate().any(|(host, third)| {
                 let is_healthy = third
                     .healthy_since
-                    .is_some_and(|since| now.since(since) > SETTLED);
+                    .is_some_and(|since| now.since(since) > REJOIN_GRACE);
                 !is_behind(&host) && third.paused.is_none() && is_healthy
             });
-        if is_this && is_fair && has_route && machine.paused.is_none() && (is_healthy || is_calm) {
+        if is_this
+            && is_checkable
+            && has_route
+            && machine.paused.is_none()
+            && (is_healthy || is_fault_free)
+        {
             self.fail(
                 "nobody healthy is taken for dead",
-                format!("host {about} by host {by}"),
+                format!("host {subject} by host {by}"),
             );
         }
-        let heard_after = if are_apart {
+        let propagation_delay = if both_behind_nat {
             VIEW_SYNC_DELAY
         } else {
             Duration::ZERO
         };
-        let said_goodbye = self
+        let left_gracefully = self
             .graceful_leaves
             .get(&(peer.node, peer.start))
-            .is_some_and(|at| (heard_after..SETTLED).contains(&now.since(*at)));
-        let hears = self.machines[by]
+            .is_some_and(|at| (propagation_delay..REJOIN_GRACE).contains(&now.since(*at)));
+        let is_observer_healthy = self.machines[by]
             .healthy_since
-            .is_some_and(|since| now.since(since) > SETTLED);
-        if said_goodbye && is_fair && self.air.loss == 0 && hears && !was_paused {
+            .is_some_and(|since| now.since(since) > REJOIN_GRACE);
+        if left_gracefully
+            && is_checkable
+            && self.air.loss == 0
+            && is_observer_healthy
+            && !was_paused
+        {
             self.fail(
                 "a goodbye is no death",
-                format!("that of host {about}, for host {by}"),
+                format!("that of host {subject}, for host {by}"),
             );
         }
     }
@@ -486,7 +507,7 @@ impl Simulation {
         let is_healthy = |host: Host| {
             self.machines[host]
                 .healthy_since
-                .is_some_and(|since| now.since(since) > SETTLED)
+                .is_some_and(|since| now.since(since) > REJOIN_GRACE)
         };
         let leaves = |process: &Process| {
             // Exempt a node that has already left: after the drain timeout it leaves regardless of
@@ -501,7 +522,11 @@ impl Simulation {
                 .schedule_workers
                 .get(source)
                 .is_some_and(|one| one.worker.is_leaving());
-            fires || process.pollers.get(source).is_some_and(|one| one.quits)
+            fires
+                || process
+                    .pollers
+                    .get(source)
+                    .is_some_and(|one| one.is_stopping)
         };
         let others = (0..self.machines.len()).filter(|other| *other != by && is_healthy(*other));
         let last = others

@@ -20,7 +20,7 @@ use crate::net::Host;
 pub struct Oracle {
     /// The first violated property.
     pub fault: Option<(&'static str, String)>,
-    pub seen: Coverage,
+    pub coverage: Coverage,
     /// In-flight client requests.
     pub open: BTreeSet<u64>,
     /// Non-idempotent requests that have been handled.
@@ -33,7 +33,7 @@ pub struct Oracle {
     attempts: BTreeSet<(SourceName, RunId, u32, (Host, u64))>,
     /// Whether a clock was off by hours. After correction, scheduled times in that period are
     /// re-evaluated.
-    pub has_wrong_clock: bool,
+    pub has_clock_skew: bool,
     /// Schedules with at-most-once delivery.
     pub at_most_once: BTreeSet<SourceName>,
     /// Number of successful deliveries per message.
@@ -79,8 +79,8 @@ impl Oracle {
             RequestKind::Run(source, run) => {
                 let is_new =
                     self.attempts
-                        .insert((source.clone(), run.id(), run.attempt, request.entrance));
-                if !is_new && !self.has_wrong_clock {
+                        .insert((source.clone(), run.id(), run.attempt, request.ingress));
+                if !is_new && !self.has_clock_skew {
                     let text = format!(
                         "{} of {source}, attempt {}, begins again",
                         run.id(),
@@ -91,7 +91,7 @@ impl Oracle {
                 let times = self.fired.entry((source.clone(), run.id())).or_default();
                 *times += 1;
                 let text = format!("{} of {source} is handled {times} times", run.id());
-                self.seen.note(if *times == 1 {
+                self.coverage.note(if *times == 1 {
                     "planned time fired"
                 } else {
                     "planned time fired again"
@@ -141,7 +141,7 @@ impl Oracle {
     /// Records the outcome reported to the sender.
     pub fn ended(&mut self, request: &Request, end: &RequestOutcome) {
         let is_good = matches!(end, RequestOutcome::Responded { is_good: true, .. });
-        self.seen.note(if is_good {
+        self.coverage.note(if is_good {
             "answered"
         } else {
             "a request failed"
@@ -167,7 +167,7 @@ impl Oracle {
                     let times = self.handled.entry((queue, *message)).or_default();
                     *times += 1;
                     if *times == 2 {
-                        self.seen.note("message handled again");
+                        self.coverage.note("message handled again");
                     }
                 }
             }
@@ -200,7 +200,7 @@ impl Oracle {
             _ = holders.remove(&host)
         }
         if holders.len() > 1 {
-            self.seen.note("partition held twice for a moment");
+            self.coverage.note("partition held twice for a moment");
         }
     }
 

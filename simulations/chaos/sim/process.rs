@@ -40,15 +40,15 @@ use crate::registry::model::Writer;
 
 /// The components in the registry, each with the version of its instances.
 #[derive(Debug, Default)]
-pub struct Components(Mutex<BTreeMap<ComponentName, (Arc<Component>, String)>>);
+pub struct ComponentCatalog(Mutex<BTreeMap<ComponentName, (Arc<Component>, String)>>);
 
-impl Components {
+impl ComponentCatalog {
     pub fn all(&self) -> MutexGuard<'_, BTreeMap<ComponentName, (Arc<Component>, String)>> {
         self.0.lock().expect("one thread")
     }
 }
 
-impl ComponentDefinitions for Components {
+impl ComponentDefinitions for ComponentCatalog {
     fn component(&self, name: &ComponentName) -> Option<(Arc<Component>, String)> {
         self.all().get(name).cloned()
     }
@@ -77,29 +77,29 @@ pub struct Process {
     /// Number of edits acknowledged by the writer.
     pub acknowledged: usize,
     /// Relay state for peers that are not directly reachable.
-    pub detours: BTreeMap<NodeId, RelayPolicy>,
+    pub relay_policies: BTreeMap<NodeId, RelayPolicy>,
     /// Connected peers and their start ids.
-    pub met: BTreeMap<NodeId, u64>,
+    pub connected_peers: BTreeMap<NodeId, u64>,
     /// Epoch of the status rows that this process has received from each node.
     pub epochs: BTreeMap<NodeId, u64>,
     /// Times of recent peer failures.
     pub losses: VecDeque<Mono>,
     /// Additional live members needed for the failures in `losses` not to count as a mass failure.
     pub shortfall: usize,
-    pub components: Arc<Components>,
+    pub components: Arc<ComponentCatalog>,
     pub overrides: BTreeMap<ComponentName, OperatorOverrides>,
-    pub homes: BTreeMap<ComponentName, Arc<NodeBinding>>,
+    pub bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
     pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
     pub sending: BTreeMap<ComponentName, VolumeTransfer>,
-    pub trials: RolloutTracker,
+    pub rollout_tracker: RolloutTracker,
     pub rollouts: WorkQueue<ComponentName>,
     pub sources: BTreeMap<SourceName, Source>,
-    ledgers: BTreeMap<SourceName, (Register, OnceCell<RunHistory>)>,
+    run_histories: BTreeMap<SourceName, (Register, OnceCell<RunHistory>)>,
     pub endpoint_sets: Arc<EndpointSets>,
     pub schedule_workers: BTreeMap<SourceName, ScheduleWorker>,
     pub pollers: BTreeMap<SourceName, Poller>,
     /// Requests that arrived at this node and were forwarded to another one.
-    pub away: BTreeMap<u64, ForwardedRequest>,
+    pub forwarded: BTreeMap<u64, ForwardedRequest>,
     pub calls: BTreeMap<u64, super::wire::PendingCall>,
     /// Whether the node accepts requests, i.e. its first placement plan exists.
     pub is_serving: bool,
@@ -133,7 +133,7 @@ impl Process {
             mut rng,
             name,
         } = state;
-        let (components, endpoint_sets) = (Arc::<Components>::default(), Arc::default());
+        let (components, endpoint_sets) = (Arc::<ComponentCatalog>::default(), Arc::default());
         let start = NodeParams {
             me,
             info: NodeInfo {
@@ -172,24 +172,24 @@ impl Process {
             node: Node::new(start, now),
             writer: Writer::new(replica, true, now.mono),
             acknowledged: 0,
-            detours: BTreeMap::new(),
-            met: BTreeMap::new(),
+            relay_policies: BTreeMap::new(),
+            connected_peers: BTreeMap::new(),
             epochs: BTreeMap::new(),
             losses: VecDeque::new(),
             shortfall: 0,
             components,
             overrides: BTreeMap::new(),
-            homes: BTreeMap::new(),
+            bindings: BTreeMap::new(),
             moves: BTreeMap::new(),
             sending: BTreeMap::new(),
-            trials: RolloutTracker::default(),
+            rollout_tracker: RolloutTracker::default(),
             rollouts: WorkQueue::new(DEFAULT_BACKOFF),
             sources: BTreeMap::new(),
-            ledgers: BTreeMap::new(),
+            run_histories: BTreeMap::new(),
             endpoint_sets,
             schedule_workers: BTreeMap::new(),
             pollers: BTreeMap::new(),
-            away: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
             calls: BTreeMap::new(),
             is_serving: false,
             stops: false,
@@ -246,17 +246,17 @@ impl Process {
     pub fn set_run_history(&mut self, name: &SourceName, register: Option<Register>) {
         match register {
             Some(register) => drop(
-                self.ledgers
+                self.run_histories
                     .insert(name.clone(), (register, OnceCell::new())),
             ),
-            None => drop(self.ledgers.remove(name)),
+            None => drop(self.run_histories.remove(name)),
         }
     }
 
     /// Returns a schedule's run history. Parsed lazily, as in the daemon, because most nodes never
     /// need it.
     pub fn run_history(&self, name: &SourceName) -> Option<&RunHistory> {
-        let (register, read) = self.ledgers.get(name)?;
+        let (register, read) = self.run_histories.get(name)?;
         Some(read.get_or_init(|| {
             let rows = register
                 .siblings()
@@ -306,17 +306,17 @@ impl Process {
     }
 
     /// Removes and returns all requests that were forwarded to other nodes.
-    pub fn take_away(&mut self) -> Vec<Request> {
-        std::mem::take(&mut self.away)
+    pub fn take_forwarded(&mut self) -> Vec<Request> {
+        std::mem::take(&mut self.forwarded)
             .into_values()
-            .map(|away| away.request)
+            .map(|forwarded| forwarded.request)
             .collect()
     }
 
     // ---- requests ----
 
-    pub fn handle_input(&mut self, name: &ComponentName, fact: ActivationInput, now: Now) {
-        self.node.handle_input(name, fact, now);
+    pub fn handle_input(&mut self, name: &ComponentName, input: ActivationInput, now: Now) {
+        self.node.handle_input(name, input, now);
     }
 
     /// Tries to acquire a permit or connection slot for a request without waiting, as the proxy

@@ -25,10 +25,10 @@ use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
 
 /// After this many receives a message becomes a dead letter.
-const RECEIVES: u32 = 12;
+const MAX_RECEIVE_COUNT: u32 = 12;
 
 /// Visibility timeout, and the length of each extension.
-const VISIBILITY: Duration = Duration::from_secs(6);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Long-poll duration. The queue is rechecked every `POLL_INTERVAL`.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(2);
@@ -38,18 +38,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONCURRENCY: NonZeroU32 = NonZeroU32::new(4).expect("not zero");
 
 /// Queue names of a source: standard and FIFO variants.
-const NAMES: [[&str; 3]; 2] = [
+const QUEUE_NAMES: [[&str; 3]; 2] = [
     ["jobs-a", "jobs-b", "jobs-dead"],
     ["jobs-a.fifo", "jobs-b.fifo", "jobs-dead.fifo"],
 ];
 
-/// Index of the dead-letter queue in each row of `NAMES`.
-const DEAD: usize = 2;
+/// Index of the dead-letter queue in each row of `QUEUE_NAMES`.
+const DLQ_INDEX: usize = 2;
 
 #[derive(Debug)]
 struct StoredMessage {
     seq: u64,
-    /// Index of the message's queue in [`NAMES`].
+    /// Index of the message's queue in [`QUEUE_NAMES`].
     position: usize,
     group: Option<Arc<str>>,
     visible: Mono,
@@ -68,7 +68,7 @@ pub struct Queue {
     /// Messages from lost responses, returned again to a receive with the same attempt id.
     attempts: BTreeMap<(SourceName, u64, u64), Vec<u64>>,
     /// Time until which the simulated SQS service does not respond.
-    pub silent_until: Mono,
+    pub outage_until: Mono,
 }
 
 /// The source worker that reads the queues of one source.
@@ -78,7 +78,7 @@ pub struct Poller {
     /// The deliveries in progress.
     deliveries: BTreeSet<u64>,
     wakes_at: Option<Mono>,
-    pub quits: bool,
+    pub is_stopping: bool,
 }
 
 impl Poller {
@@ -111,7 +111,7 @@ impl Queue {
 
     /// Resets for the recovery phase. Only messages dead-lettered after this count as failures.
     pub fn calm(&mut self, now: Mono) {
-        self.silent_until = now;
+        self.outage_until = now;
         self.dead.clear();
         self.stored.iter_mut().for_each(|one| one.receives = 0);
     }
@@ -134,14 +134,14 @@ impl Queue {
     }
 
     fn names(&self) -> [&'static str; 3] {
-        NAMES[usize::from(self.fifo)]
+        QUEUE_NAMES[usize::from(self.fifo)]
     }
 
     fn attributes(&self, name: &str) -> QueueAttributes {
-        let dead = self.names()[DEAD];
+        let dead = self.names()[DLQ_INDEX];
         let redrive = Redrive {
             target: dead.to_owned(),
-            max_receives: RECEIVES,
+            max_receives: MAX_RECEIVE_COUNT,
         };
         QueueAttributes {
             redrive: (name != dead).then_some(redrive),
@@ -189,7 +189,7 @@ impl Queue {
             {
                 continue;
             }
-            if one.receives >= RECEIVES {
+            if one.receives >= MAX_RECEIVE_COUNT {
                 dead.push(one.seq);
                 continue;
             }
@@ -197,7 +197,7 @@ impl Queue {
                 break;
             }
             self.next += 1;
-            (one.receipt, one.visible) = (self.next, now.after(VISIBILITY));
+            (one.receipt, one.visible) = (self.next, now.after(VISIBILITY_TIMEOUT));
             one.receives += 1;
             out.push(message(one));
             // Further messages of the same group may come with the same receive, in their order.
@@ -212,7 +212,7 @@ impl Queue {
         &mut self,
         now: Mono,
         receipt: &str,
-        act: impl FnOnce(&mut Self, usize),
+        apply: impl FnOnce(&mut Self, usize),
     ) -> EntryResult {
         let at = self
             .stored
@@ -220,7 +220,7 @@ impl Queue {
             .position(|one| one.receipt.to_string() == receipt);
         match at {
             Some(at) if self.stored[at].visible > now => {
-                act(self, at);
+                apply(self, at);
                 EntryResult::Done
             }
             Some(_) | None => EntryResult::Gone,
@@ -252,7 +252,7 @@ impl Simulation {
     pub fn send_messages(&mut self, queue: usize, count: usize) {
         let now = self.net.now();
         for _ in 0..count {
-            self.queues[queue].send(now, &mut self.chance);
+            self.queues[queue].send(now, &mut self.rng);
         }
     }
 
@@ -272,7 +272,7 @@ impl Simulation {
             batch: 1,
             window: Duration::ZERO,
             wait: LONG_POLL_WAIT,
-            visibility: VISIBILITY,
+            visibility: VISIBILITY_TIMEOUT,
             backoff: Duration::from_millis(300),
             refused: RejectionPolicy::Retry,
             region: None,
@@ -284,7 +284,7 @@ impl Simulation {
             names,
             deliveries: BTreeSet::new(),
             wakes_at: None,
-            quits: false,
+            is_stopping: false,
         };
         process.pollers.insert(source.clone(), poller);
         self.run_poller(host, source);
@@ -303,17 +303,20 @@ impl Simulation {
             && let Some(poller) = process.pollers.get_mut(source)
         {
             let queue = &self.queues[at];
-            let is_silent = queue.silent_until > now;
+            let is_unavailable = queue.outage_until > now;
             match poller.core.poll_output(now) {
-                Some(Output::List) if is_silent => _ = poller.core.handle_list_failed(now),
+                Some(Output::List) if is_unavailable => _ = poller.core.handle_list_failed(now),
                 Some(Output::List) => _ = poller.core.handle_listed(now, queue.list(&poller.core)),
-                Some(Output::ReadAttributes(ResolvedQueue { name, .. })) if !is_silent => {
+                Some(Output::ReadAttributes(ResolvedQueue { name, .. })) if !is_unavailable => {
                     poller
                         .core
                         .handle_attributes(&name, queue.attributes(&name));
                 }
                 Some(Output::Effect(name, effect)) => {
-                    match poller.names[..DEAD].iter().position(|one| *one == name) {
+                    match poller.names[..DLQ_INDEX]
+                        .iter()
+                        .position(|one| *one == name)
+                    {
                         Some(position) => self.queue_effect(host, source, (at, position), effect),
                         None => self.fail(
                             "dead letters are not handled again",
@@ -347,9 +350,9 @@ impl Simulation {
         effect: Effect,
     ) {
         let now = self.net.now();
-        let back = now.after(Duration::from_micros(500 + self.chance.below(20_000)));
+        let responds_at = now.after(Duration::from_micros(500 + self.rng.below(20_000)));
         let queue = &mut self.queues[at];
-        let is_silent = queue.silent_until > now;
+        let is_unavailable = queue.outage_until > now;
         let called =
             |call, results| SimTask::QueueResponse(source.clone(), join(position, call), results);
         match effect {
@@ -359,14 +362,14 @@ impl Simulation {
                 wait,
                 attempt,
             } => {
-                let todo = SimTask::QueueReceive {
+                let task = SimTask::QueueReceive {
                     source: source.clone(),
                     call: join(position, call),
                     max,
                     until: now.after(wait),
                     attempt: join(position, attempt),
                 };
-                self.later(host, back, todo);
+                self.later(host, responds_at, task);
             }
             Effect::Deliver { delivery, messages } => {
                 self.deliver_messages(host, source, at, join(position, delivery), &messages);
@@ -379,18 +382,18 @@ impl Simulation {
                     queue.deleted.insert(gone.seq);
                 };
                 let results = receipts.iter().map(|receipt| {
-                    if is_silent {
+                    if is_unavailable {
                         EntryResult::Failed
                     } else {
                         queue.entry(now, receipt, delete)
                     }
                 });
                 let results = results.collect();
-                self.later(host, back, called(call, results));
+                self.later(host, responds_at, called(call, results));
             }
             Effect::Change { call, changes } => {
                 let results = changes.iter().map(|(receipt, hidden)| {
-                    if is_silent {
+                    if is_unavailable {
                         EntryResult::Failed
                     } else {
                         queue.entry(now, receipt, |queue, at| {
@@ -399,13 +402,13 @@ impl Simulation {
                     }
                 });
                 let results = results.collect();
-                self.later(host, back, called(call, results));
+                self.later(host, responds_at, called(call, results));
             }
             Effect::SendToDeadLetterQueue { call, .. } => {
-                self.later(host, back, called(call, vec![EntryResult::Failed]));
+                self.later(host, responds_at, called(call, vec![EntryResult::Failed]));
             }
             Effect::Lost(message) => {
-                self.seen.note("lease lost");
+                self.coverage.note("lease lost");
                 let start = self.process(host).map_or(0, |process| process.start);
                 self.check_lease_loss(&message.id, (host, start));
             }
@@ -431,12 +434,12 @@ impl Simulation {
         }
         // Some deliveries outlast the visibility timeout, except in the final phase, where draining
         // the queue through a single permit would take too long.
-        let is_slow = self.chance.below(12) == 0 && !self.is_calm;
-        let takes = Duration::from_millis(self.chance.below(if is_slow { 12_000 } else { 400 }));
+        let is_slow = self.rng.below(12) == 0 && !self.is_fault_free;
+        let duration = Duration::from_millis(self.rng.below(if is_slow { 12_000 } else { 400 }));
         let kind = RequestKind::Delivery(source.clone(), delivery);
-        let request = self.request(host, source, takes, kind);
+        let request = self.request(host, source, duration, kind);
         let id = request.as_ref().map(|request| request.id);
-        self.book.delivered(queue, messages, id);
+        self.oracle.delivered(queue, messages, id);
         match request {
             Some(mut request) => {
                 let seqs = messages.iter().filter_map(|one| one.id.parse().ok());
@@ -458,10 +461,10 @@ impl Simulation {
     ) {
         let now = self.net.now();
         let Some(at) = index(source) else { return };
-        let answer = if self.queues[at].silent_until > now {
+        let response = if self.queues[at].outage_until > now {
             // The receive may have succeeded although its response was lost.
-            if self.chance.below(2) == 0 {
-                let lost = self.queues[at].receive(now, position(call), max, &mut self.chance);
+            if self.rng.below(2) == 0 {
+                let lost = self.queues[at].receive(now, position(call), max, &mut self.rng);
                 let of = lost
                     .iter()
                     .filter_map(|message| message.id.parse().ok())
@@ -470,7 +473,7 @@ impl Simulation {
                 self.queues[at]
                     .attempts
                     .insert((source.clone(), me, attempt), of);
-                self.seen.note("answer of the queue lost");
+                self.coverage.note("answer of the queue lost");
             }
             Err(ReceiveError::NoResponse)
         } else {
@@ -486,23 +489,23 @@ impl Simulation {
                 .filter(|one| again.contains(&one.seq) && one.visible > now && queue.fifo);
             let mut messages: Vec<Message> = again.map(message).collect();
             if messages.is_empty() {
-                messages = queue.receive(now, position(call), max, &mut self.chance);
+                messages = queue.receive(now, position(call), max, &mut self.rng);
             }
             if messages.is_empty() && now < until {
-                let todo = SimTask::QueueReceive {
+                let task = SimTask::QueueReceive {
                     source: source.clone(),
                     call,
                     max,
                     until,
                     attempt,
                 };
-                return self.later(host, now.after(POLL_INTERVAL), todo);
+                return self.later(host, now.after(POLL_INTERVAL), task);
             }
             Ok(messages)
         };
         if let Some(poller) = self.poller(host, source) {
             let (name, call) = poller.split(call);
-            poller.core.handle_received(now, name, call, answer);
+            poller.core.handle_received(now, name, call, response);
         }
         self.run_poller(host, source);
     }

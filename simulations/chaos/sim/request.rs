@@ -13,7 +13,7 @@ use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::failure::Failure;
 use maelstrom::node::ComponentDefinitions as _;
 use maelstrom::placement::dispatch::{
-    Dispatch, DispatchAction, DispatchScope, PeerRejection, is_retryable_elsewhere,
+    DispatchAction, DispatchScope, DispatchState, PeerRejection, is_retryable_elsewhere,
 };
 use maelstrom::placement::routes::OutstandingRequest;
 use maelstrom::source::cron::history::Run;
@@ -54,7 +54,7 @@ pub struct Request {
     pub id: u64,
     pub component: ComponentName,
     /// The ingress host and the start ID of its daemon process.
-    pub entrance: (Host, u64),
+    pub ingress: (Host, u64),
     pub takes: Duration,
     /// Whether the component will respond with an error.
     pub fails: bool,
@@ -65,11 +65,11 @@ pub struct Request {
     pub deadline: Mono,
     /// Set for requests from a simulated browser.
     pub visit: Option<BrowserRequestState>,
-    pub dispatch: Dispatch,
+    pub dispatch: DispatchState,
     /// Whether this is a service mesh call whose callee has not been reported as failing.
     pub may_wait: bool,
     /// Nodes that rejected the request since the last backoff.
-    refused_by: Vec<NodeId>,
+    rejected_by: Vec<NodeId>,
     /// ID of the stream on which the request is forwarded to another node. Each attempt gets a new
     /// ID.
     hop: u64,
@@ -145,19 +145,19 @@ impl Simulation {
         &mut self,
         host: Host,
         source: &SourceName,
-        takes: Duration,
+        duration: Duration,
         kind: RequestKind,
     ) -> Option<Request> {
         let process = self.process(host)?;
         let component = process.sources.get(source)?.component.clone();
-        Some(self.new_request(host, component, takes, kind))
+        Some(self.new_request(host, component, duration, kind))
     }
 
     pub fn new_request(
         &mut self,
         host: Host,
         component: ComponentName,
-        takes: Duration,
+        duration: Duration,
         kind: RequestKind,
     ) -> Request {
         self.count += 1;
@@ -165,17 +165,17 @@ impl Simulation {
         Request {
             id: self.count,
             component,
-            entrance: (host, start),
-            takes,
-            fails: !self.is_calm && self.chance.below(20) == 0,
+            ingress: (host, start),
+            takes: duration,
+            fails: !self.is_fault_free && self.rng.below(20) == 0,
             kind,
             messages: Vec::new(),
             sent: self.net.now(),
             deadline: self.net.now().after(CLIENT_TIMEOUT),
             visit: None,
-            dispatch: Dispatch::default(),
+            dispatch: DispatchState::default(),
             may_wait: false,
-            refused_by: Vec::new(),
+            rejected_by: Vec::new(),
             hop: 0,
             is_redirected: false,
         }
@@ -184,13 +184,13 @@ impl Simulation {
     pub fn arrive(&mut self, host: Host, mut request: Request) {
         let now = self.net.now();
         let name = request.component.clone();
-        let start = request.entrance.1;
+        let start = request.ingress.1;
         let Some(process) = self.process(host).filter(|process| process.start == start) else {
-            return self.book.gone(&request);
+            return self.oracle.gone(&request);
         };
         let component = process.components.component(&name);
-        let is_there = component.is_some_and(|(component, _)| !component.overrides.is_stopped);
-        if !is_there || now >= request.deadline {
+        let is_present = component.is_some_and(|(component, _)| !component.overrides.is_stopped);
+        if !is_present || now >= request.deadline {
             return self.finish(request, RequestOutcome::Rejected);
         }
         if !process.is_serving {
@@ -234,12 +234,12 @@ impl Simulation {
             }
             DispatchAction::Backoff => {
                 self.note(host, || format!("{}: tried again soon", request.id));
-                request.refused_by.clear();
-                let pause = request.dispatch.long_pause(|| self.chance.next_u64());
-                if let (Some(visit), Some(_)) = (&mut request.visit, pause) {
+                request.rejected_by.clear();
+                let backoff = request.dispatch.long_pause(|| self.rng.next_u64());
+                if let (Some(visit), Some(_)) = (&mut request.visit, backoff) {
                     visit.has_waited = true;
                 }
-                let at = now.after(pause.unwrap_or(RETRY_DELAY));
+                let at = now.after(backoff.unwrap_or(RETRY_DELAY));
                 self.later(host, at, SimTask::RequestArrival(request));
             }
             DispatchAction::Fail(failure) => {
@@ -256,7 +256,7 @@ impl Simulation {
     }
 
     fn forward(&mut self, host: Host, node: NodeId, mut request: Request) {
-        if request.refused_by.contains(&node) {
+        if request.rejected_by.contains(&node) {
             self.fail(
                 "a node that refused a request is not asked again at once",
                 format!("request {} at host {host}, node {node}", request.id),
@@ -266,15 +266,15 @@ impl Simulation {
         request.hop = self.count;
         if let Some(process) = self.process(host) {
             let status = process.node.view().status();
-            let away = ForwardedRequest {
+            let forwarded = ForwardedRequest {
                 request: request.clone(),
                 to: node,
                 is_sent: false,
                 outstanding: status.routes.begin(&request.component, node),
             };
-            process.away.insert(request.hop, away);
+            process.forwarded.insert(request.hop, forwarded);
         }
-        self.seen.note("hop");
+        self.coverage.note("hop");
         self.note(host, || format!("{}: forwarded to {node}", request.id));
         self.later(host, request.deadline, SimTask::Overdue(request.hop));
         self.stream(host, node, Message::Hop(request.into()));
@@ -286,7 +286,8 @@ impl Simulation {
             // The forwarding node has abandoned the request and closed the stream.
             return;
         }
-        request.dispatch = Dispatch::new(DispatchScope::Node, request.dispatch.instance().cloned());
+        request.dispatch =
+            DispatchState::new(DispatchScope::Node, request.dispatch.instance().cloned());
         let Some(permit) = self.claim(host, &request) else {
             return self.wait(host, request, false, false);
         };
@@ -300,8 +301,9 @@ impl Simulation {
         // An abandoned attempt may bring the same request here twice, so each attempt gets its own
         // id.
         self.count += 1;
-        let (id, entrance, hop) = (self.count, request.entrance.0, request.hop);
-        let goes = host == entrance || matches!(request.kind, RequestKind::Client { once: false });
+        let (id, ingress, hop) = (self.count, request.ingress.0, request.hop);
+        let has_body =
+            host == ingress || matches!(request.kind, RequestKind::Client { once: false });
         let runs = self.machines[host]
             .instances
             .contains_key(&permit.endpoint.instance);
@@ -311,17 +313,17 @@ impl Simulation {
             InFlightRequest {
                 request,
                 permit,
-                runs: goes && runs,
+                runs: has_body && runs,
             },
         );
-        if goes {
+        if has_body {
             self.run(host, id);
         } else {
             let (at, node) = (
                 self.net.now().after(BODY_TIMEOUT),
-                self.machines[entrance].id,
+                self.machines[ingress].id,
             );
-            self.stream(host, node, Message::Go(hop, id));
+            self.stream(host, node, Message::Continue(hop, id));
             self.later(host, at, SimTask::NoBody(id));
         }
     }
@@ -332,10 +334,14 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
-        let Some(away) = process.away.get_mut(&id).filter(|away| away.to == from) else {
+        let Some(forwarded) = process
+            .forwarded
+            .get_mut(&id)
+            .filter(|forwarded| forwarded.to == from)
+        else {
             return self.stream(host, from, Message::Reset(flight));
         };
-        away.is_sent = true;
+        forwarded.is_sent = true;
         self.stream(host, from, Message::Body(flight));
     }
 
@@ -378,9 +384,9 @@ impl Simulation {
         };
         let at = begins.after(flight.request.takes);
         instance.busy_until = at;
-        instance.woken = 0;
+        instance.idle_thaws = 0;
         instance.handled += 1;
-        self.book.handles(&flight.request, instance, now);
+        self.oracle.handles(&flight.request, instance, now);
         // Track the job only if its event arrived before the deadline; otherwise the job is
         // terminated immediately.
         if instance.kind == ComponentKind::Job
@@ -404,7 +410,7 @@ impl Simulation {
     pub fn check_lease_loss(&mut self, message: &str, (host, start): (Host, u64)) {
         let now = self.net.now();
         let machine = &self.machines[host];
-        let is_there = machine
+        let is_present = machine
             .process
             .as_ref()
             .is_some_and(|process| process.start == start);
@@ -414,11 +420,11 @@ impl Simulation {
             .healthy_since
             .is_some_and(|since| now.since(since) > long)
             && machine.paused.is_none();
-        let answers = self
+        let is_queue_available = self
             .queues
             .iter()
-            .all(|queue| now.since(queue.silent_until) > long);
-        if is_there && is_healthy && answers && !self.is_partitioned {
+            .all(|queue| now.since(queue.outage_until) > long);
+        if is_present && is_healthy && is_queue_available && !self.is_partitioned {
             let text = format!("message {message}, which host {host} has at a component");
             self.fail("what is at work keeps its lease", text);
         }
@@ -431,11 +437,11 @@ impl Simulation {
             return;
         };
         let instance = flight.permit.endpoint.instance.clone();
-        if !self.is_calm
-            && self.chance.below(300) == 0
+        if !self.is_fault_free
+            && self.rng.below(300) == 0
             && self.machines[host].instances.contains_key(&instance)
         {
-            self.seen.note("instance crashed");
+            self.coverage.note("instance crashed");
             return self.instance_exits(host, &instance, false);
         }
         let is_error = self.record_response(host, id);
@@ -447,13 +453,13 @@ impl Simulation {
         let version = found.map(|one| one.version.clone());
         match found.map(|one| one.kind) {
             Some(ComponentKind::Job) => {
-                self.seen.note("job ended");
+                self.coverage.note("job ended");
                 let at = now.after(MS);
                 let exits = SimTask::InstanceExit(instance.clone(), is_good);
                 self.net
                     .later(host, at, Message::SimTask(None, exits.into()));
             }
-            Some(ComponentKind::Function) => self.seen.note("function answered"),
+            Some(ComponentKind::Function) => self.coverage.note("function answered"),
             Some(ComponentKind::Service | ComponentKind::Worker) | None => {}
         }
         let end = version.map_or(RequestOutcome::Broken, |version| {
@@ -485,15 +491,15 @@ impl Simulation {
         if let Some(process) = self.process(host) {
             process.handle_input(&request.component, ActivationInput::PermitReleased, now);
         }
-        if host == request.entrance.0 {
+        if host == request.ingress.0 {
             self.finish(request, end);
         } else {
-            let node = self.machines[request.entrance.0].id;
+            let node = self.machines[request.ingress.0].id;
             let process = self
                 .process(host)
                 .filter(|_| matches!(end, RequestOutcome::Responded { .. }));
             let load = process.map(|one| one.endpoint_sets.get(&request.component).events());
-            self.stream(host, node, Message::Done(request.hop, Ok(end), load));
+            self.stream(host, node, Message::HopResult(request.hop, Ok(end), load));
         }
         self.tick(host);
     }
@@ -510,30 +516,34 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
-        if process.away.get(&id).is_none_or(|away| away.to != from) {
+        if process
+            .forwarded
+            .get(&id)
+            .is_none_or(|forwarded| forwarded.to != from)
+        {
             return;
         }
-        let Some(mut away) = process.away.remove(&id) else {
+        let Some(mut forwarded) = process.forwarded.remove(&id) else {
             return;
         };
         match load {
-            Some(load) => away.outstanding.complete(load),
-            None => drop(away.outstanding),
+            Some(load) => forwarded.outstanding.complete(load),
+            None => drop(forwarded.outstanding),
         }
         match end {
-            Ok(end) => self.finish(away.request, end),
-            Err(why) => {
+            Ok(end) => self.finish(forwarded.request, end),
+            Err(reason) => {
                 self.note(host, || {
-                    format!("{}: {from} does not take it", away.request.id)
+                    format!("{}: {from} does not take it", forwarded.request.id)
                 });
                 // Do not record the rejection for sticky requests: a node that lost the session's
                 // instance may still have another instance.
-                if away.request.dispatch.instance().is_none() {
-                    away.request.refused_by.push(from);
+                if forwarded.request.dispatch.instance().is_none() {
+                    forwarded.request.rejected_by.push(from);
                 }
-                away.request.may_wait &= why != PeerRejection::Failing;
-                away.request.dispatch.peer_failed(why);
-                self.arrive(host, away.request);
+                forwarded.request.may_wait &= reason != PeerRejection::Failing;
+                forwarded.request.dispatch.peer_failed(reason);
+                self.arrive(host, forwarded.request);
             }
         }
     }
@@ -544,44 +554,45 @@ impl Simulation {
             return;
         };
         let ids: Vec<u64> = process
-            .away
+            .forwarded
             .iter()
-            .filter(|(_, away)| away.to == node)
+            .filter(|(_, forwarded)| forwarded.to == node)
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
-            let Some(mut away) = self
+            let Some(mut forwarded) = self
                 .process(host)
-                .and_then(|process| process.away.remove(&id))
+                .and_then(|process| process.forwarded.remove(&id))
             else {
                 continue;
             };
-            away.request
+            forwarded
+                .request
                 .dispatch
                 .peer_failed(PeerRejection::Unreachable);
-            if let Some(visit) = &mut away.request.visit {
+            if let Some(visit) = &mut forwarded.request.visit {
                 visit.expected = None;
             }
-            let is_safe =
-                !away.is_sent || matches!(away.request.kind, RequestKind::Client { once: false });
+            let is_safe = !forwarded.is_sent
+                || matches!(forwarded.request.kind, RequestKind::Client { once: false });
             if is_safe {
-                self.seen.note("retried elsewhere");
-                self.arrive(host, away.request);
+                self.coverage.note("retried elsewhere");
+                self.arrive(host, forwarded.request);
             } else {
-                self.seen.note("broken on its way");
-                self.finish(away.request, RequestOutcome::Lost);
+                self.coverage.note("broken on its way");
+                self.finish(forwarded.request, RequestOutcome::Lost);
             }
         }
     }
 
     pub fn overdue(&mut self, host: Host, id: u64) {
-        if let Some(away) = self
+        if let Some(forwarded) = self
             .process(host)
-            .and_then(|process| process.away.remove(&id))
+            .and_then(|process| process.forwarded.remove(&id))
         {
             self.finish(
-                away.request,
-                if away.is_sent {
+                forwarded.request,
+                if forwarded.is_sent {
                     RequestOutcome::Broken
                 } else {
                     RequestOutcome::Rejected
@@ -635,7 +646,7 @@ impl Simulation {
     pub fn grant(&mut self, host: Host, ticket: u64, endpoint: Arc<Endpoint>) {
         if let Some(request) = self.answered_once(host, ticket) {
             if request.may_wait && endpoint.served() == 0 {
-                self.seen.note("call woke its callee");
+                self.coverage.note("call woke its callee");
             }
             let permit = Permit {
                 endpoint,
@@ -664,7 +675,7 @@ impl Simulation {
     pub fn reject(&mut self, host: Host, ticket: u64, failure: Failure) {
         if let Some(request) = self.answered_once(host, ticket) {
             if matches!(failure, Failure::NoRoom { .. }) {
-                self.seen.note("no room");
+                self.coverage.note("no room");
             }
             self.handle_rejection(host, request, failure);
         }
@@ -675,18 +686,18 @@ impl Simulation {
         let Some(mut request) = self.answered_once(host, ticket) else {
             return;
         };
-        self.seen.note("sent elsewhere");
+        self.coverage.note("sent elsewhere");
         let now = self.net.now();
-        if host == request.entrance.0 {
+        if host == request.ingress.0 {
             request.dispatch.redirected();
             request.is_redirected = true;
             return self.later(host, now, SimTask::RequestArrival(request));
         }
-        let node = self.machines[request.entrance.0].id;
+        let node = self.machines[request.ingress.0].id;
         self.stream(
             host,
             node,
-            Message::Done(request.hop, Err(PeerRejection::Redirected), None),
+            Message::HopResult(request.hop, Err(PeerRejection::Redirected), None),
         );
         let ended = SimTask::Input(request.component, ActivationInput::ForwardEnded);
         self.later(host, now.after(RETRY_DELAY), ended);
@@ -706,8 +717,8 @@ impl Simulation {
 
     /// Handles a rejection. The ingress node tries another node or fails the request.
     fn handle_rejection(&mut self, by: Host, mut request: Request, failure: Failure) {
-        let (entrance, node) = (request.entrance.0, self.machines[by].id);
-        if by == entrance {
+        let (ingress, node) = (request.ingress.0, self.machines[by].id);
+        if by == ingress {
             return match request.dispatch.handle_rejection(Some(node), failure) {
                 Ok(()) => self.later(by, self.net.now(), SimTask::RequestArrival(request)),
                 Err(failure) => {
@@ -718,8 +729,8 @@ impl Simulation {
         }
         let end = (!is_retryable_elsewhere(&failure)).then_some(RequestOutcome::Rejected);
         let end = end.ok_or_else(|| PeerRejection::of(&failure));
-        let entrance = self.machines[entrance].id;
-        self.stream(by, entrance, Message::Done(request.hop, end, None));
+        let ingress = self.machines[ingress].id;
+        self.stream(by, ingress, Message::HopResult(request.hop, end, None));
     }
 
     /// Checks that no request fails before its deadline merely for lack of memory, and no mesh call
@@ -727,18 +738,18 @@ impl Simulation {
     fn check_failure(&mut self, request: &Request, failure: &Failure) {
         let has_time = self.net.now().after(DEADLINE_SLACK) < request.deadline;
         if has_time && matches!(failure, Failure::NoRoom { .. }) {
-            let text = format!("request {} at host {}", request.id, request.entrance.0);
+            let text = format!("request {} at host {}", request.id, request.ingress.0);
             self.fail("who finds no memory waits for its turn", text);
         }
         if has_time && request.may_wait && matches!(failure, Failure::Nowhere { .. }) {
-            let text = format!("call {} at host {}", request.id, request.entrance.0);
+            let text = format!("call {} at host {}", request.id, request.ingress.0);
             self.fail("a call waits while the node of its callee is away", text);
         }
     }
 
     /// Notifies the redirecting node that forwarding has finished.
     fn returned(&mut self, request: &mut Request) {
-        let (host, start) = request.entrance;
+        let (host, start) = request.ingress;
         if std::mem::take(&mut request.is_redirected)
             && self
                 .process(host)
@@ -752,16 +763,16 @@ impl Simulation {
 
     /// Reports the result to the sender of the request.
     fn finish(&mut self, mut request: Request, end: RequestOutcome) {
-        self.note(request.entrance.0, || format!("{}: {end:?}", request.id));
+        self.note(request.ingress.0, || format!("{}: {end:?}", request.id));
         self.returned(&mut request);
-        let (host, start) = request.entrance;
+        let (host, start) = request.ingress;
         if self
             .process(host)
             .is_none_or(|process| process.start != start)
         {
-            return self.book.gone(&request);
+            return self.oracle.gone(&request);
         }
-        self.book.ended(&request, &end);
+        self.oracle.ended(&request, &end);
         match &request.kind {
             RequestKind::Client { .. } => self.keep_cookie(&request, &end),
             RequestKind::Run(source, run) => self.run_ended(host, source, run, &end),

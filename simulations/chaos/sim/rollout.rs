@@ -9,7 +9,7 @@ use maelstrom::base::id::{ComponentName, InstanceId};
 use maelstrom::crdt::row::ROW_MAX;
 use maelstrom::crdt::{Key, Kind, Register, Row};
 use maelstrom::deploy::{
-    CHECK_INTERVAL, ChangeReason, Decision, Outcome, Revision, Revisions, decide,
+    CHECK_INTERVAL, ChangeReason, Outcome, Revision, Revisions, RolloutDecision, decide,
 };
 use maelstrom::model::failure::Phase;
 use maelstrom::node::ComponentDefinitions as _;
@@ -17,7 +17,7 @@ use maelstrom::placement::controller::Scope;
 use serde_json::Value;
 
 use super::faults::{component, row};
-use super::machine::SETTLED;
+use super::machine::REJOIN_GRACE;
 use super::process::Process;
 use super::simulation::{Machine, SimTask, Simulation};
 use crate::net::Host;
@@ -41,12 +41,12 @@ pub fn revisions(process: &Process, name: &ComponentName) -> Option<(Revisions, 
         .get(Kind::COMPONENT, name.as_str())?
         .latest()
         .wall();
-    let copies = registry
+    let siblings = registry
         .get(Kind::REVISIONS, name.as_str())
         .into_iter()
         .flat_map(Register::siblings);
-    let copies = copies.filter_map(|copy| Revisions::parse(&copy.row.as_ref()?.bytes));
-    let all = Revisions::merge(copies).with(version.clone(), updated);
+    let siblings = siblings.filter_map(|copy| Revisions::parse(&copy.row.as_ref()?.bytes));
+    let all = Revisions::merge(siblings).with(version.clone(), updated);
     let current = all.newest_of(&version)?.clone();
     Some((all, current))
 }
@@ -66,7 +66,7 @@ impl Simulation {
             .mix
             .components
             .iter()
-            .position(|shape| shape.rolls_back)
+            .position(|profile| profile.rolls_back)
     }
 
     /// Builds the revision history row to write with a new definition. Returns `None` for a
@@ -76,7 +76,7 @@ impl Simulation {
         host: Host,
         name: &ComponentName,
         doc: &Value,
-        why: ChangeReason,
+        reason: ChangeReason,
     ) -> Option<(Key, Option<Row>)> {
         let process = self.machines[host].process.as_ref()?;
         let (mut all, current) = revisions(process, name)?;
@@ -92,13 +92,13 @@ impl Simulation {
             .view()
             .status()
             .serves(name, &current.fingerprint);
-        all.conclude(&current.fingerprint, &why, serves);
+        all.conclude(&current.fingerprint, &reason, serves);
         let version = doc["command"][1].as_str()?.to_owned();
         all.push(
             (&current.fingerprint, &before),
             version,
             self.now(host).wall,
-            why,
+            reason,
             doc.clone(),
         );
         Some(revisions_row(name, &all))
@@ -107,13 +107,13 @@ impl Simulation {
     /// Simulates an instance that never becomes ready.
     pub fn hangs_at_start(&mut self, host: Host, id: InstanceId) {
         let (name, at) = (id.component(), self.net.now().after(START_TIMEOUT));
-        let fact = ActivationInput::StartFailed {
+        let input = ActivationInput::StartFailed {
             id,
             phase: Phase::Ready,
             reason: "it does not listen".to_owned(),
             log: Vec::new(),
         };
-        self.later(host, at, SimTask::Runtime(name, fact));
+        self.later(host, at, SimTask::Runtime(name, input));
     }
 
     /// Evaluates the rollout and schedules the next evaluation.
@@ -138,9 +138,9 @@ impl Simulation {
         self.check_decision(host, &name, &all, &current, &decision);
         self.check_bake_decision(host, &current, &decision);
         let back_to = decision.back_to.and_then(|to| all.get(to));
-        let (what, rows) = match (decision.outcome, back_to) {
+        let (coverage_point, rows) = match (decision.outcome, back_to) {
             (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(good)) => {
-                let what = match () {
+                let coverage_point = match () {
                     () if problem.starts_with("not ready") => "rolled back at the deadline",
                     () if problem.contains("5xx") => "rolled back for its answers",
                     () => "rolled back",
@@ -149,30 +149,30 @@ impl Simulation {
                     .doc
                     .as_ref()
                     .expect("a revision to go back to has its document");
-                let why = ChangeReason::Rollback {
+                let reason = ChangeReason::Rollback {
                     of: current.number,
                     to: good.number,
                     problem,
                 };
                 let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");
-                let history = self.next_revision(host, &name, doc, why);
+                let history = self.next_revision(host, &name, doc, reason);
                 (
-                    what,
+                    coverage_point,
                     history.into_iter().chain([(key, Some(row(doc)))]).collect(),
                 )
             }
             (outcome, _) => {
-                let what = match outcome {
+                let coverage_point = match outcome {
                     Outcome::Healthy | Outcome::Proven => "revision found healthy",
                     Outcome::Failed { .. } | Outcome::Errors { .. } => "no revision to go back to",
                 };
                 all.mark(current.number, outcome);
-                (what, vec![revisions_row(&name, &all)])
+                (coverage_point, vec![revisions_row(&name, &all)])
             }
         };
         let (is_written, now) = (self.write(host, rows), self.net.now());
         if is_written {
-            self.seen.note(what);
+            self.coverage.note(coverage_point);
         }
         match self.process(host) {
             Some(process) if is_written => process.rollouts.handle_success(&name),
@@ -186,11 +186,14 @@ impl Simulation {
         &mut self,
         host: Host,
         name: &ComponentName,
-    ) -> Option<(Revisions, Revision, Decision)> {
+    ) -> Option<(Revisions, Revision, RolloutDecision)> {
         let now = self.now(host);
         let process = self.process(host)?;
         let view = process.node.view();
-        if process.trials.are_outdated(view.current_since(now)) {
+        if process
+            .rollout_tracker
+            .are_outdated(view.current_since(now))
+        {
             return None;
         }
         let election = view.election_view(|_| true, now);
@@ -200,10 +203,13 @@ impl Simulation {
         let (all, current) = revisions(process, name)?;
         let status = view.status();
         let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
-        let observed =
-            process
-                .trials
-                .observe(name, &current.fingerprint, instances, failures, now.mono);
+        let observed = process.rollout_tracker.observe(
+            name,
+            &current.fingerprint,
+            instances,
+            failures,
+            now.mono,
+        );
         let rollout = process.components.component(name)?.0.rollout;
         let (evidence, age) = (
             status.evidence(name, &current.fingerprint),
@@ -224,7 +230,7 @@ impl Simulation {
         name: &ComponentName,
         all: &Revisions,
         current: &Revision,
-        decision: &Decision,
+        decision: &RolloutDecision,
     ) {
         let (now, version) = (self.net.now(), &current.fingerprint);
         let works = |revision: &Revision| !self.defects.contains_key(&revision.fingerprint);
@@ -239,7 +245,7 @@ impl Simulation {
         let is_healthy = |machine: &Machine| {
             machine
                 .healthy_since
-                .is_some_and(|since| now.since(since) > DEADLINE + SETTLED)
+                .is_some_and(|since| now.since(since) > DEADLINE + REJOIN_GRACE)
         };
         let crashes = self.crashes.get(version).copied().unwrap_or(0);
         let property = match (

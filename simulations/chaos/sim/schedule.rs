@@ -56,7 +56,7 @@ impl Simulation {
         else {
             return;
         };
-        let rules = SchedulePolicy::new(name, cron).expect("rules");
+        let policy = SchedulePolicy::new(name, cron).expect("rules");
         let me = NodeIncarnation {
             node: process.id,
             incarnation: process.start,
@@ -71,7 +71,7 @@ impl Simulation {
                 worker: Worker::new(me, now, rng),
                 wakes_at: None,
             });
-        self.work_schedule(host, name, Input::Define(Some(rules)));
+        self.work_schedule(host, name, Input::Define(Some(policy)));
         self.work_schedule(host, name, Input::Start);
     }
 
@@ -87,9 +87,9 @@ impl Simulation {
         });
         let component = process.sources.get(name).map(|source| &source.component);
         let component = component.and_then(|name| process.components.component(name));
-        let facts = WorkerContext {
+        let context = WorkerContext {
             now,
-            ledger: process.run_history(name).cloned(),
+            history: process.run_history(name).cloned(),
             members: members.collect(),
             known: process.node.known().others.clone(),
             kind: component.map_or(ComponentKind::Service, |(component, _)| component.kind),
@@ -99,24 +99,24 @@ impl Simulation {
         let Some(schedule) = process.schedule_workers.get_mut(name) else {
             return;
         };
-        schedule.worker.handle(input, &facts);
+        schedule.worker.handle(input, &context);
         while let Some(output) = self.schedule(host, name).and_then(Worker::poll_output) {
             match output {
                 Output::Call(call) => self.call(host, name, call),
                 Output::Send(run) => {
                     self.note(host, || format!("{name}: sends {}", run.id()));
                     self.check_send(host, name, &run);
-                    self.book.sent.insert(name.clone(), now.mono);
+                    self.oracle.sent.insert(name.clone(), now.mono);
                     // Give jobs longer run times, so that they are more likely to outlive a daemon
                     // restart.
-                    let longest = if facts.kind == ComponentKind::Job {
+                    let longest = if context.kind == ComponentKind::Job {
                         2_500
                     } else {
                         600
                     };
-                    let takes = Duration::from_millis(self.chance.below(longest));
+                    let duration = Duration::from_millis(self.rng.below(longest));
                     let kind = RequestKind::Run(name.clone(), run.clone());
-                    match self.request(host, name, takes, kind) {
+                    match self.request(host, name, duration, kind) {
                         Some(request) => {
                             self.later(host, now.mono, SimTask::RequestArrival(request))
                         }
@@ -125,7 +125,7 @@ impl Simulation {
                 }
                 Output::Await(run) => {
                     self.note(host, || format!("{name}: takes over {}", run.id()));
-                    self.seen.note("run of a job taken over");
+                    self.coverage.note("run of a job taken over");
                     self.await_job(
                         host,
                         name,
@@ -138,7 +138,7 @@ impl Simulation {
                 Output::Cancel(_) => {}
                 Output::Report { text, .. } => {
                     if text.contains("gave permission") {
-                        self.seen.note("skipped for votes");
+                        self.coverage.note("skipped for votes");
                     }
                     self.note(host, || format!("{name}: {text}"));
                 }
@@ -172,16 +172,16 @@ impl Simulation {
         let others = self.machines.iter().enumerate();
         let mut others = others.filter(|(other, _)| *other != host);
         let attempt = (host, name.clone(), run.key());
-        let is_fair = !self.is_partitioned
-            && !self.decided_apart.contains(&attempt)
+        let is_checkable = !self.is_partitioned
+            && !self.decided_while_partitioned.contains(&attempt)
             && self.full_since.is_none()
-            && !self.book.has_wrong_clock
+            && !self.oracle.has_clock_skew
             && self.air.loss <= 100
             && others.all(|(_, machine)| machine.healthy_since.is_some_and(is_healthy));
         let resumed = self.machines[host].resumed;
-        if is_fair
+        if is_checkable
             && resumed.is_some_and(|at| !is_healthy(at))
-            && self.book.is_begun_elsewhere(name, run, host)
+            && self.oracle.is_begun_elsewhere(name, run, host)
         {
             let text = format!("host {host} fires {} of {name} again", run.id());
             self.fail(
@@ -203,15 +203,15 @@ impl Simulation {
                 Some(result) => is_good(result),
                 None => machine.instances.contains_key(&job.instance),
             };
-            let is_there = machine.process.is_some() && machine.paused.is_none();
-            of == source && *id == run.id() && *attempt < run.attempt && counts && is_there
+            let is_present = machine.process.is_some() && machine.paused.is_none();
+            of == source && *id == run.id() && *attempt < run.attempt && counts && is_present
         });
         let Some((_, job)) = earlier else { return };
         // Require a fault-free period longer than the job lookup timeout. During a fault several
         // nodes may have sent the run, and failed attempts are retried.
         let is_healthy = now.since(self.last_fault_at) > JOB_LOOKUP_TIMEOUT + OWNERSHIP_OVERLAP_MAX
             && job.sent > self.last_fault_at;
-        if is_healthy && !self.is_partitioned && self.air.loss <= 100 && !self.book.has_wrong_clock
+        if is_healthy && !self.is_partitioned && self.air.loss <= 100 && !self.oracle.has_clock_skew
         {
             let text = format!(
                 "{} of {source} starts again, and {} on host {} was at it",
@@ -241,12 +241,12 @@ impl Simulation {
             }
             AsyncOperation::Record { old, new } => {
                 let is_new = |run: &&Run| run.held.is_some() && old.run(run.id()) != Some(run);
-                let begun = new
+                let started = new
                     .open()
                     .iter()
                     .filter(|run| self.is_partitioned && is_new(run));
-                let begun = begun.map(|run| (host, name.clone(), run.key()));
-                self.decided_apart.extend(begun);
+                let started = started.map(|run| (host, name.clone(), run.key()));
+                self.decided_while_partitioned.extend(started);
                 self.record_runs(host, name, old, new);
             }
             AsyncOperation::Grant(id) => {
@@ -254,8 +254,8 @@ impl Simulation {
                 self.work_schedule(host, name, Input::Vote(id, is_granted));
             }
             AsyncOperation::RequestGrant(node, id) => {
-                let ask = RpcRequest::Grant(source.clone(), id);
-                self.submit_request(host, node, ask, PendingCall::Grant(source, id));
+                let request = RpcRequest::Grant(source.clone(), id);
+                self.submit_request(host, node, request, PendingCall::Grant(source, id));
             }
             // No need to start an instance ahead of time, because the run's request will start one.
             AsyncOperation::StartInstance => {}
@@ -283,7 +283,7 @@ impl Simulation {
     /// case the grant is already durable.
     pub fn grants(&mut self, host: Host, name: &SourceName, id: RunId) -> bool {
         let now = self.now(host).wall;
-        let Some(ledger) = self
+        let Some(history) = self
             .process(host)
             .and_then(|process| process.run_history(name).cloned())
         else {
@@ -299,7 +299,7 @@ impl Simulation {
         let key = (name.clone(), id.is_manual);
         let granted = disk.granted.get(&key).copied();
         let is_granted =
-            !disk.rows.refuses && !hangs && may_grant(&ledger, granted, id.planned, now);
+            !disk.rows.fails_writes && !hangs && may_grant(&history, granted, id.planned, now);
         if is_granted {
             disk.granted.insert(key, id.planned);
         }
@@ -307,8 +307,8 @@ impl Simulation {
     }
 
     pub fn run_ended(&mut self, host: Host, name: &SourceName, run: &Run, end: &RequestOutcome) {
-        let is_unclear = matches!(end, RequestOutcome::Broken | RequestOutcome::Lost);
-        if is_unclear && self.jobs.contains_key(&(name.clone(), run.key())) {
+        let is_indeterminate = matches!(end, RequestOutcome::Broken | RequestOutcome::Lost);
+        if is_indeterminate && self.jobs.contains_key(&(name.clone(), run.key())) {
             let until = self.net.now().after(JOB_LOOKUP_TIMEOUT);
             return self.await_job(host, name, run, until, end.clone());
         }
@@ -330,7 +330,7 @@ impl Simulation {
         };
         let machine = &self.machines[job.host];
         let sees = |a, b| a == b || self.reaches(a, b);
-        let is_there = machine.process.is_some()
+        let is_present = machine.process.is_some()
             && machine.paused.is_none()
             && sees(host, job.host)
             && sees(job.host, host);
@@ -338,7 +338,7 @@ impl Simulation {
         let result = job
             .result
             .filter(|(_, at)| now.since(*at) < RESULT_RETENTION);
-        let until = match (is_there, result) {
+        let until = match (is_present, result) {
             (true, Some((is_good, _))) => {
                 let version = String::new();
                 let end = RequestOutcome::Responded {
@@ -370,11 +370,11 @@ impl Simulation {
         self.work_schedule(host, name, Input::Ended(run.key(), outcome));
     }
 
-    fn write_run_history(&mut self, host: Host, name: &SourceName, ledger: &RunHistory) -> bool {
+    fn write_run_history(&mut self, host: Host, name: &SourceName, history: &RunHistory) -> bool {
         let key = Key::new(RowKind::RUNS, name.as_str()).expect("a name");
         let row = Row {
             format: 1,
-            bytes: ledger.encode().into(),
+            bytes: history.encode().into(),
         };
         // Also count runs that drop out of the history as finished: it retains only the latest
         // outcomes, and many runs may finish at once.
@@ -382,16 +382,16 @@ impl Simulation {
             .process(host)
             .and_then(|process| process.run_history(name));
         let open = before.map_or_else(Vec::new, |before| before.open().to_vec());
-        let is_full = ledger.ended().len() >= HISTORY_LIMIT;
+        let is_full = history.ended().len() >= HISTORY_LIMIT;
         let dropped = open.iter().map(Run::id);
-        let dropped = dropped.filter(|id| is_full && ledger.run(*id).is_none());
-        let ended = ledger.ended().iter().map(FinishedAttempt::id);
+        let dropped = dropped.filter(|id| is_full && history.run(*id).is_none());
+        let ended = history.ended().iter().map(FinishedAttempt::id);
         let ends: Vec<_> = dropped.chain(ended).map(|id| (name.clone(), id)).collect();
         // Record the time range of skipped runs, because the history retains only the latest when
         // many are skipped at once.
         let is_new =
             |end: &&FinishedAttempt| before.is_some_and(|before| !before.is_done(end.id()));
-        let skipped = ledger
+        let skipped = history
             .ended()
             .iter()
             .filter(|end| end.outcome.status != Status::Ok);
@@ -399,7 +399,7 @@ impl Simulation {
         let oldest = new.iter().min().filter(|_| new.len() >= HISTORY_LIMIT);
         let range = before.zip(oldest);
         let range = range.map(|(before, oldest)| (name.clone(), before.decided, *oldest));
-        let overflowed: Vec<_> = (ledger.ended().iter().filter(is_new))
+        let overflowed: Vec<_> = (history.ended().iter().filter(is_new))
             .filter(|end| end.outcome.status == Status::Skipped && open.len() >= OPEN_MAX)
             .map(|end| (name.clone(), end.id()))
             .collect();
@@ -407,7 +407,7 @@ impl Simulation {
         if is_written {
             self.overflowed.extend(overflowed);
             self.skipped.extend(range);
-            self.noted.extend(ends);
+            self.finished_runs.extend(ends);
         }
         is_written
     }

@@ -81,7 +81,7 @@ pub struct ComponentProfile {
 /// Failure mode of a revision that never becomes ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Defect {
+pub enum StartupDefect {
     Exits,
     Hangs,
 }
@@ -217,7 +217,7 @@ pub enum ScriptAction {
     PutBroken {
         host: usize,
         component: usize,
-        defect: Defect,
+        defect: StartupDefect,
     },
     /// Deploys a revision that starts but fails every request.
     PutErring {
@@ -305,13 +305,13 @@ pub enum ScriptAction {
 }
 
 /// Start of fault injection. Membership has converged by then.
-pub const BEGIN_MS: u64 = 6_000;
+pub const FAULTS_START_MS: u64 = 6_000;
 
 /// Fault-free period before operations that must succeed in a healthy cluster.
 const QUIET_MS: u64 = 14_000;
 
 /// Duration of a cluster-wide disk-full fault.
-const FULL_MS: u64 = 90_000;
+const DISK_FULL_MS: u64 = 90_000;
 
 /// The mean time between two steps.
 const MEAN_STEP_INTERVAL_MS: u64 = 450;
@@ -340,15 +340,15 @@ impl Script {
         let mut root = Rng::from_seed(seed);
         let mut rng = root.child("mix");
         let hosts = hosts.0 + rng.below((hosts.1.max(hosts.0) - hosts.0) as u64 + 1) as usize;
-        let mix = ScenarioConfig::draw(&mut rng);
+        let config = ScenarioConfig::draw(&mut rng);
         let mut rng = root.child("steps");
         // A third of the fault kinds is left out, and the others have random weights.
-        let weights: Vec<u64> = (0..KINDS)
+        let weights: Vec<u64> = (0..FAULT_KIND_COUNT)
             .map(|_| rng.below(3) * (1 + rng.below(8)))
             .collect();
-        let end = BEGIN_MS + 15_000 + rng.below(30_000);
-        let (mut at, mut steps) = (BEGIN_MS, Vec::new());
-        for component in 0..mix.components.len() {
+        let end = FAULTS_START_MS + 15_000 + rng.below(30_000);
+        let (mut at, mut steps) = (FAULTS_START_MS, Vec::new());
+        for component in 0..config.components.len() {
             steps.push(Step {
                 at_ms: 1_500 + component as u64 * 40,
                 act: ScriptAction::Put {
@@ -358,19 +358,22 @@ impl Script {
             });
         }
         while at < end {
-            let act = match rng.below(10) {
+            let action = match rng.below(10) {
                 // Operator and client activity continues regardless of faults.
-                0..=6 => draw_operation(&mix, hosts, &mut rng),
+                0..=6 => draw_operation(&config, hosts, &mut rng),
                 _ => match pick(&weights, &mut rng) {
-                    Some(SLEEP) => {
+                    Some(SUSPEND_FAULT_KIND) => {
                         steps.extend(sleep(at, rng.below(hosts as u64) as usize));
                         None
                     }
-                    Some(kind) => draw_fault(kind, &mix, hosts, &mut rng),
+                    Some(kind) => draw_fault(kind, &config, hosts, &mut rng),
                     None => None,
                 },
             };
-            steps.extend(act.map(|act| Step { at_ms: at, act }));
+            steps.extend(action.map(|action| Step {
+                at_ms: at,
+                act: action,
+            }));
             at += rng.below(2 * MEAN_STEP_INTERVAL_MS);
         }
         // Combining a far-future clock with a disk restore is unsupported: peers would
@@ -386,9 +389,9 @@ impl Script {
         }
         // Never put the first two hosts behind NAT: they are the seed nodes and must stay
         // reachable.
-        let mut mix = mix;
+        let mut config = config;
         if rng.below(4) == 0 {
-            mix.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
+            config.behind_routers = (2..hosts).filter(|_| rng.below(3) == 0).collect();
         }
         let mut rng = root.child("shortage");
         let is_short = rng.below(6) == 1;
@@ -397,11 +400,11 @@ impl Script {
         }
         let mut rng = root.child("orders");
         if rng.below(3) == 0 {
-            steps.extend(draw_overrides(&mix, hosts, end, &mut rng));
+            steps.extend(draw_overrides(&config, hosts, end, &mut rng));
         }
         let mut rng = root.child("data");
         if rng.below(4) == 0 {
-            steps.extend(draw_data(&mut mix, hosts, end, &mut rng));
+            steps.extend(draw_data(&mut config, hosts, end, &mut rng));
             // Drop disk wipes from the script, because they would destroy the node-bound
             // component's volume.
             steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
@@ -412,29 +415,29 @@ impl Script {
         }
         let mut rng = root.child("visits");
         if rng.below(3) == 0 {
-            steps.extend(draw_visits(&mix, hosts, end, &mut rng));
+            steps.extend(draw_visits(&config, hosts, end, &mut rng));
         }
         let mut rng = root.child("rollouts");
         if rng.below(5) == 0 {
-            steps.extend(draw_rollouts(&mut mix, hosts, end, &mut rng));
-            steps.extend(draw_bake(mix.components.len() - 1, hosts, end, &mut rng));
+            steps.extend(draw_rollouts(&mut config, hosts, end, &mut rng));
+            steps.extend(draw_bake(config.components.len() - 1, hosts, end, &mut rng));
         }
         let mut rng = root.child("calls");
         if rng.below(6) == 0 {
-            steps.extend(draw_calls(&mix, hosts, end, &mut rng));
+            steps.extend(draw_calls(&config, hosts, end, &mut rng));
         }
         let mut rng = root.child("moves");
         // Generate volume moves only if the script has no disk rollback: a rolled-back node would
         // mistake a stale volume copy for the latest.
         let is_rollback = |step: &Step| matches!(step.act, ScriptAction::Rollback { .. });
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
-            steps.extend(draw_moves(&mix, hosts, end, &mut rng));
+            steps.extend(draw_moves(&config, hosts, end, &mut rng));
         }
         steps.sort_by_key(|step| step.at_ms);
         Self {
             seed,
             hosts,
-            mix,
+            mix: config,
             steps,
         }
     }
@@ -475,9 +478,9 @@ impl Script {
 /// Isolates and suspends a machine, which resumes with stale state long after the network has
 /// healed.
 fn sleep(at: u64, host: usize) -> [Step; 3] {
-    let step = |after: u64, act: ScriptAction| Step {
+    let step = |after: u64, action: ScriptAction| Step {
         at_ms: at + after,
-        act,
+        act: action,
     };
     [
         step(
@@ -502,7 +505,7 @@ impl ScenarioConfig {
                 slowest_us: 400 + rng.below(20_000),
             },
         };
-        let shape = |rng: &mut Rng| {
+        let profile = |rng: &mut Rng| {
             let kind = [Kind::Service, Kind::Service, Kind::Job, Kind::Function];
             let kind = kind[rng.below(4) as usize];
             let is_job = kind == Kind::Job;
@@ -532,7 +535,7 @@ impl ScenarioConfig {
             }
         };
         let mut components: Vec<ComponentProfile> =
-            (0..1 + rng.below(4)).map(|_| shape(rng)).collect();
+            (0..1 + rng.below(4)).map(|_| profile(rng)).collect();
         // Raise the instance limit if the first component is a job: it serves all event sources and
         // needs a new instance for each event.
         if components[0].kind == Kind::Job {
@@ -559,11 +562,11 @@ impl ScenarioConfig {
 }
 
 /// Number of fault kinds for [`draw_fault`].
-const KINDS: u64 = 19;
+const FAULT_KIND_COUNT: u64 = 19;
 
 /// Index of the fault kind that isolates and suspends a machine. It expands to several steps; see
 /// [`sleep`].
-const SLEEP: u64 = 18;
+const SUSPEND_FAULT_KIND: u64 = 18;
 
 fn pick(weights: &[u64], rng: &mut Rng) -> Option<u64> {
     let mut at = rng.below(weights.iter().sum());
@@ -581,7 +584,7 @@ pub const HOUR_MS: i64 = 3_600_000;
 
 fn draw_fault(
     kind: u64,
-    mix: &ScenarioConfig,
+    config: &ScenarioConfig,
     hosts: usize,
     rng: &mut Rng,
 ) -> Option<ScriptAction> {
@@ -590,8 +593,8 @@ fn draw_fault(
     let back_ms = 50 + rng.below(2) * rng.below(12_000) + rng.below(1_500);
     // Losing a disk loses its grants and votes (see docs/concepts/guarantees.md), so scenarios
     // that depend on them never lose disks.
-    let keeps_grants = mix.schedules.iter().any(|plan| plan.at_most_once)
-        || mix.components.iter().any(|shape| shape.strict);
+    let keeps_grants = config.schedules.iter().any(|plan| plan.at_most_once)
+        || config.components.iter().any(|profile| profile.strict);
     Some(match kind {
         0 => ScriptAction::Power { host, back_ms },
         1 => ScriptAction::Tear {
@@ -661,7 +664,7 @@ fn draw_gray_failures(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
-        let act = match if kind == 3 { rng.below(3) } else { kind } {
+        let action = match if kind == 3 { rng.below(3) } else { kind } {
             0 => ScriptAction::Link {
                 from: host,
                 to: other,
@@ -673,32 +676,32 @@ fn draw_gray_failures(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
                 ms: rng.below(20_000),
             },
         };
-        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
-        Step { at_ms, act }
+        let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+        Step { at_ms, act: action }
     };
     (0..1 + rng.below(4)).map(|_| draw(rng)).collect()
 }
 
 /// Generates operator overrides: stop, start and terminate.
-fn draw_overrides(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_overrides(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
-        let component = rng.below(mix.components.len() as u64) as usize;
-        let act = match rng.below(5) {
+        let component = rng.below(config.components.len() as u64) as usize;
+        let action = match rng.below(5) {
             0 | 1 => ScriptAction::Rest { host, component },
             2 => ScriptAction::End { host, component },
             _ => ScriptAction::Wake { host, component },
         };
-        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
-        Step { at_ms, act }
+        let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+        Step { at_ms, act: action }
     };
     (0..2 + rng.below(6)).map(|_| draw(rng)).collect()
 }
 
 /// Adds a node-bound component and generates host renames.
-fn draw_data(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let (component, home) = (mix.components.len(), rng.below(hosts as u64) as usize);
-    mix.components.push(ComponentProfile {
+fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let (component, bound_host) = (config.components.len(), rng.below(hosts as u64) as usize);
+    config.components.push(ComponentProfile {
         kind: Kind::Service,
         min: 1,
         max: 1,
@@ -706,25 +709,31 @@ fn draw_data(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
         memory_mib: 16,
         strict: false,
         bad_starts: 0,
-        home: Some(home),
+        home: Some(bound_host),
         rolls_back: false,
     });
     let draw = |rng: &mut Rng| {
         let host = rng.below(hosts as u64) as usize;
         let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
-        let act = match rng.below(3) {
+        let action = match rng.below(3) {
             0 => ScriptAction::Put { host, component },
             // Rename the bound host, or give its name to another host.
-            1 => ScriptAction::Rename { host: home, other },
-            _ => ScriptAction::Rename { host, other: home },
+            1 => ScriptAction::Rename {
+                host: bound_host,
+                other,
+            },
+            _ => ScriptAction::Rename {
+                host,
+                other: bound_host,
+            },
         };
-        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
-        Step { at_ms, act }
+        let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+        Step { at_ms, act: action }
     };
     let first = Step {
-        at_ms: BEGIN_MS - 1_000,
+        at_ms: FAULTS_START_MS - 1_000,
         act: ScriptAction::Put {
-            host: home,
+            host: bound_host,
             component,
         },
     };
@@ -734,22 +743,22 @@ fn draw_data(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
 
 /// Generates volume moves for the node-bound component, if any, with concurrent requests and daemon
 /// kills.
-fn draw_moves(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let Some(component) = mix.components.iter().position(|one| one.home.is_some()) else {
+fn draw_moves(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let Some(component) = config.components.iter().position(|one| one.home.is_some()) else {
         return Vec::new();
     };
     let mut steps = Vec::new();
     for _ in 0..2 + rng.below(6) {
-        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
+        let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         let [to, host] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
         let takes_ms = rng.below(3_000);
-        let act = ScriptAction::MoveVolume {
+        let action = ScriptAction::MoveVolume {
             component,
             to,
             takes_ms,
         };
-        steps.push(Step { at_ms, act });
-        let act = match rng.below(4) {
+        steps.push(Step { at_ms, act: action });
+        let action = match rng.below(4) {
             0 => ScriptAction::Kill {
                 host,
                 back_ms: 50 + rng.below(3_000),
@@ -764,24 +773,24 @@ fn draw_moves(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) ->
             },
         };
         let at_ms = at_ms + rng.below(takes_ms + 500);
-        steps.push(Step { at_ms, act });
+        steps.push(Step { at_ms, act: action });
     }
     steps
 }
 
 /// Generates browser sessions, with concurrent deploys and other traffic.
-fn draw_visits(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+fn draw_visits(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let services =
-        (0..mix.components.len()).filter(|one| mix.components[*one].kind == Kind::Service);
-    let Some(component) = services.max_by_key(|one| mix.components[*one].max) else {
+        (0..config.components.len()).filter(|one| config.components[*one].kind == Kind::Service);
+    let Some(component) = services.max_by_key(|one| config.components[*one].max) else {
         return Vec::new();
     };
     let draw = |rng: &mut Rng| {
         let (host, at_ms) = (
             rng.below(hosts as u64) as usize,
-            BEGIN_MS + rng.below(end_ms - BEGIN_MS),
+            FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS),
         );
-        let act = match rng.below(8) {
+        let action = match rng.below(8) {
             0 => ScriptAction::Put { host, component },
             1..=3 => ScriptAction::Ask {
                 host,
@@ -800,22 +809,23 @@ fn draw_visits(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -
                 caller: None,
             },
         };
-        Step { at_ms, act }
+        Step { at_ms, act: action }
     };
     (0..4 + rng.below(8)).map(|_| draw(rng)).collect()
 }
 
 /// Generates service mesh calls, preferring a node-bound callee whose daemon is then killed.
-fn draw_calls(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let services = mix.components.iter().enumerate();
-    let services = services.filter(|(_, shape)| shape.kind == Kind::Service && !shape.rolls_back);
+fn draw_calls(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let services = config.components.iter().enumerate();
+    let services =
+        services.filter(|(_, profile)| profile.kind == Kind::Service && !profile.rolls_back);
     let Some((component, callee)) = services.min_by_key(|(_, one)| (one.home.is_none(), one.min))
     else {
         return Vec::new();
     };
     let draw = |rng: &mut Rng| {
-        let at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
-        let act = match callee.home.filter(|_| rng.below(4) == 0) {
+        let at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+        let action = match callee.home.filter(|_| rng.below(4) == 0) {
             Some(host) => ScriptAction::Kill {
                 host,
                 back_ms: 500 + rng.below(8_000),
@@ -829,16 +839,21 @@ fn draw_calls(mix: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) ->
                 caller: Some(rng.below(hosts as u64) as usize),
             },
         };
-        Step { at_ms, act }
+        Step { at_ms, act: action }
     };
     (0..2 + rng.below(5)).map(|_| draw(rng)).collect()
 }
 
 /// Adds a component with some revisions that never start, often superseded before they are
 /// evaluated.
-fn draw_rollouts(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let (component, min) = (mix.components.len(), rng.below(4) as u32);
-    mix.components.push(ComponentProfile {
+fn draw_rollouts(
+    config: &mut ScenarioConfig,
+    hosts: usize,
+    end_ms: u64,
+    rng: &mut Rng,
+) -> Vec<Step> {
+    let (component, min) = (config.components.len(), rng.below(4) as u32);
+    config.components.push(ComponentProfile {
         kind: Kind::Service,
         min,
         max: min + 1 + rng.below(2) as u32,
@@ -849,10 +864,13 @@ fn draw_rollouts(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut 
         home: None,
         rolls_back: true,
     });
-    let act = ScriptAction::Put { host: 0, component };
-    let mut steps = vec![Step { at_ms: 2_000, act }];
+    let action = ScriptAction::Put { host: 0, component };
+    let mut steps = vec![Step {
+        at_ms: 2_000,
+        act: action,
+    }];
     for _ in 0..1 + rng.below(4) {
-        let mut at_ms = BEGIN_MS + rng.below(end_ms - BEGIN_MS);
+        let mut at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
         for _ in 0..1 + rng.below(4) {
             let host = rng.below(hosts as u64) as usize;
             let broken = |defect| ScriptAction::PutBroken {
@@ -860,9 +878,9 @@ fn draw_rollouts(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut 
                 component,
                 defect,
             };
-            let act = match rng.below(8) {
-                0..=2 => broken(Defect::Exits),
-                3 => broken(Defect::Hangs),
+            let action = match rng.below(8) {
+                0..=2 => broken(StartupDefect::Exits),
+                3 => broken(StartupDefect::Hangs),
                 4 | 5 => ScriptAction::Put { host, component },
                 _ => ScriptAction::Ask {
                     host,
@@ -872,7 +890,7 @@ fn draw_rollouts(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut 
                     once: false,
                 },
             };
-            steps.push(Step { at_ms, act });
+            steps.push(Step { at_ms, act: action });
             at_ms += rng.below(2_000);
         }
     }
@@ -881,11 +899,14 @@ fn draw_rollouts(mix: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut 
 
 /// Generates traffic around a deploy whose revision often returns errors.
 fn draw_bake(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let (mut at_ms, is_erring) = (BEGIN_MS + rng.below(end_ms - BEGIN_MS), rng.below(3) > 0);
+    let (mut at_ms, is_erring) = (
+        FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS),
+        rng.below(3) > 0,
+    );
     let step = |index| {
         let host = rng.below(hosts as u64) as usize;
         at_ms = (at_ms + rng.below(1_500)).min(end_ms);
-        let act = match index {
+        let action = match index {
             2 if is_erring => ScriptAction::PutErring { host, component },
             2 => ScriptAction::Put { host, component },
             _ => ScriptAction::Ask {
@@ -896,7 +917,7 @@ fn draw_bake(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<
                 once: rng.below(4) == 0,
             },
         };
-        Step { at_ms, act }
+        Step { at_ms, act: action }
     };
     (0..8).map(step).collect()
 }
@@ -904,9 +925,9 @@ fn draw_bake(component: usize, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<
 /// Generates operator actions for the healthy period after all faults: starting a cloned data
 /// directory, and a rolling restart.
 fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let step = |after: u64, act: ScriptAction| Step {
+    let step = |after: u64, action: ScriptAction| Step {
         at_ms: end_ms + after,
-        act,
+        act: action,
     };
     let mut steps = vec![
         step(0, ScriptAction::Heal),
@@ -934,7 +955,7 @@ fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
 fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     if rng.below(2) == 0 {
         let draw = |rng: &mut Rng| Step {
-            at_ms: BEGIN_MS + rng.below(end_ms - BEGIN_MS),
+            at_ms: FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS),
             act: ScriptAction::Shrink {
                 host: rng.below(hosts as u64) as usize,
                 back_ms: 50 + rng.below(3_000),
@@ -943,26 +964,34 @@ fn draw_shortage(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
         return (0..hosts).map(|_| draw(rng)).collect();
     }
     // Fill the disks after all other faults, so that nothing else can explain a stalled schedule.
-    let step = |after: u64, act: ScriptAction| Step {
+    let step = |after: u64, action: ScriptAction| Step {
         at_ms: end_ms + after,
-        act,
+        act: action,
     };
     let last = step(
-        FULL_MS,
+        DISK_FULL_MS,
         ScriptAction::Weather {
             air: NetworkProfile::CALM,
         },
     );
     let active = (0..hosts).map(|of| step(15_000, ScriptAction::Uncordon { host: 0, of }));
-    let full = (0..hosts).map(|host| step(16_000, ScriptAction::Full { host, ms: FULL_MS }));
+    let full = (0..hosts).map(|host| {
+        step(
+            16_000,
+            ScriptAction::Full {
+                host,
+                ms: DISK_FULL_MS,
+            },
+        )
+    });
     let heal = step(0, ScriptAction::Heal);
     [heal, last].into_iter().chain(active).chain(full).collect()
 }
 
-fn draw_operation(mix: &ScenarioConfig, hosts: usize, rng: &mut Rng) -> Option<ScriptAction> {
+fn draw_operation(config: &ScenarioConfig, hosts: usize, rng: &mut Rng) -> Option<ScriptAction> {
     let host = rng.below(hosts as u64) as usize;
     let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
-    let component = rng.below(mix.components.len() as u64) as usize;
+    let component = rng.below(config.components.len() as u64) as usize;
     Some(match rng.below(20) {
         0 => ScriptAction::Put { host, component },
         1 if rng.below(2) == 0 => ScriptAction::Clash {
@@ -979,11 +1008,11 @@ fn draw_operation(mix: &ScenarioConfig, hosts: usize, rng: &mut Rng) -> Option<S
         5 if rng.below(3) == 0 => ScriptAction::Drain { host, of: other },
         5 if rng.below(2) == 0 => ScriptAction::Cordon { host, of: other },
         5 | 6 => ScriptAction::Uncordon { host, of: other },
-        7 | 8 if !mix.queues.is_empty() => ScriptAction::Send {
-            queue: rng.below(mix.queues.len() as u64) as usize,
+        7 | 8 if !config.queues.is_empty() => ScriptAction::Send {
+            queue: rng.below(config.queues.len() as u64) as usize,
             count: 1 + rng.below(20) as usize,
         },
-        9 if !mix.queues.is_empty() && rng.below(3) == 0 => ScriptAction::Outage {
+        9 if !config.queues.is_empty() && rng.below(3) == 0 => ScriptAction::Outage {
             ms: rng.below(5_000),
         },
         _ => {

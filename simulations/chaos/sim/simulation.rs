@@ -24,14 +24,14 @@ use maelstrom::source::sqs::consumer::EntryResult;
 use super::browser::{Browser, WebSocket};
 use super::checks::ColdStartStats;
 use super::coverage::Coverage;
-use super::faults::{ROUTE_MS, WRITE_TIMEOUT};
+use super::faults::{RELAY_FALLBACK_MS, WRITE_TIMEOUT};
 use super::machine::{Disk, Instance};
 use super::oracle::Oracle;
 use super::process::{InitialState, Process};
 use super::queue::Queue;
 use super::request::{InFlightRequest, Request, RequestOutcome};
 use super::schedule::RunningJob;
-use super::script::{Defect, NetworkProfile, Script, ScriptAction};
+use super::script::{NetworkProfile, Script, ScriptAction, StartupDefect};
 use super::traffic::Traffic;
 use super::volume::Volume;
 use super::wire::Message;
@@ -116,7 +116,7 @@ pub struct Machine {
     /// derived.
     pub address: u8,
     /// Last source address seen from each other host.
-    pub heard: BTreeMap<Host, u8>,
+    pub learned_addresses: BTreeMap<Host, u8>,
     /// Start and end of a disk hang.
     pub hangs: Option<(Mono, Mono)>,
     pub instances: BTreeMap<InstanceId, Instance>,
@@ -127,13 +127,13 @@ pub struct Machine {
     pub is_next_release: bool,
     /// A power failure planned for the next disk write: whether it occurs after (`true`) or before
     /// the write is durable, and the downtime in milliseconds.
-    pub tears: Option<(bool, u64)>,
+    pub planned_power_failure: Option<(bool, u64)>,
     /// Start of the current fault-free period. `None` during a fault.
     pub healthy_since: Option<Mono>,
     /// Fencing deadline of each strict singleton, unless renewed.
     pub permits: BTreeMap<ComponentName, Mono>,
     /// Whether a tick is in progress, and whether another was requested.
-    pub turning: (bool, bool),
+    pub tick_state: (bool, bool),
 }
 
 pub struct Simulation {
@@ -144,10 +144,10 @@ pub struct Simulation {
     pub components: BTreeMap<u64, (Arc<Component>, String)>,
     pub queues: Vec<Queue>,
     pub model: Model,
-    pub book: Oracle,
-    pub seen: Coverage,
+    pub oracle: Oracle,
+    pub coverage: Coverage,
     /// RNG for everything the script does not specify.
-    pub chance: Rng,
+    pub rng: Rng,
     pub count: u64,
     pub mtu: usize,
     pub air: NetworkProfile,
@@ -158,7 +158,7 @@ pub struct Simulation {
     /// Time of the last step more disruptive than a restart.
     pub last_fault_at: Mono,
     /// Whether all faults are over.
-    pub is_calm: bool,
+    pub is_fault_free: bool,
     pub failure: Option<(&'static str, String)>,
     /// Recent events per host, for debugging. `None` if logging is off.
     pub log: Option<Vec<VecDeque<String>>>,
@@ -173,7 +173,7 @@ pub struct Simulation {
     /// The peers that some node has declared down.
     pub declared_down: Vec<Peer>,
     /// Start of the recovery phase.
-    pub calm_from: Mono,
+    pub healed_at: Mono,
     pub has_wiped: bool,
     /// Nodes whose disk was replaced.
     pub removed: Vec<NodeId>,
@@ -185,9 +185,9 @@ pub struct Simulation {
     /// Job instances by cron run.
     pub jobs: BTreeMap<(SourceName, RunKey), RunningJob>,
     /// Cron run attempts that a host decided to dispatch during a network partition.
-    pub decided_apart: BTreeSet<(Host, SourceName, RunKey)>,
+    pub decided_while_partitioned: BTreeSet<(Host, SourceName, RunKey)>,
     /// Runs with a recorded outcome.
-    pub noted: BTreeSet<(SourceName, RunId)>,
+    pub finished_runs: BTreeSet<(SourceName, RunId)>,
     /// Cron runs skipped because their schedule had reached the limit of unfinished runs.
     pub overflowed: BTreeSet<(SourceName, RunId)>,
     /// Time ranges in which more runs were skipped at once than the history retains.
@@ -202,7 +202,7 @@ pub struct Simulation {
     /// Deploy time of each version.
     pub put_at: BTreeMap<String, Mono>,
     /// The versions that never start.
-    pub defects: BTreeMap<String, Defect>,
+    pub defects: BTreeMap<String, StartupDefect>,
     /// The version that starts but fails every request.
     pub erring: Option<String>,
     /// Crashes and failed starts per version.
@@ -210,10 +210,10 @@ pub struct Simulation {
     /// Counts delivered messages if set.
     pub traffic: Option<Traffic>,
     /// If set, ticks are deferred here so that one tick handles a batch of messages.
-    pub deferred_turns: Option<BTreeSet<Host>>,
+    pub deferred_ticks: Option<BTreeSet<Host>>,
 }
 
-/// Value of the registry replica's `vouch_after` option in scenarios with a disk restore. Long
+/// Value of the registry replica's `own_writes_cover_delay` option in scenarios with a disk restore. Long
 /// enough that the replica waits for a missing member until the run ends.
 const VOUCH_AFTER_MS: u64 = 10_000;
 
@@ -230,15 +230,15 @@ pub fn address(host: Host, nth: u8) -> SocketAddr {
 impl Simulation {
     pub fn new(script: &Script, is_logged: bool) -> Self {
         let mut root = Rng::from_seed(script.seed);
-        let mut net = Net::new(root.child("net"), weather(script.mix.weather));
-        let mut chance = root.child("world");
+        let mut net = Net::new(root.child("net"), link_conditions(script.mix.weather));
+        let mut rng = root.child("world");
         let hosts = script.hosts;
         for from in (0..hosts).filter(|_| script.mix.zones_ms > 0) {
             for to in (0..hosts).filter(|to| (from + to) % 2 == 1) {
                 net.set_extra_latency(from, to, Duration::from_millis(script.mix.zones_ms));
             }
         }
-        let mut world = Self {
+        let mut sim = Self {
             net,
             machines: Vec::new(),
             at: BTreeMap::new(),
@@ -250,15 +250,15 @@ impl Simulation {
                 .map(|fifo| Queue::new(*fifo))
                 .collect(),
             model: Model::default(),
-            book: Oracle::default(),
-            seen: Coverage::default(),
+            oracle: Oracle::default(),
+            coverage: Coverage::default(),
             count: 0,
             mtu: 1_500,
             air: script.mix.weather,
             is_partitioned: false,
             full_since: None,
             last_fault_at: Mono(0),
-            is_calm: false,
+            is_fault_free: false,
             failure: None,
             log: is_logged.then(|| vec![VecDeque::new(); hosts]),
             names: 0,
@@ -270,7 +270,7 @@ impl Simulation {
                 .any(|step| matches!(step.act, ScriptAction::Rollback { .. })),
             graceful_leaves: BTreeMap::new(),
             declared_down: Vec::new(),
-            calm_from: Mono(u64::MAX),
+            healed_at: Mono(u64::MAX),
             has_wiped: false,
             removed: Vec::new(),
             has_sources: false,
@@ -278,8 +278,8 @@ impl Simulation {
             has_queues: false,
             began: Wall(0),
             jobs: BTreeMap::new(),
-            decided_apart: BTreeSet::new(),
-            noted: BTreeSet::new(),
+            decided_while_partitioned: BTreeSet::new(),
+            finished_runs: BTreeSet::new(),
             overflowed: BTreeSet::new(),
             skipped: Vec::new(),
             last_down: Mono(0),
@@ -292,15 +292,15 @@ impl Simulation {
             erring: None,
             crashes: BTreeMap::new(),
             traffic: None,
-            deferred_turns: None,
+            deferred_ticks: None,
             script: script.clone(),
-            chance: chance.child("chance"),
+            rng: rng.child("chance"),
         };
         for host in 0..hosts {
-            let id = world.new_id(host);
-            let memory = (256 + chance.below(4) * 128) * MIB;
-            let skew = chance.below(world.script.mix.skew_ms + 1) as i64;
-            world.machines.push(Machine {
+            let id = sim.new_id(host);
+            let memory = (256 + rng.below(4) * 128) * MIB;
+            let skew = rng.below(sim.script.mix.skew_ms + 1) as i64;
+            sim.machines.push(Machine {
                 id,
                 named: host,
                 disk: Disk::default(),
@@ -310,7 +310,7 @@ impl Simulation {
                 resumed: None,
                 skew,
                 address: 0,
-                heard: BTreeMap::new(),
+                learned_addresses: BTreeMap::new(),
                 hangs: None,
                 instances: BTreeMap::new(),
                 flights: BTreeMap::new(),
@@ -318,20 +318,20 @@ impl Simulation {
                 websockets: Vec::new(),
                 memory,
                 is_next_release: false,
-                tears: None,
+                planned_power_failure: None,
                 healthy_since: None,
                 permits: BTreeMap::new(),
-                turning: (false, false),
+                tick_state: (false, false),
             });
         }
         for host in 0..hosts {
-            world.net.later(
+            sim.net.later(
                 host,
-                Mono(chance.below(200_000_000)),
+                Mono(rng.below(200_000_000)),
                 Message::SimTask(None, SimTask::Boot.into()),
             );
         }
-        world
+        sim
     }
 
     /// Returns a pseudo-random ID, as in production, because IDs determine which nodes monitor each
@@ -384,7 +384,7 @@ impl Simulation {
         while self.failure.is_none()
             && let Some(event) = self.net.next(end)
         {
-            self.failure = self.failure.take().or_else(|| self.book.fault.take());
+            self.failure = self.failure.take().or_else(|| self.oracle.fault.take());
             if self.net.waiting() > waiting_max {
                 self.fail(
                     "what waits stays within bounds",
@@ -406,20 +406,20 @@ impl Simulation {
     }
 
     /// Schedules a task of this host's current process.
-    pub fn later(&mut self, host: Host, at: Mono, todo: SimTask) {
+    pub fn later(&mut self, host: Host, at: Mono, task: SimTask) {
         let start = self.machines[host]
             .process
             .as_ref()
             .map(|process| process.start);
         self.net
-            .later(host, at, Message::SimTask(start, todo.into()));
+            .later(host, at, Message::SimTask(start, task.into()));
     }
 
     fn deliver(&mut self, host: Host, message: Message) {
         if let Some(until) = self.machines[host].paused {
             // While the process is paused, its instances and the operating system continue.
-            let is_mine = !matches!(message, Message::SimTask(None, _));
-            if is_mine && until > self.net.now() {
+            let is_for_daemon = !matches!(message, Message::SimTask(None, _));
+            if is_for_daemon && until > self.net.now() {
                 return if matches!(message, Message::SimTask(..)) {
                     self.net.later(host, until, message)
                 } else {
@@ -430,7 +430,7 @@ impl Simulation {
             }
         }
         match message {
-            Message::SimTask(start, todo) => self.run_task(host, start, *todo),
+            Message::SimTask(start, task) => self.run_task(host, start, *task),
             Message::Datagram(from, to, bytes) => self.datagram(host, from, to, &bytes),
             Message::Refused(node) => {
                 let now = self.now(host);
@@ -441,28 +441,28 @@ impl Simulation {
                     self.tick(host);
                 }
             }
-            Message::Stream(line, message) => self.streamed(host, line, *message),
+            Message::Stream(envelope, message) => self.streamed(host, envelope, *message),
             // These messages only arrive on streams.
             Message::Hello
             | Message::Frame(_)
             | Message::RpcRequest(..)
             | Message::RpcResponse(..)
             | Message::Hop(_)
-            | Message::Go(..)
+            | Message::Continue(..)
             | Message::Body(_)
             | Message::Reset(_)
-            | Message::Done(..) => {}
+            | Message::HopResult(..) => {}
         }
     }
 
-    fn run_task(&mut self, host: Host, start: Option<u64>, todo: SimTask) {
-        let is_there = self.machines[host]
+    fn run_task(&mut self, host: Host, start: Option<u64>, task: SimTask) {
+        let is_present = self.machines[host]
             .process
             .as_ref()
             .map(|process| process.start)
             == start;
         let now = self.now(host);
-        match todo {
+        match task {
             SimTask::InstanceStopped(id, by) => {
                 let process = self.machines[host].process.as_ref();
                 if process.map(|process| process.start) == by {
@@ -482,14 +482,14 @@ impl Simulation {
                 self.tick(host);
             }
             SimTask::DiskFreed => {
-                self.machines[host].disk.rows.refuses = false;
+                self.machines[host].disk.rows.fails_writes = false;
                 self.report_disk_health(host);
                 self.tick(host);
             }
             SimTask::RequestDone(id) => self.ends(host, id),
             SimTask::BrowserRequest(browser) => self.browse(browser),
             // Drop tasks that were scheduled by a daemon process that has since exited.
-            _ if !is_there => {}
+            _ if !is_present => {}
             SimTask::Buffered(message) => self.deliver(host, *message),
             SimTask::Resend(to, message) => self.send(host, to, *message),
             SimTask::Deadline(call) => self.handle_response(host, call, None),
@@ -497,9 +497,9 @@ impl Simulation {
             SimTask::Rollouts => self.watch_rollouts(host),
             SimTask::AdvanceMove(name) => self.continue_move(host, &name),
             SimTask::Retry => self.tick(host),
-            SimTask::Input(name, fact) | SimTask::Runtime(name, fact) => {
+            SimTask::Input(name, input) | SimTask::Runtime(name, input) => {
                 if let Some(process) = self.process(host) {
-                    process.handle_input(&name, fact, now);
+                    process.handle_input(&name, input, now);
                     self.tick(host);
                 }
             }
@@ -512,7 +512,9 @@ impl Simulation {
                 self.await_job(host, &source, &run, until, end);
             }
             SimTask::PollerTick(source) => self.polls(host, &source),
-            SimTask::QueueResponse(source, call, fates) => self.called(host, &source, call, &fates),
+            SimTask::QueueResponse(source, call, results) => {
+                self.called(host, &source, call, &results)
+            }
             SimTask::QueueReceive {
                 source,
                 call,
@@ -542,7 +544,7 @@ impl Simulation {
             return;
         }
         let now = self.now(host);
-        let seed = self.chance.next_u64();
+        let seed = self.rng.next_u64();
         let machine = &mut self.machines[host];
         machine.resumed = None;
         (
@@ -551,7 +553,7 @@ impl Simulation {
             machine.healthy_since,
         ) = (false, None, Some(now.mono));
         if self.script.mix.behind_routers.contains(&host) {
-            machine.healthy_since = Some(now.mono.after(Duration::from_millis(ROUTE_MS)));
+            machine.healthy_since = Some(now.mono.after(Duration::from_millis(RELAY_FALLBACK_MS)));
         }
         let start = machine.disk.begin(now.wall);
         let me = Peer {
@@ -570,7 +572,7 @@ impl Simulation {
         let registry = Registry::restore(machine.id, machine.disk.rows.hlc, rows);
         let saved: SyncState = machine.disk.rows.saved();
         let options = replica::Options {
-            vouch_after: Duration::from_millis(if self.has_disk_rollbacks {
+            own_writes_cover_delay: Duration::from_millis(if self.has_disk_rollbacks {
                 VOUCH_AFTER_MS
             } else {
                 self.script.mix.keep_deletes_ms
@@ -621,8 +623,8 @@ impl Simulation {
         let hangs = machine
             .hangs
             .is_some_and(|(since, _)| now.since(since) >= WRITE_TIMEOUT);
-        let works = !machine.disk.rows.refuses && !hangs;
-        let is_full = self.machines.iter().all(|one| one.disk.rows.refuses);
+        let works = !machine.disk.rows.fails_writes && !hangs;
+        let is_full = self.machines.iter().all(|one| one.disk.rows.fails_writes);
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         if let Some(process) = self.process(host) {
             process.node.handle_disk(works);
@@ -635,7 +637,7 @@ impl Simulation {
         let seeds: Vec<Host> = (0..self.machines.len())
             .filter(|other| *other != host)
             .collect();
-        let turn = (now.0 / 1_000_000_000) as usize;
+        let second = (now.0 / 1_000_000_000) as usize;
         let mut dial = None;
         // Skip connection upkeep for an empty script: it visits every connection, and only matters
         // once a step breaks a link or moves a host.
@@ -654,18 +656,18 @@ impl Simulation {
             } else {
                 2.min(seeds.len())
             };
-            if is_alone || turn.is_multiple_of(8) {
-                dial = Some(seeds[(turn / if is_alone { 1 } else { 8 }) % given]);
+            if is_alone || second.is_multiple_of(8) {
+                dial = Some(seeds[(second / if is_alone { 1 } else { 8 }) % given]);
             }
         }
         if let Some(other) = dial
             && !self.machines[other].is_powered_off
         {
-            let (node, is_there) = (
+            let (node, is_present) = (
                 self.machines[other].id,
                 self.process(host).is_some_and(|one| one.stops),
             );
-            if !is_there {
+            if !is_present {
                 self.stream(host, node, Message::Hello);
             }
         }
@@ -696,11 +698,11 @@ impl Simulation {
     }
 }
 
-pub fn weather(air: NetworkProfile) -> LinkConditions {
+pub fn link_conditions(conditions: NetworkProfile) -> LinkConditions {
     LinkConditions {
-        loss: air.loss,
-        twice: air.twice,
+        loss: conditions.loss,
+        twice: conditions.twice,
         fastest: Duration::from_micros(100),
-        slowest: Duration::from_micros(air.slowest_us),
+        slowest: Duration::from_micros(conditions.slowest_us),
     }
 }

@@ -11,12 +11,12 @@ use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::failure::Phase;
 use maelstrom::node::Output;
 use maelstrom::placement::assignments::Output as Assignment;
-use maelstrom::placement::lease::{HOLD, TERM};
+use maelstrom::placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
 use maelstrom::source::cron::worker;
 
 use super::machine::Instance;
 use super::process::Process;
-use super::script::Defect;
+use super::script::StartupDefect;
 use super::simulation::{SimTask, Simulation};
 use super::wire::{Message, PendingCall, RpcRequest};
 use crate::net::Host;
@@ -34,19 +34,19 @@ impl Process {
 impl Simulation {
     /// Runs one tick on a host. Re-entrant calls are deferred until it completes.
     pub fn tick(&mut self, host: Host) {
-        if let Some(deferred) = &mut self.deferred_turns {
+        if let Some(deferred) = &mut self.deferred_ticks {
             deferred.insert(host);
             return;
         }
-        if self.machines[host].turning.0 {
-            self.machines[host].turning.1 = true;
+        if self.machines[host].tick_state.0 {
+            self.machines[host].tick_state.1 = true;
             return;
         }
-        self.machines[host].turning = (true, true);
-        while std::mem::take(&mut self.machines[host].turning.1) {
+        self.machines[host].tick_state = (true, true);
+        while std::mem::take(&mut self.machines[host].tick_state.1) {
             self.settle(host);
         }
-        self.machines[host].turning = (false, false);
+        self.machines[host].tick_state = (false, false);
     }
 
     fn settle(&mut self, host: Host) {
@@ -119,14 +119,14 @@ impl Simulation {
             }
             Output::Component(name, effect) => self.component_effect(host, &name, effect),
             Output::LeaseExtended(name, until) => {
-                let guarded = until.after(TERM - HOLD);
-                self.machines[host].permits.insert(name.clone(), guarded);
-                let todo = Message::SimTask(None, SimTask::Fence(name).into());
-                self.net.later(host, guarded, todo);
+                let fence_at = until.after(LEASE_DURATION - RENEW_DEADLINE);
+                self.machines[host].permits.insert(name.clone(), fence_at);
+                let task = Message::SimTask(None, SimTask::Fence(name).into());
+                self.net.later(host, fence_at, task);
             }
             Output::Source(assignment) => self.assigned(host, assignment, now),
             Output::Planned => process.is_serving = true,
-            Output::Stalled(_) => self.seen.note("stood still"),
+            Output::Stalled(_) => self.coverage.note("stood still"),
             Output::Livelock => self.fail(
                 "every turn comes to an end",
                 format!("the cores of host {host} answer each other without end"),
@@ -152,20 +152,20 @@ impl Simulation {
                     // failures, so it reduces the shortfall that `lose` computed.
                     process.shortfall = process.shortfall.saturating_sub(1);
                 }
-                process.met.remove(&peer.node);
+                process.connected_peers.remove(&peer.node);
                 process.epochs.remove(&peer.node);
                 self.lost(host, peer.node);
                 if is_down {
                     self.check_down_event(host, peer);
                 }
             }
-            Event::Renewed(_) => self.seen.note("came back from the dead"),
+            Event::Renewed(_) => self.coverage.note("came back from the dead"),
             Event::Frozen(true) => {
                 process.shortfall = 0;
-                self.seen.note("frozen after a mass loss");
+                self.coverage.note("frozen after a mass loss");
             }
-            Event::Suspect(_) => self.seen.note("suspected"),
-            Event::Trusted(_) => self.seen.note("a suspicion was taken back"),
+            Event::Suspect(_) => self.coverage.note("suspected"),
+            Event::Trusted(_) => self.coverage.note("a suspicion was taken back"),
             Event::DuplicateNodeId { by } => self.fail(
                 "an id is that of one node",
                 format!("host {host} was usurped by {by}"),
@@ -179,20 +179,20 @@ impl Simulation {
             Assignment::Start(name, partition) => {
                 self.note(host, || format!("works partition {partition} of {name}"));
                 self.check_takeover(host, &name);
-                self.book.partition(host, &name, true, now.mono);
+                self.oracle.partition(host, &name, true, now.mono);
                 self.start_schedule_worker(host, &name);
                 self.start_poller(host, &name);
             }
             Assignment::Stop(name, partition) => {
                 self.note(host, || format!("leaves partition {partition} of {name}"));
-                self.seen.note("partition handed over");
-                self.book.partition(host, &name, false, now.mono);
+                self.coverage.note("partition handed over");
+                self.oracle.partition(host, &name, false, now.mono);
                 self.work_schedule(host, &name, worker::Input::Stop);
                 if let Some(poller) = self
                     .process(host)
                     .and_then(|process| process.pollers.get_mut(&name))
                 {
-                    poller.quits = true;
+                    poller.is_stopping = true;
                     poller.core.handle_stop(now.mono);
                     self.run_poller(host, &name);
                 }
@@ -206,11 +206,11 @@ impl Simulation {
     /// Executes a component effect in the simulated runtime or proxy.
     fn component_effect(&mut self, host: Host, name: &ComponentName, effect: Effect) {
         let now = self.net.now();
-        let ms = |world: &mut Self, least: u64, most: u64| {
-            now.after(MS * (least + world.chance.below(most - least + 1)) as u32)
+        let ms = |sim: &mut Self, min: u64, max: u64| {
+            now.after(MS * (min + sim.rng.below(max - min + 1)) as u32)
         };
         let runtime =
-            |name: &ComponentName, fact: ActivationInput| SimTask::Runtime(name.clone(), fact);
+            |name: &ComponentName, input: ActivationInput| SimTask::Runtime(name.clone(), input);
         match effect {
             Effect::Start(id, component, version) => {
                 self.note(host, || format!("starts {id} ({version})"));
@@ -229,16 +229,16 @@ impl Simulation {
                     memory: component.memory_reserve,
                     strict: component.singleton == maelstrom::model::component::Singleton::Strict,
                     is_frozen: false,
-                    woken: 0,
+                    idle_thaws: 0,
                     handled: 0,
                     busy_until: now,
                 };
                 self.started(host, instance);
                 let (started, ready) = (ms(self, 1, 50), ms(self, 50, 900));
-                let bad = self.shape(name).map_or(0, |shape| shape.bad_starts);
-                if defect == Some(Defect::Hangs) {
+                let bad = self.shape(name).map_or(0, |profile| profile.bad_starts);
+                if defect == Some(StartupDefect::Hangs) {
                     self.hangs_at_start(host, id);
-                } else if defect.is_some() || (!self.is_calm && self.chance.below(100) < bad) {
+                } else if defect.is_some() || (!self.is_fault_free && self.rng.below(100) < bad) {
                     let (phase, reason) = (Phase::Start, "it does not start".to_owned());
                     // Schedule the exit on the host rather than the daemon process, so that a
                     // restarted daemon also observes it.
@@ -285,7 +285,7 @@ impl Simulation {
             Effect::Stop(id, _) => {
                 self.stops(host, name, &id);
                 // Some instances use the full grace period.
-                let slowest = [300, 300, 300, 2_000][self.chance.below(4) as usize];
+                let slowest = [300, 300, 300, 2_000][self.rng.below(4) as usize];
                 let gone = ms(self, 1, slowest);
                 self.ends_at(host, gone, &id);
                 self.later(
@@ -318,8 +318,8 @@ impl Simulation {
                 );
             }
             Effect::Check(id, ..) => {
-                let is_there = self.machines[host].instances.contains_key(&id);
-                let answer = if is_there {
+                let is_present = self.machines[host].instances.contains_key(&id);
+                let response = if is_present {
                     Ok(())
                 } else {
                     Err(EffectError("connection refused".to_owned()))
@@ -327,7 +327,7 @@ impl Simulation {
                 self.later(
                     host,
                     now.after(MS),
-                    runtime(name, ActivationInput::Checked(id, answer)),
+                    runtime(name, ActivationInput::Checked(id, response)),
                 );
             }
             Effect::Grant(ticket, slots) => self.grant(host, ticket, slots),
@@ -335,13 +335,13 @@ impl Simulation {
             Effect::Forward(ticket) => self.redirect(host, ticket),
             Effect::Log(id, _, text) => {
                 if text.contains("needs its memory") {
-                    self.seen.note("evicted for its memory");
+                    self.coverage.note("evicted for its memory");
                     // Skip the cold start check: the eviction shows that memory is scarce, since
                     // jobs need one instance per probe.
                     self.cold.clear();
                 }
                 if text.contains("needs the votes") {
-                    self.seen.note("a consent ran out");
+                    self.coverage.note("a consent ran out");
                 }
                 self.note(host, || format!("{name} {id:?}: {text}"));
             }

@@ -1,7 +1,7 @@
 //! Counts the messages between nodes and their payload bytes, without QUIC, UDP and IP overhead.
 
 use maelstrom::base::wire;
-use maelstrom::node::{NodeResponse as NodeAnswer, Request as NodeRequest};
+use maelstrom::node::{NodeResponse, Request as NodeRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -54,20 +54,21 @@ impl Traffic {
             Message::RpcRequest(_, RpcRequest::Node(request @ NodeRequest::LeaseVotes(_))) => {
                 (&mut self.other, round_trip(request))
             }
-            Message::RpcResponse(_, Some(RpcResponse::Node(answer @ NodeAnswer::Votes(..)))) => {
-                (&mut self.other, round_trip(answer))
-            }
+            Message::RpcResponse(
+                _,
+                Some(RpcResponse::Node(response @ NodeResponse::Votes(..))),
+            ) => (&mut self.other, round_trip(response)),
             Message::RpcRequest(_, RpcRequest::Node(request)) => {
                 (&mut self.status, round_trip(request))
             }
-            Message::RpcResponse(_, Some(RpcResponse::Node(answer))) => {
-                (&mut self.status, round_trip(answer))
+            Message::RpcResponse(_, Some(RpcResponse::Node(response))) => {
+                (&mut self.status, round_trip(response))
             }
             Message::Hop(_)
-            | Message::Go(..)
+            | Message::Continue(..)
             | Message::Body(_)
             | Message::Reset(_)
-            | Message::Done(..) => (&mut self.forwarding, 0),
+            | Message::HopResult(..) => (&mut self.forwarding, 0),
             Message::Frame(bytes) => (&mut self.other, bytes.len()),
             _ => (&mut self.other, 0),
         }

@@ -63,14 +63,17 @@ impl Simulation {
     }
 
     fn volume(&mut self, name: &ComponentName) -> Option<&mut Volume> {
-        let copies = [(self.shape(name)?.home?, 0)].into();
+        let replicas = [(self.shape(name)?.home?, 0)].into();
         let volume = self.volumes.entry(name.clone());
-        Some(volume.or_insert(Volume { writes: 0, copies }))
+        Some(volume.or_insert(Volume {
+            writes: 0,
+            copies: replicas,
+        }))
     }
 
     /// Requests a volume move on every node, so that any node that considers itself the bound node
     /// may start the move.
-    pub fn move_volume(&mut self, name: &ComponentName, to: Host, takes: Duration) {
+    pub fn move_volume(&mut self, name: &ComponentName, to: Host, duration: Duration) {
         let Some(receiver) = self.process(to).map(|process| process.start) else {
             return;
         };
@@ -80,20 +83,21 @@ impl Simulation {
             let Some(process) = self.process(host).filter(|_| !is_paused) else {
                 continue;
             };
-            let is_home = (process.homes.get(name)).is_some_and(|home| home.node == process.id);
+            let is_bound_node =
+                (process.bindings.get(name)).is_some_and(|binding| binding.node == process.id);
             let last = process.moves.get(name).map(|last| &**last);
             let first = VolumeMove::begin(last, process.id, target).ok();
-            if let Some(first) = first.filter(|_| is_home)
+            if let Some(first) = first.filter(|_| is_bound_node)
                 && self.write_move(host, name, &first)
                 && let Some(process) = self.process(host)
             {
-                let sending = VolumeTransfer {
+                let transfer = VolumeTransfer {
                     receiver,
                     until: now.after(MOVE_TIMEOUT),
-                    left: takes,
+                    left: duration,
                     read: None,
                 };
-                process.sending.insert(name.clone(), sending);
+                process.sending.insert(name.clone(), transfer);
                 self.later(
                     host,
                     now.after(POLL_INTERVAL),
@@ -106,11 +110,11 @@ impl Simulation {
 
     /// Advances a move on the source node.
     pub fn continue_move(&mut self, host: Host, name: &ComponentName) {
-        let sending = self.process(host).and_then(|one| one.sending.remove(name));
-        if let Some(sending) = sending.and_then(|sending| self.step(host, name, sending))
+        let transfer = self.process(host).and_then(|one| one.sending.remove(name));
+        if let Some(transfer) = transfer.and_then(|transfer| self.step(host, name, transfer))
             && let Some(process) = self.process(host)
         {
-            process.sending.insert(name.clone(), sending);
+            process.sending.insert(name.clone(), transfer);
             self.later(
                 host,
                 self.net.now().after(POLL_INTERVAL),
@@ -126,13 +130,13 @@ impl Simulation {
         &mut self,
         host: Host,
         name: &ComponentName,
-        mut sending: VolumeTransfer,
+        mut transfer: VolumeTransfer,
     ) -> Option<VolumeTransfer> {
         let last = self.process(host)?.moves.get(name)?.clone();
         let to = self.at[&last.to];
         let target = self.machines[to].process.as_ref();
-        let target = target.filter(|target| target.start == sending.receiver)?;
-        if self.net.now() > sending.until {
+        let target = target.filter(|target| target.start == transfer.receiver)?;
+        if self.net.now() > transfer.until {
             return None;
         }
         let is_connected = self.reaches(host, to) && self.reaches(to, host);
@@ -140,26 +144,26 @@ impl Simulation {
         let known = known.filter(|_| is_connected && self.machines[to].paused.is_none());
         if last.stage == Stage::Preparing {
             let is_prepared = known.is_some_and(|known| known.number == last.number);
-            let goes_on = !is_prepared || self.write_move(host, name, &last.advanced());
-            return goes_on.then_some(sending);
+            let continues = !is_prepared || self.write_move(host, name, &last.advanced());
+            return continues.then_some(transfer);
         }
         let instances = self.machines[host].instances.values();
         let instances = instances.filter(|one| one.component == *name).count();
-        if sending.read.is_none() && last.may_read(instances) {
-            sending.read = self.volume(name)?.copies.get(&host).copied();
+        if transfer.read.is_none() && last.may_read(instances) {
+            transfer.read = self.volume(name)?.copies.get(&host).copied();
         }
         let may_write = known.is_some_and(|known| known.may_write(last.to, last.number));
-        let Some(read) = sending.read.filter(|_| may_write) else {
-            return Some(sending);
+        let Some(read) = transfer.read.filter(|_| may_write) else {
+            return Some(transfer);
         };
         self.volume(name)?.copies.remove(&to);
-        sending.left = sending.left.saturating_sub(POLL_INTERVAL);
-        if !sending.left.is_zero() {
-            return Some(sending);
+        transfer.left = transfer.left.saturating_sub(POLL_INTERVAL);
+        if !transfer.left.is_zero() {
+            return Some(transfer);
         }
         self.volume(name)?.copies.insert(to, read);
         if self.write_move(host, name, &last.advanced()) {
-            self.seen.note("volume moved");
+            self.coverage.note("volume moved");
         }
         None
     }
@@ -171,16 +175,16 @@ impl Simulation {
         };
         let mut edits = Vec::new();
         for (name, last) in &process.moves {
-            let home = process.homes.get(name);
+            let binding = process.bindings.get(name);
             if last.is_moved_by(process.id) && !process.sending.contains_key(name) {
                 edits.push((name.clone(), last.failed("given up")));
-            } else if home.is_some_and(|home| last.corrects(process.id, home.node)) {
+            } else if binding.is_some_and(|binding| last.corrects(process.id, binding.node)) {
                 edits.push((name.clone(), VolumeMove::clone(last)));
             }
         }
         for (name, last) in edits {
             if self.write_move(host, &name, &last) && last.stage == Stage::Failed {
-                self.seen.note("move of a volume failed");
+                self.coverage.note("move of a volume failed");
             }
         }
     }
@@ -190,14 +194,14 @@ impl Simulation {
     fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
         self.note(host, || format!("writes {last:?}"));
         let key = |kind| Key::new(kind, name.as_str()).expect("a name");
-        let home = self.process(host).and_then(|one| one.homes.get(name));
-        let home = home.filter(|home| home.node != last.holder());
-        let home = home.map(|home| NodeBinding {
+        let binding = self.process(host).and_then(|one| one.bindings.get(name));
+        let binding = binding.filter(|binding| binding.node != last.holder());
+        let binding = binding.map(|binding| NodeBinding {
             node: last.holder(),
-            ..NodeBinding::clone(home)
+            ..NodeBinding::clone(binding)
         });
-        let home = home.map(|home| (key(Kind::NODE_BINDING), Some(row(&json!(home)))));
-        let rows = home.into_iter();
+        let binding = binding.map(|binding| (key(Kind::NODE_BINDING), Some(row(&json!(binding)))));
+        let rows = binding.into_iter();
         let rows = rows.chain([(key(Kind::MOVE), Some(row(&json!(last))))]);
         self.write(host, rows.collect())
     }

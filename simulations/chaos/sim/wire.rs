@@ -8,7 +8,7 @@ use maelstrom::base::id::{NodeId, SourceName};
 use maelstrom::base::time::Mono;
 use maelstrom::gossip::relay_policy::{RelayRoute, TrafficClass};
 use maelstrom::gossip::{DisconnectReason, Peer};
-use maelstrom::node::{NodeResponse as NodeAnswer, Request as NodeRequest};
+use maelstrom::node::{NodeResponse, Request as NodeRequest};
 use maelstrom::placement::dispatch::PeerRejection;
 use maelstrom::source::cron::RunHistory;
 use maelstrom::source::cron::history::RunId;
@@ -23,7 +23,7 @@ use crate::net::Host;
 /// connection idle timeout.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
-const RESEND: Duration = Duration::from_millis(250);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Default RPC timeout.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,14 +42,14 @@ pub enum Message {
     RpcResponse(u64, Option<RpcResponse>),
     Hop(Box<Request>),
     /// The peer holds a permit and awaits the body. Carries the hop id and in-flight request id.
-    Go(u64, u64),
+    Continue(u64, u64),
     Body(u64),
     /// The ingress node abandoned the request and reset its stream. Carries the in-flight request
     /// id.
     Reset(u64),
     /// The result of a forwarded request: the hop ID, the outcome or rejection and, with a
     /// response, the peer's piggybacked load.
-    Done(u64, Result<RequestOutcome, PeerRejection>, Option<u32>),
+    HopResult(u64, Result<RequestOutcome, PeerRejection>, Option<u32>),
     /// A task for the given process incarnation, or for the host itself.
     SimTask(Option<u64>, Box<SimTask>),
 }
@@ -73,7 +73,7 @@ pub enum RpcRequest {
 
 #[derive(Debug, Clone)]
 pub enum RpcResponse {
-    Node(NodeAnswer),
+    Node(NodeResponse),
     Runs(Option<RunHistory>),
     Granted(bool),
 }
@@ -93,33 +93,37 @@ impl Simulation {
         let Some(process) = &self.machines[host].process else {
             return;
         };
-        let line = StreamEnvelope {
+        let envelope = StreamEnvelope {
             from: (process.id, process.start),
             to,
             until: self.net.now().after(STREAM_TIMEOUT),
             is_relayed: false,
         };
-        self.send(host, self.at[&to], Message::Stream(line, Box::new(message)));
+        self.send(
+            host,
+            self.at[&to],
+            Message::Stream(envelope, Box::new(message)),
+        );
     }
 
     pub fn send(&mut self, host: Host, to: Host, mut message: Message) {
-        let Message::Stream(line, inner) = &mut message else {
+        let Message::Stream(envelope, inner) = &mut message else {
             return;
         };
-        let (until, node) = (line.until, line.to);
+        let (until, node) = (envelope.until, envelope.to);
         if self.goes_directly(host, to, inner) {
             self.net.send_stream(host, to, message);
         } else if let Some(relay) = self.relay(host, to, inner) {
-            line.is_relayed = true;
-            self.seen.note("sent through a third host");
-            let far = self.net.extra_latency(host, relay) + self.net.extra_latency(relay, to);
-            let at = self.net.now().after(far + Duration::from_micros(400));
+            envelope.is_relayed = true;
+            self.coverage.note("sent through a third host");
+            let latency = self.net.extra_latency(host, relay) + self.net.extra_latency(relay, to);
+            let at = self.net.now().after(latency + Duration::from_micros(400));
             self.net.later(to, at, message);
         } else if self.net.now() < until {
-            let at = self.net.now().after(RESEND);
+            let at = self.net.now().after(RETRANSMIT_INTERVAL);
             self.later(host, at, SimTask::Resend(to, Box::new(message)));
         } else {
-            self.seen.note("connection timed out");
+            self.coverage.note("connection timed out");
             self.disconnected(host, node);
         }
     }
@@ -129,14 +133,14 @@ impl Simulation {
         if self.net.is_cut(host, to) {
             return false;
         }
-        let there = &self.machines[to];
-        if self.machines[host].heard.get(&to) == Some(&there.address) {
+        let target = &self.machines[to];
+        if self.machines[host].learned_addresses.get(&to) == Some(&target.address) {
             return true;
         }
         let is_advertised = |process: &Process| {
             let mut members = process.node.membership().members();
-            let peer = members.find(|member| member.peer.node == there.id);
-            peer.is_none_or(|member| member.peer.address == address(to, there.address))
+            let peer = members.find(|member| member.peer.node == target.id);
+            peer.is_none_or(|member| member.peer.address == address(to, target.address))
         };
         let process = self.machines[host].process.as_ref();
         !self.script.mix.behind_routers.contains(&to) && process.is_none_or(is_advertised)
@@ -149,18 +153,18 @@ impl Simulation {
             return !self.net.is_cut(host, to);
         }
         // Hops and RPCs also need the reverse path, because the response uses the same connection.
-        let is_asking = matches!(message, Message::Hop(_) | Message::RpcRequest(..));
-        self.reaches(host, to) && (!is_asking || self.reaches(to, host))
+        let expects_response = matches!(message, Message::Hop(_) | Message::RpcRequest(..));
+        self.reaches(host, to) && (!expects_response || self.reaches(to, host))
     }
 
     /// Selects a relay for a message without a direct route, like `src/transport/relay.rs`.
     fn relay(&mut self, host: Host, to: Host, message: &Message) -> Option<Host> {
         let is_on_open_stream = matches!(
             message,
-            Message::Go(..)
+            Message::Continue(..)
                 | Message::Body(_)
                 | Message::Reset(_)
-                | Message::Done(..)
+                | Message::HopResult(..)
                 | Message::RpcResponse(..)
         );
         if is_on_open_stream {
@@ -176,22 +180,22 @@ impl Simulation {
         let node = self.machines[to].id;
         let now = self.net.now().since(self.process(host)?.began);
         for _ in 0..2 {
-            let way = self.process(host)?.detours.entry(node).or_default();
-            match way.select_route(traffic, now) {
+            let policy = self.process(host)?.relay_policies.entry(node).or_default();
+            match policy.select_route(traffic, now) {
                 RelayRoute::None => return None,
                 RelayRoute::Through(relay) => {
                     let relay = self.at[&relay];
                     if self.can_relay(host, relay, to) {
                         return Some(relay);
                     }
-                    let way = self.process(host)?.detours.entry(node).or_default();
-                    way.handle_lost();
+                    let policy = self.process(host)?.relay_policies.entry(node).or_default();
+                    policy.handle_lost();
                 }
                 RelayRoute::Search => {
                     let found = self.find_relay(host, to);
                     let id = found.map(|relay| self.machines[relay].id);
-                    let way = self.process(host)?.detours.entry(node).or_default();
-                    way.handle_search(id, now);
+                    let policy = self.process(host)?.relay_policies.entry(node).or_default();
+                    policy.handle_search(id, now);
                     return found;
                 }
             }
@@ -216,8 +220,12 @@ impl Simulation {
         let Some(process) = &self.machines[host].process else {
             return;
         };
-        let met: Vec<Host> = process.met.keys().map(|node| self.at[node]).collect();
-        for other in met {
+        let connected_peers: Vec<Host> = process
+            .connected_peers
+            .keys()
+            .map(|node| self.at[node])
+            .collect();
+        for other in connected_peers {
             if self.reaches(host, other) {
                 self.learn_address(other, host);
             }
@@ -227,7 +235,7 @@ impl Simulation {
     /// Records the source address of a received packet.
     fn learn_address(&mut self, host: Host, from: Host) {
         let address = self.machines[from].address;
-        self.machines[host].heard.insert(from, address);
+        self.machines[host].learned_addresses.insert(from, address);
     }
 
     /// Sends a membership datagram.
@@ -236,7 +244,7 @@ impl Simulation {
             return;
         };
         if bytes.len() > self.mtu {
-            return self.seen.note("datagram too long for the way");
+            return self.coverage.note("datagram too long for the way");
         }
         if !self.reaches(host, other) {
             return;
@@ -281,15 +289,15 @@ impl Simulation {
         };
         let (start, me) = (theirs.start, *theirs.node.membership().me());
         let now = self.now(host);
-        let far = self.net.extra_latency(host, other) * 2 + Duration::from_micros(500);
+        let latency = self.net.extra_latency(host, other) * 2 + Duration::from_micros(500);
         let Some(process) = self.process(host) else {
             return;
         };
-        let before = process.met.insert(from, start);
+        let before = process.connected_peers.insert(from, start);
         if before == Some(start) {
             return;
         }
-        process.node.set_rtt(from, far);
+        process.node.set_rtt(from, latency);
         let peer = Peer {
             incarnation: 0,
             ..me
@@ -308,7 +316,7 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
-        if process.met.remove(&node).is_none() {
+        if process.connected_peers.remove(&node).is_none() {
             // There was no direct connection to close. Any requests to this node go through a relay
             // and are unaffected.
             return;
@@ -324,8 +332,8 @@ impl Simulation {
         let Some(process) = &self.machines[host].process else {
             return;
         };
-        let met: Vec<NodeId> = process.met.keys().copied().collect();
-        for node in met {
+        let connected_peers: Vec<NodeId> = process.connected_peers.keys().copied().collect();
+        for node in connected_peers {
             let other = self.at[&node];
             let is_cut = !self.reaches(host, other) || !self.reaches(other, host);
             let silent = self.silent.entry((host, node)).or_default();
@@ -337,52 +345,52 @@ impl Simulation {
         }
     }
 
-    pub fn streamed(&mut self, host: Host, line: StreamEnvelope, message: Message) {
+    pub fn streamed(&mut self, host: Host, envelope: StreamEnvelope, message: Message) {
         let now = self.now(host);
-        let (from, sender) = (line.from.0, self.at[&line.from.0]);
-        if !line.is_relayed {
+        let (from, sender) = (envelope.from.0, self.at[&envelope.from.0]);
+        if !envelope.is_relayed {
             self.learn_address(host, sender);
         }
         let machine = &self.machines[host];
         if machine
             .process
             .as_ref()
-            .is_none_or(|process| process.id != line.to)
+            .is_none_or(|process| process.id != envelope.to)
         {
-            if line.is_relayed {
-                self.lost(sender, line.to);
+            if envelope.is_relayed {
+                self.lost(sender, envelope.to);
             } else if !machine.is_powered_off
                 && self.machines[sender]
                     .process
                     .as_ref()
-                    .is_some_and(|one| one.start == line.from.1)
+                    .is_some_and(|one| one.start == envelope.from.1)
             {
                 // The target host is up but its daemon is not running, so the sender's connection
                 // is refused.
                 self.net.later(
                     sender,
                     now.mono.after(Duration::from_millis(1)),
-                    Message::Refused(line.to),
+                    Message::Refused(envelope.to),
                 );
-                self.disconnected(sender, line.to);
+                self.disconnected(sender, envelope.to);
             }
             return;
         }
         let is_old = self.machines[sender]
             .process
             .as_ref()
-            .is_none_or(|process| (process.id, process.start) != line.from);
+            .is_none_or(|process| (process.id, process.start) != envelope.from);
         if is_old {
             // Messages from an exited process may still arrive, but need no response.
-            if let Message::RpcRequest(_, ask @ RpcRequest::Node(NodeRequest::StatusDelta(_))) =
+            if let Message::RpcRequest(_, rpc @ RpcRequest::Node(NodeRequest::StatusDelta(_))) =
                 message
             {
-                self.handle_request(host, from, ask);
+                self.handle_request(host, from, rpc);
                 self.tick(host);
             }
             return;
         }
-        if !line.is_relayed {
+        if !envelope.is_relayed {
             self.meet(host, from);
         }
         match message {
@@ -391,13 +399,13 @@ impl Simulation {
                     process.writer.handle_frame(from, bytes);
                 }
             }
-            Message::RpcRequest(call, ask) => {
-                let answer = self.handle_request(host, from, ask);
-                self.stream(host, from, Message::RpcResponse(call, answer));
+            Message::RpcRequest(call, rpc) => {
+                let response = self.handle_request(host, from, rpc);
+                self.stream(host, from, Message::RpcResponse(call, response));
             }
-            Message::RpcResponse(call, answer) => self.handle_response(host, call, answer),
+            Message::RpcResponse(call, response) => self.handle_response(host, call, response),
             Message::Hop(request) => {
-                if request.entrance.0 == host {
+                if request.ingress.0 == host {
                     self.fail(
                         "a request takes one hop at most",
                         format!("{} came back to host {host}", request.id),
@@ -405,10 +413,10 @@ impl Simulation {
                 }
                 self.hop(host, *request);
             }
-            Message::Go(id, flight) => self.go(host, from, id, flight),
+            Message::Continue(id, flight) => self.go(host, from, id, flight),
             Message::Body(id) => self.run(host, id),
             Message::Reset(id) => self.no_body(host, id),
-            Message::Done(id, end, load) => self.done(host, from, id, end, load),
+            Message::HopResult(id, end, load) => self.done(host, from, id, end, load),
             // `meet` already handled the hello. The other variants never arrive on a stream.
             Message::Hello
             | Message::Datagram(..)
@@ -420,16 +428,22 @@ impl Simulation {
     }
 
     /// Sends a call to another node.
-    pub fn submit_request(&mut self, host: Host, to: NodeId, ask: RpcRequest, waits: PendingCall) {
-        self.call_with_timeout(host, to, ask, waits, CALL_TIMEOUT);
+    pub fn submit_request(
+        &mut self,
+        host: Host,
+        to: NodeId,
+        rpc: RpcRequest,
+        pending: PendingCall,
+    ) {
+        self.call_with_timeout(host, to, rpc, pending, CALL_TIMEOUT);
     }
 
     pub fn call_with_timeout(
         &mut self,
         host: Host,
         to: NodeId,
-        ask: RpcRequest,
-        waits: PendingCall,
+        rpc: RpcRequest,
+        pending: PendingCall,
         timeout: Duration,
     ) {
         self.count += 1;
@@ -437,16 +451,16 @@ impl Simulation {
         let Some(process) = self.process(host) else {
             return;
         };
-        process.calls.insert(call, waits);
+        process.calls.insert(call, pending);
         let at = self.net.now().after(timeout);
         self.later(host, at, SimTask::Deadline(call));
-        self.stream(host, to, Message::RpcRequest(call, ask));
+        self.stream(host, to, Message::RpcRequest(call, rpc));
     }
 
-    fn handle_request(&mut self, host: Host, from: NodeId, ask: RpcRequest) -> Option<RpcResponse> {
+    fn handle_request(&mut self, host: Host, from: NodeId, rpc: RpcRequest) -> Option<RpcResponse> {
         let now = self.now(host);
         let process = self.process(host)?;
-        Some(match ask {
+        Some(match rpc {
             RpcRequest::Node(request) => {
                 let epoch = match &request {
                     NodeRequest::StatusDelta(delta) => delta.epoch,
@@ -454,14 +468,14 @@ impl Simulation {
                 };
                 let last = process.epochs.get(&from).copied().unwrap_or_default();
                 let before = (0 < epoch && epoch < last).then(|| process.status_of(from));
-                let answer = process.node.handle_request(from, request, now)?;
+                let response = process.node.handle_request(from, request, now)?;
                 process.epochs.insert(from, epoch.max(last));
                 if before.is_some_and(|before| before != process.status_of(from)) {
                     let text =
                         format!("host {host} believes life {epoch} of {from} after life {last}");
                     self.fail("what a node says of itself never goes back", text);
                 }
-                RpcResponse::Node(answer)
+                RpcResponse::Node(response)
             }
             RpcRequest::Runs(source) => RpcResponse::Runs(process.run_history(&source).cloned()),
             RpcRequest::Grant(source, id) => RpcResponse::Granted(self.grants(host, &source, id)),
@@ -469,34 +483,34 @@ impl Simulation {
     }
 
     /// Handles an RPC response, or `None` if the call failed.
-    pub fn handle_response(&mut self, host: Host, call: u64, answer: Option<RpcResponse>) {
+    pub fn handle_response(&mut self, host: Host, call: u64, response: Option<RpcResponse>) {
         let now = self.now(host);
         let Some(process) = self.process(host) else {
             return;
         };
-        let Some(waits) = process.calls.remove(&call) else {
+        let Some(pending) = process.calls.remove(&call) else {
             return;
         };
-        match (waits, answer) {
-            (PendingCall::Node(number), answer) => {
-                let answer = match answer {
-                    Some(RpcResponse::Node(answer)) => Some(answer),
+        match (pending, response) {
+            (PendingCall::Node(number), response) => {
+                let response = match response {
+                    Some(RpcResponse::Node(response)) => Some(response),
                     _ => None,
                 };
-                process.node.handle_response(number, answer, now);
+                process.node.handle_response(number, response, now);
             }
-            (PendingCall::Runs(source), answer) => {
-                let theirs = answer.and_then(|answer| {
-                    if let RpcResponse::Runs(ledger) = answer {
-                        ledger
+            (PendingCall::Runs(source), response) => {
+                let theirs = response.and_then(|response| {
+                    if let RpcResponse::Runs(history) = response {
+                        history
                     } else {
                         None
                     }
                 });
                 self.work_schedule(host, &source, Input::Fetched(theirs));
             }
-            (PendingCall::Grant(source, id), answer) => {
-                let is_granted = matches!(answer, Some(RpcResponse::Granted(true)));
+            (PendingCall::Grant(source, id), response) => {
+                let is_granted = matches!(response, Some(RpcResponse::Granted(true)));
                 self.work_schedule(host, &source, Input::Vote(id, is_granted));
             }
         }

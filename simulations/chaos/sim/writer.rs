@@ -36,7 +36,7 @@ impl Simulation {
     pub fn run_writer(&mut self, host: Host) -> bool {
         let (now, mut has_worked) = (self.now(host), false);
         let machine = &self.machines[host];
-        let disk_works = !machine.disk.rows.refuses && machine.hangs.is_none();
+        let disk_works = !machine.disk.rows.fails_writes && machine.hangs.is_none();
         while let Some(process) = self.process(host)
             && let Some(output) = process.writer.poll_output(now)
         {
@@ -64,18 +64,18 @@ impl Simulation {
     /// Returns whether the commit is durable. A hung disk counts as a failed write.
     fn commit(&mut self, host: Host, commit: &Commit<Vec<PendingWrite>>) -> bool {
         if self.machines[host].hangs.is_some() {
-            self.seen.note("the disk hung");
+            self.coverage.note("the disk hung");
             return false;
         }
         if self.tear(host, false) {
             return false;
         }
         match self.machines[host].disk.rows.commit(commit) {
-            Err(why) => self.fail("what is gone stays gone, and clocks run forward", why),
-            Ok(false) => self.seen.note("the disk was full"),
+            Err(reason) => self.fail("what is gone stays gone, and clocks run forward", reason),
+            Ok(false) => self.coverage.note("the disk was full"),
             Ok(true) => {
-                if let Err(why) = self.model.commit(commit) {
-                    self.fail("no moment is given out twice", why);
+                if let Err(reason) = self.model.commit(commit) {
+                    self.fail("no moment is given out twice", reason);
                 }
                 self.tear(host, true);
                 return true;
@@ -86,7 +86,7 @@ impl Simulation {
 
     fn check_undone(&mut self, host: Host, keys: &[Key], edits: usize) {
         if edits > 1 {
-            self.seen.note("several edits were undone");
+            self.coverage.note("several edits were undone");
         }
         let machine = &self.machines[host];
         let Some(process) = &machine.process else {

@@ -38,7 +38,7 @@ const LIMIT_MAX: u32 = RETIRING - 1;
 
 /// Concurrency limit of the standby instance. Kept low because retrying every failed request would
 /// double the load during an outage.
-const STANDBY_MAX: u32 = 5;
+const STANDBY_CONCURRENCY_LIMIT: u32 = 5;
 
 /// The permits of one live instance.
 ///
@@ -148,10 +148,10 @@ impl Endpoint {
         self.acquire_unless(CLOSED)
     }
 
-    fn acquire_unless(&self, marks: u32) -> bool {
+    fn acquire_unless(&self, flags: u32) -> bool {
         self.state
             .fetch_update(Ordering::AcqRel, Ordering::Relaxed, |state| {
-                (state & marks == 0 && state & !RETIRING < self.limit()).then_some(state + 1)
+                (state & flags == 0 && state & !RETIRING < self.limit()).then_some(state + 1)
             })
             .is_ok()
     }
@@ -409,7 +409,7 @@ impl EndpointSet {
     /// any time.
     pub fn try_standby(&self) -> Option<Arc<Endpoint>> {
         let standby = self.standby.load_full()?;
-        let limit = standby.limit().min(STANDBY_MAX);
+        let limit = standby.limit().min(STANDBY_CONCURRENCY_LIMIT);
         let acquire = |state: u32| (state & LIMIT_MAX < limit).then_some(state + 1);
         let acquired = (standby.state).fetch_update(Ordering::AcqRel, Ordering::Relaxed, acquire);
         acquired.is_ok().then_some(standby)

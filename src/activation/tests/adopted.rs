@@ -4,11 +4,11 @@ use super::*;
 
 #[test]
 fn adopted_instance_serves_without_new_start() {
-    let mut world = Harness::new(|_| {});
+    let mut harness = Harness::new(|_| {});
     let name: ComponentName = "api".parse().expect("a name");
     let id = InstanceId::new(&name, 9);
     let address = ([127, 0, 0, 1], 5).into();
-    world.handle_input(ActivationInput::Found {
+    harness.handle_input(ActivationInput::Found {
         id: id.clone(),
         fingerprint: "v1".into(),
         address,
@@ -16,11 +16,11 @@ fn adopted_instance_serves_without_new_start() {
         frozen: false,
         used_until: Mono(0),
     });
-    world.wait(1);
-    assert!(world.starts().is_empty());
-    world.handle_input(ActivationInput::Ready(id.clone()));
+    harness.wait(1);
+    assert!(harness.starts().is_empty());
+    harness.handle_input(ActivationInput::Ready(id.clone()));
     assert_eq!(
-        world
+        harness
             .grants()
             .pop()
             .map(|(_, endpoint)| endpoint.instance.clone()),
@@ -30,47 +30,47 @@ fn adopted_instance_serves_without_new_start() {
 
 #[test]
 fn node_receiving_all_job_events_takes_over_other_quotas() {
-    let mut world = Harness::new(|component| {
+    let mut harness = Harness::new(|component| {
         component.kind = Kind::Job;
         component.concurrency = std::num::NonZeroU32::MIN;
     });
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 4,
         ..NodeTarget::default()
     }));
-    (0..9).for_each(|ticket| world.wait(ticket));
-    assert_eq!(world.starts().len(), 1);
-    world.now.mono = world.now.mono.after(Duration::from_secs(1));
-    world.handle_input(ActivationInput::Tick);
-    world.handle_input(ActivationInput::Tick);
-    assert_eq!(world.starts().len(), 3);
+    (0..9).for_each(|ticket| harness.wait(ticket));
+    assert_eq!(harness.starts().len(), 1);
+    harness.now.mono = harness.now.mono.after(Duration::from_secs(1));
+    harness.handle_input(ActivationInput::Tick);
+    harness.handle_input(ActivationInput::Tick);
+    assert_eq!(harness.starts().len(), 3);
 }
 
 #[test]
 fn job_event_starts_one_instance_despite_stale_plan() {
-    let mut world = Harness::new(|component| {
+    let mut harness = Harness::new(|component| {
         component.kind = Kind::Job;
         component.concurrency = std::num::NonZeroU32::MIN;
     });
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,
         placed_total: 2,
         ..NodeTarget::default()
     }));
-    world.wait(1);
-    assert_eq!(world.starts().len(), 1);
+    harness.wait(1);
+    assert_eq!(harness.starts().len(), 1);
 }
 
 #[test]
 fn adopted_job_gets_event_only_after_reporting_idle() {
-    let mut world = Harness::new(|component| {
+    let mut harness = Harness::new(|component| {
         component.kind = Kind::Job;
         component.max_instances = std::num::NonZeroU32::MIN;
     });
     let name: ComponentName = "api".parse().expect("a name");
     let id = InstanceId::new(&name, 9);
-    world.handle_input(ActivationInput::Found {
+    harness.handle_input(ActivationInput::Found {
         id: id.clone(),
         fingerprint: "v1".into(),
         address: ([127, 0, 0, 1], 5).into(),
@@ -78,10 +78,10 @@ fn adopted_job_gets_event_only_after_reporting_idle() {
         frozen: false,
         used_until: Mono(0),
     });
-    world.wait(1);
-    assert!(world.starts().is_empty() && world.grants().is_empty());
-    world.handle_input(ActivationInput::Ready(id.clone()));
-    let granted = world.grants().pop();
+    harness.wait(1);
+    assert!(harness.starts().is_empty() && harness.grants().is_empty());
+    harness.handle_input(ActivationInput::Ready(id.clone()));
+    let granted = harness.grants().pop();
     assert_eq!(
         granted.map(|(_, endpoint)| endpoint.instance.clone()),
         Some(id)
@@ -90,9 +90,9 @@ fn adopted_job_gets_event_only_after_reporting_idle() {
 
 #[test]
 fn an_adopted_job_without_an_event_is_stopped_if_its_definition_is_old() {
-    let mut world = Harness::new(|component| component.kind = Kind::Job);
+    let mut harness = Harness::new(|component| component.kind = Kind::Job);
     let id = InstanceId::new(&"api".parse().expect("a name"), 9);
-    world.handle_input(ActivationInput::Found {
+    harness.handle_input(ActivationInput::Found {
         id: id.clone(),
         fingerprint: "v0".into(),
         address: ([127, 0, 0, 1], 5).into(),
@@ -100,7 +100,7 @@ fn an_adopted_job_without_an_event_is_stopped_if_its_definition_is_old() {
         frozen: false,
         used_until: Mono(0),
     });
-    assert!(world.stops().is_empty(), "it may have one");
-    world.handle_input(ActivationInput::Ready(id.clone()));
-    assert_eq!(world.stops(), [id]);
+    assert!(harness.stops().is_empty(), "it may have one");
+    harness.handle_input(ActivationInput::Ready(id.clone()));
+    assert_eq!(harness.stops(), [id]);
 }

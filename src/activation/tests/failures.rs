@@ -6,20 +6,20 @@ use super::*;
 
 #[test]
 fn failed_start_rejects_queued_events_with_reason_and_log_tail() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    world.wait(2);
-    let id = world.starts().pop().expect("a start");
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    harness.wait(2);
+    let id = harness.starts().pop().expect("a start");
     let log = vec!["no such file: config.json".to_owned()];
-    world.handle_input(ActivationInput::Exited {
+    harness.handle_input(ActivationInput::Exited {
         id: id.clone(),
         how: "exited with code 3".into(),
         is_success: false,
         log: log.clone(),
     });
-    let refusals = world.rejections();
-    assert_eq!(refusals.len(), 2);
-    match &refusals[0].1 {
+    let rejections = harness.rejections();
+    assert_eq!(rejections.len(), 2);
+    match &rejections[0].1 {
         Failure::NotStarted {
             reason, log: lines, ..
         } => {
@@ -28,96 +28,96 @@ fn failed_start_rejects_queued_events_with_reason_and_log_tail() {
         }
         other => panic!("{other}"),
     }
-    world.handle_input(ActivationInput::StartFailed {
+    harness.handle_input(ActivationInput::StartFailed {
         id,
         phase: Phase::Ready,
         reason: "late".into(),
         log: Vec::new(),
     });
-    assert!(world.rejections().is_empty(), "a ticket is answered once");
+    assert!(harness.rejections().is_empty(), "a ticket is answered once");
 }
 
 #[test]
 fn never_ready_instance_is_stopped_and_its_exit_keeps_the_error() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    let id = world.starts().pop().expect("a start");
-    world.handle_input(ActivationInput::Started(
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
+    harness.handle_input(ActivationInput::Started(
         id.clone(),
         ([127, 0, 0, 1], 1).into(),
         "1".into(),
     ));
     let reason = "nothing accepts connections".to_owned();
-    world.handle_input(ActivationInput::StartFailed {
+    harness.handle_input(ActivationInput::StartFailed {
         id: id.clone(),
         phase: Phase::Ready,
         reason,
         log: Vec::new(),
     });
     assert!(
-        matches!(&world.rejections()[..], [(1, Failure::NotStarted { reason, .. })] if reason.contains("accepts"))
+        matches!(&harness.rejections()[..], [(1, Failure::NotStarted { reason, .. })] if reason.contains("accepts"))
     );
-    assert_eq!(world.stops(), std::slice::from_ref(&id));
-    world.handle_input(ActivationInput::Exited {
+    assert_eq!(harness.stops(), std::slice::from_ref(&id));
+    harness.handle_input(ActivationInput::Exited {
         id,
         how: "killed by signal 15".into(),
         is_success: false,
         log: Vec::new(),
     });
     assert!(
-        world
+        harness
             .activation
             .problem()
             .is_some_and(|problem| problem.reason.contains("accepts"))
     );
-    assert!(world.states().is_empty());
+    assert!(harness.states().is_empty());
 }
 
 #[test]
 fn repeated_start_failures_back_off_and_fail_fast() {
-    let mut world = Harness::new(|_| {});
+    let mut harness = Harness::new(|_| {});
     let mut failures = 0;
     for round in 0..8 {
-        world.wait(round);
-        for id in world.starts() {
+        harness.wait(round);
+        for id in harness.starts() {
             failures += 1;
             let reason = "no such image".to_owned();
-            world.handle_input(ActivationInput::StartFailed {
+            harness.handle_input(ActivationInput::StartFailed {
                 id,
                 phase: Phase::Pull,
                 reason,
                 log: Vec::new(),
             });
         }
-        world.pass(Duration::from_millis(300));
+        harness.pass(Duration::from_millis(300));
     }
     assert!((2..=5).contains(&failures), "{failures} starts in 2.4 s");
-    assert!(world.rejections().len() >= 7);
-    world.pass(Duration::from_secs(40));
-    world.wait(99);
-    assert_eq!(world.starts().len(), 1, "tried again after the wait");
+    assert!(harness.rejections().len() >= 7);
+    harness.pass(Duration::from_secs(40));
+    harness.wait(99);
+    assert_eq!(harness.starts().len(), 1, "tried again after the wait");
 }
 
 #[test]
 fn runtime_outage_backs_off_without_counting_against_definition() {
-    let mut world = Harness::new(|_| {});
+    let mut harness = Harness::new(|_| {});
     let mut tries = 0;
     for round in 0..8 {
-        world.wait(round);
-        for id in world.starts() {
+        harness.wait(round);
+        for id in harness.starts() {
             tries += 1;
-            world.handle_input(ActivationInput::NoRuntime(
+            harness.handle_input(ActivationInput::NoRuntime(
                 id,
                 Phase::Start,
                 "Docker does not answer".to_owned(),
             ));
         }
-        world.pass(Duration::from_millis(300));
+        harness.pass(Duration::from_millis(300));
     }
     assert!((2..=5).contains(&tries), "{tries} starts in 2.4 s");
-    assert_eq!(world.activation.failures(), 0);
+    assert_eq!(harness.activation.failures(), 0);
     assert!(
-        world
+        harness
             .activation
             .problem()
             .is_some_and(|problem| problem.reason.contains("Docker"))
@@ -126,96 +126,96 @@ fn runtime_outage_backs_off_without_counting_against_definition() {
 
 #[test]
 fn blocked_start_is_reported_but_not_counted_as_failure() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    let id = world.starts().pop().expect("a start");
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
     let address = ([127, 0, 0, 1], 1).into();
-    world.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
+    harness.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
     let reason = "the program listens on port 8000".to_owned();
-    world.handle_input(ActivationInput::NotReady(id.clone(), reason.clone()));
-    let problem = world.activation.problem().map(|one| one.reason.clone());
-    assert_eq!((problem, world.activation.failures()), (Some(reason), 0));
-    world.handle_input(ActivationInput::Ready(id));
-    assert_eq!(world.activation.problem(), None);
+    harness.handle_input(ActivationInput::NotReady(id.clone(), reason.clone()));
+    let problem = harness.activation.problem().map(|one| one.reason.clone());
+    assert_eq!((problem, harness.activation.failures()), (Some(reason), 0));
+    harness.handle_input(ActivationInput::Ready(id));
+    assert_eq!(harness.activation.problem(), None);
 }
 
 #[test]
 fn superseded_start_rejects_no_events() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    let id = world.starts().pop().expect("a start");
-    world.handle_input(ActivationInput::Stopped(id.clone(), Ok(())));
-    assert!(world.rejections().is_empty());
-    let again = world.starts();
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
+    harness.handle_input(ActivationInput::Stopped(id.clone(), Ok(())));
+    assert!(harness.rejections().is_empty());
+    let again = harness.starts();
     assert!(again.len() == 1 && again[0] != id);
-    assert_eq!(world.activation.failures(), 0);
+    assert_eq!(harness.activation.failures(), 0);
 }
 
 #[test]
 fn unreachable_instance_fails_fast() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    let id = world.starts().pop().expect("a start");
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
     let address = ([127, 0, 0, 1], 1).into();
-    world.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
+    harness.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
     let reason = "the program listens inside its container".to_owned();
-    world.handle_input(ActivationInput::Unreachable(id.clone(), reason.clone()));
-    world.wait(2);
+    harness.handle_input(ActivationInput::Unreachable(id.clone(), reason.clone()));
+    harness.wait(2);
     let is_told = |failure: &Failure| matches!(failure, Failure::NotStarted { reason: told, .. } if *told == reason);
-    let refused = world.rejections();
+    let refused = harness.rejections();
     assert_eq!(refused.len(), 2);
     assert!(refused.iter().all(|(_, failure)| is_told(failure)));
     // An unreachable instance can still become ready, like a database after first-time
     // initialization.
-    world.handle_input(ActivationInput::Ready(id));
-    world.wait(3);
-    assert!(world.rejections().is_empty());
+    harness.handle_input(ActivationInput::Ready(id));
+    harness.wait(3);
+    assert!(harness.rejections().is_empty());
 }
 
 #[test]
 fn healthy_instance_resets_failure_count() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    let id = world.starts().pop().expect("a start");
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
     let reason = "no such image".to_owned();
-    world.handle_input(ActivationInput::StartFailed {
+    harness.handle_input(ActivationInput::StartFailed {
         id,
         phase: Phase::Pull,
         reason,
         log: Vec::new(),
     });
-    assert_eq!(world.activation.failures(), 1);
-    world.pass(Duration::from_secs(1));
-    world.wait(2);
-    let id = world.starts().pop().expect("another start");
-    world.handle_input(ActivationInput::Started(
+    assert_eq!(harness.activation.failures(), 1);
+    harness.pass(Duration::from_secs(1));
+    harness.wait(2);
+    let id = harness.starts().pop().expect("another start");
+    harness.handle_input(ActivationInput::Started(
         id.clone(),
         ([127, 0, 0, 1], 1).into(),
         "1".into(),
     ));
-    world.handle_input(ActivationInput::Ready(id.clone()));
-    world.pass(Duration::from_secs(11));
-    world.handle_input(ActivationInput::Exited {
+    harness.handle_input(ActivationInput::Ready(id.clone()));
+    harness.pass(Duration::from_secs(11));
+    harness.handle_input(ActivationInput::Exited {
         id,
         how: "exited with code 1".into(),
         is_success: false,
         log: Vec::new(),
     });
-    assert_eq!(world.activation.failures(), 0);
+    assert_eq!(harness.activation.failures(), 0);
 }
 
 #[test]
 fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
-    let (mut world, unhealthy) = Harness::warm(|c| c.max_instances = std::num::NonZeroU32::MIN);
+    let (mut harness, unhealthy) = Harness::warm(|c| c.max_instances = std::num::NonZeroU32::MIN);
     for _ in 0..3 {
-        world.handle_input(ActivationInput::Checked(
+        harness.handle_input(ActivationInput::Checked(
             unhealthy.clone(),
             Err(EffectError("GET / answered 500".into())),
         ));
     }
-    let new = world.starts().pop().expect("a replacement");
+    let new = harness.starts().pop().expect("a replacement");
     assert!(
-        world
+        harness
             .activation
             .endpoints()
             .try_acquire(0)
@@ -224,78 +224,78 @@ fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
                 endpoint.instance == unhealthy
             })
     );
-    world.handle_input(ActivationInput::StartFailed {
+    harness.handle_input(ActivationInput::StartFailed {
         id: new,
         phase: Phase::Ready,
         reason: "500".into(),
         log: Vec::new(),
     });
     assert!(
-        !world.stops().contains(&unhealthy),
+        !harness.stops().contains(&unhealthy),
         "no replacement, so it stays"
     );
-    world.pass(Duration::from_secs(5));
-    let new = world.starts().pop().expect("another try");
-    world.up(&new);
-    assert_eq!(world.stops(), [unhealthy]);
+    harness.pass(Duration::from_secs(5));
+    let new = harness.starts().pop().expect("another try");
+    harness.up(&new);
+    assert_eq!(harness.stops(), [unhealthy]);
 }
 
 #[test]
 fn stuck_instance_does_not_block_its_replacement() {
     for (is_busy, waits) in [(false, 30), (true, 60)] {
-        let (mut world, stuck) =
+        let (mut harness, stuck) =
             Harness::warm(|component| component.restart_order = RestartOrder::StopFirst);
-        let endpoint = world.activation.endpoints().try_acquire(0);
+        let endpoint = harness.activation.endpoints().try_acquire(0);
         let endpoint = endpoint.expect("a permit");
-        world.pass(Duration::from_secs(20));
+        harness.pass(Duration::from_secs(20));
         let processor = Duration::from_secs(if is_busy { 15 } else { 0 });
         let usage = ResourceUsage {
             processor,
             memory: 0,
         };
-        world.handle_input(ActivationInput::UsageSampled(stuck.clone(), usage));
+        harness.handle_input(ActivationInput::UsageSampled(stuck.clone(), usage));
         assert!(!endpoint.is_given_up());
         for _ in 0..3 {
-            world.handle_input(ActivationInput::Checked(
+            harness.handle_input(ActivationInput::Checked(
                 stuck.clone(),
                 Err(EffectError("no answer".into())),
             ));
         }
         assert!(endpoint.is_given_up() && endpoint.is_closed());
-        world.pass(Duration::from_secs(waits - 1));
-        assert!(world.stops().is_empty(), "it has a request");
-        world.pass(Duration::from_secs(2));
-        assert_eq!(world.stops(), std::slice::from_ref(&stuck));
-        assert!(world.starts().is_empty(), "never two at once");
-        world.handle_input(ActivationInput::Stopped(stuck, Ok(())));
-        world.wait(1);
-        assert_eq!(world.starts().len(), 1);
+        harness.pass(Duration::from_secs(waits - 1));
+        assert!(harness.stops().is_empty(), "it has a request");
+        harness.pass(Duration::from_secs(2));
+        assert_eq!(harness.stops(), std::slice::from_ref(&stuck));
+        assert!(harness.starts().is_empty(), "never two at once");
+        harness.handle_input(ActivationInput::Stopped(stuck, Ok(())));
+        harness.wait(1);
+        assert_eq!(harness.starts().len(), 1);
     }
 }
 
 #[test]
 fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
-    let (world, ids) = &mut several(2, |_| {});
-    let fail = |world: &mut Harness, id: &InstanceId| {
+    let (harness, ids) = &mut harness_with_instances(2, |_| {});
+    let fail = |harness: &mut Harness, id: &InstanceId| {
         for _ in 0..3 {
-            world.handle_input(ActivationInput::Checked(
+            harness.handle_input(ActivationInput::Checked(
                 id.clone(),
                 Err(EffectError("no answer".into())),
             ));
         }
     };
-    let used = |world: &Harness| {
+    let used = |harness: &Harness| {
         let mut used = BTreeSet::new();
         for random in 0..20 {
-            let endpoint = world.activation.endpoints().acquire_waiting(random);
+            let endpoint = harness.activation.endpoints().acquire_waiting(random);
             let endpoint = endpoint.expect("a permit");
             endpoint.release(Mono(0));
             used.insert(endpoint.instance.clone());
         }
         used
     };
-    fail(world, &ids[0]);
-    assert_eq!(used(world), [ids[1].clone()].into());
-    fail(world, &ids[1]);
-    assert_eq!(used(world), ids.iter().cloned().collect());
+    fail(harness, &ids[0]);
+    assert_eq!(used(harness), [ids[1].clone()].into());
+    fail(harness, &ids[1]);
+    assert_eq!(used(harness), ids.iter().cloned().collect());
 }

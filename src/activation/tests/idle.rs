@@ -4,25 +4,25 @@ use super::*;
 
 #[test]
 fn an_unused_instance_freezes_then_stops() {
-    let (mut world, id) = Harness::warm(|_| {});
-    world.pass(Duration::from_secs(29));
-    assert_eq!(world.states(), [InstanceState::Ready]);
-    world.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
-    world.pass(Duration::from_secs(2));
-    assert!(world.freezes(), "{:?}", world.out);
+    let (mut harness, id) = Harness::warm(|_| {});
+    harness.pass(Duration::from_secs(29));
+    assert_eq!(harness.states(), [InstanceState::Ready]);
+    harness.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
+    harness.pass(Duration::from_secs(2));
+    assert!(harness.freezes(), "{:?}", harness.out);
     assert!(
-        world.activation.endpoints().try_acquire(0).is_none(),
+        harness.activation.endpoints().try_acquire(0).is_none(),
         "closed before it freezes"
     );
-    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
-    world.pass(Duration::from_secs(260));
-    assert!(world.stops().is_empty());
-    world.pass(Duration::from_secs(15));
-    assert_eq!(world.stops(), std::slice::from_ref(&id));
-    world.handle_input(ActivationInput::Stopped(id, Ok(())));
-    assert!(world.states().is_empty());
+    harness.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
+    harness.pass(Duration::from_secs(260));
+    assert!(harness.stops().is_empty());
+    harness.pass(Duration::from_secs(15));
+    assert_eq!(harness.stops(), std::slice::from_ref(&id));
+    harness.handle_input(ActivationInput::Stopped(id, Ok(())));
+    assert!(harness.states().is_empty());
     assert_eq!(
-        world.activation.poll_timeout(),
+        harness.activation.poll_timeout(),
         None,
         "a cold component needs no timer"
     );
@@ -30,89 +30,89 @@ fn an_unused_instance_freezes_then_stops() {
 
 #[test]
 fn an_event_thaws_a_frozen_instance_rather_than_starting_another() {
-    let (mut world, id) = Harness::warm(|_| {});
-    world.pass(Duration::from_secs(31));
-    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
-    world.wait(7);
-    assert!(world.starts().is_empty());
-    assert!(world.thaws());
-    world.handle_input(ActivationInput::Thawed(id, Ok(())));
-    assert_eq!(world.grants().len(), 1);
+    let (mut harness, id) = Harness::warm(|_| {});
+    harness.pass(Duration::from_secs(31));
+    harness.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
+    harness.wait(7);
+    assert!(harness.starts().is_empty());
+    assert!(harness.thaws());
+    harness.handle_input(ActivationInput::Thawed(id, Ok(())));
+    assert_eq!(harness.grants().len(), 1);
 }
 
 #[test]
 fn frozen_instance_thaws_to_take_over_from_remote_instance() {
-    let (mut world, id) = Harness::warm(|_| {});
-    world.target(1, 0);
-    world.pass(Duration::from_secs(31));
-    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
-    world.out.clear();
+    let (mut harness, id) = Harness::warm(|_| {});
+    harness.target(1, 0);
+    harness.pass(Duration::from_secs(31));
+    harness.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
+    harness.out.clear();
     // Another node serves the old definition until the local instance is ready.
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,
         serving_elsewhere: 1,
         ..NodeTarget::default()
     }));
-    assert!(world.thaws(), "{:?}", world.out);
-    world.handle_input(ActivationInput::Thawed(id, Ok(())));
-    world.out.clear();
-    world.pass(Duration::from_secs(60));
+    assert!(harness.thaws(), "{:?}", harness.out);
+    harness.handle_input(ActivationInput::Thawed(id, Ok(())));
+    harness.out.clear();
+    harness.pass(Duration::from_secs(60));
     assert_eq!(
-        world.states(),
+        harness.states(),
         [InstanceState::Ready],
         "it stays awake until the other is gone"
     );
-    world.target(1, 0);
-    world.pass(Duration::from_secs(31));
-    assert!(world.freezes(), "{:?}", world.out);
+    harness.target(1, 0);
+    harness.pass(Duration::from_secs(31));
+    assert!(harness.freezes(), "{:?}", harness.out);
 }
 
 #[test]
 fn event_arriving_during_freeze_is_served_by_same_instance() {
-    let (mut world, id) = Harness::warm(|_| {});
-    world.pass(Duration::from_secs(31));
-    world.wait(7);
-    world.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
-    assert!(world.thaws());
-    world.handle_input(ActivationInput::Thawed(id, Ok(())));
-    assert_eq!(world.grants().len(), 1);
-    assert!(world.starts().is_empty());
+    let (mut harness, id) = Harness::warm(|_| {});
+    harness.pass(Duration::from_secs(31));
+    harness.wait(7);
+    harness.handle_input(ActivationInput::Frozen(id.clone(), Ok(())));
+    assert!(harness.thaws());
+    harness.handle_input(ActivationInput::Thawed(id, Ok(())));
+    assert_eq!(harness.grants().len(), 1);
+    assert!(harness.starts().is_empty());
 }
 
 #[test]
 fn an_open_stream_keeps_its_instance_warm() {
-    let (mut world, id) = Harness::warm(|_| {});
-    let endpoint = world
+    let (mut harness, id) = Harness::warm(|_| {});
+    let endpoint = harness
         .activation
         .endpoints()
         .try_acquire(0)
         .expect("a permit");
     for _ in 0..100 {
-        world.pass(Duration::from_secs(10));
-        world.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
+        harness.pass(Duration::from_secs(10));
+        harness.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
     }
-    assert_eq!(world.states(), [InstanceState::Ready]);
-    endpoint.release(world.now.mono);
-    world.handle_input(ActivationInput::PermitReleased);
-    world.pass(Duration::from_secs(31));
-    assert!(world.freezes());
+    assert_eq!(harness.states(), [InstanceState::Ready]);
+    endpoint.release(harness.now.mono);
+    harness.handle_input(ActivationInput::PermitReleased);
+    harness.pass(Duration::from_secs(31));
+    assert!(harness.freezes());
 }
 
 #[test]
 fn needed_instance_is_not_refrozen_repeatedly() {
-    let mut world = Harness::new(|c| {
+    let mut harness = Harness::new(|c| {
         c.concurrency = std::num::NonZeroU32::new(10).expect("not zero");
         c.concurrency_target = std::num::NonZeroU32::new(2).expect("not zero");
     });
-    world.target(2, 2);
-    let ids = world.starts();
-    ids.iter().for_each(|id| world.up(id));
-    world.target(2, 0);
+    harness.target(2, 2);
+    let ids = harness.starts();
+    ids.iter().for_each(|id| harness.up(id));
+    harness.target(2, 0);
     // Put all remaining in-flight events on a single instance.
     let claimed: Vec<_> = (0..6)
         .map(|_| {
-            world
+            harness
                 .activation
                 .endpoints()
                 .try_acquire(0)
@@ -123,11 +123,11 @@ fn needed_instance_is_not_refrozen_repeatedly() {
         .into_iter()
         .partition(|endpoint| endpoint.instance == ids[0]);
     over.iter()
-        .for_each(|endpoint| endpoint.release(world.now.mono));
+        .for_each(|endpoint| endpoint.release(harness.now.mono));
     assert_eq!(held.len(), 3);
     for _ in 0..10 {
-        world.pass(Duration::from_secs(31));
-        let frozen = world
+        harness.pass(Duration::from_secs(31));
+        let frozen = harness
             .out
             .iter()
             .filter(|effect| matches!(effect, Effect::Freeze(_)))
@@ -135,50 +135,53 @@ fn needed_instance_is_not_refrozen_repeatedly() {
         assert_eq!(frozen, 0, "three events at a target of two need both");
     }
     held.iter()
-        .for_each(|endpoint| endpoint.release(world.now.mono));
+        .for_each(|endpoint| endpoint.release(harness.now.mono));
 }
 
 #[test]
 fn warm_minimum_starts_without_demand_and_never_freezes() {
-    let mut world = Harness::new(|c| c.min_instances = 2);
-    world.target(2, 2);
-    let ids = world.starts();
+    let mut harness = Harness::new(|c| c.min_instances = 2);
+    harness.target(2, 2);
+    let ids = harness.starts();
     assert_eq!(ids.len(), 2);
     for id in &ids {
-        world.up(id);
+        harness.up(id);
     }
     for _ in 0..100 {
-        world.pass(Duration::from_secs(10));
+        harness.pass(Duration::from_secs(10));
         for id in &ids {
-            world.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
+            harness.handle_input(ActivationInput::Checked(id.clone(), Ok(())));
         }
     }
-    assert_eq!(world.states(), [InstanceState::Ready, InstanceState::Ready]);
+    assert_eq!(
+        harness.states(),
+        [InstanceState::Ready, InstanceState::Ready]
+    );
 }
 
 #[test]
 fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
     let seconds = Duration::from_secs;
-    let (mut world, ids) = several(1, |component| {
+    let (mut harness, ids) = harness_with_instances(1, |component| {
         (component.freeze_after, component.idle_timeout) = (None, seconds(60));
     });
-    world.target(0, 0);
+    harness.target(0, 0);
     let (mut spent, mut stopped_after) = (seconds(0), None);
     for step in 1..20_000_u32 {
-        world.pass(seconds(10));
+        harness.pass(seconds(10));
         spent += seconds(if step < 30 { 2 } else { 0 });
         let usage = ResourceUsage {
             processor: spent,
             memory: 1,
         };
-        world.handle_input(ActivationInput::UsageSampled(ids[0].clone(), usage));
-        if world.stops().contains(&ids[0]) {
+        harness.handle_input(ActivationInput::UsageSampled(ids[0].clone(), usage));
+        if harness.stops().contains(&ids[0]) {
             stopped_after = Some(step);
             break;
         }
     }
     assert_eq!(stopped_after, Some(35), "a minute after its last work");
-    let kept = world
+    let kept = harness
         .notes
         .iter()
         .filter(|note| note.contains("uses the processor"));
@@ -187,8 +190,8 @@ fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
 
 #[test]
 fn instances_beyond_the_target_stop_only_when_they_are_not_needed_and_the_least_busy_first() {
-    let (mut world, ids) = several(3, |_| {});
-    let busy = world
+    let (mut harness, ids) = harness_with_instances(3, |_| {});
+    let busy = harness
         .activation
         .endpoints()
         .live()
@@ -198,44 +201,44 @@ fn instances_beyond_the_target_stop_only_when_they_are_not_needed_and_the_least_
         .expect("it is live");
     assert!(busy.try_acquire());
     // The component is rescheduled to another node, which has no serving instance yet.
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 3,
         ..NodeTarget::default()
     }));
-    assert!(world.stops().is_empty(), "{:?}", world.states());
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    assert!(harness.stops().is_empty(), "{:?}", harness.states());
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 3,
         serving_elsewhere: 2,
         ..NodeTarget::default()
     }));
-    let stopped = world.stops();
+    let stopped = harness.stops();
     assert!(
         stopped.len() == 2 && !stopped.contains(&ids[1]),
         "{stopped:?}"
     );
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 3,
         serving_elsewhere: 3,
         ..NodeTarget::default()
     }));
-    assert!(world.stops().is_empty(), "it has an event");
-    busy.release(world.now.mono);
-    world.handle_input(ActivationInput::PermitReleased);
-    assert_eq!(world.stops(), [ids[1].clone()]);
+    assert!(harness.stops().is_empty(), "it has an event");
+    busy.release(harness.now.mono);
+    harness.handle_input(ActivationInput::PermitReleased);
+    assert_eq!(harness.stops(), [ids[1].clone()]);
 }
 
 #[test]
 fn unplanned_instance_stays_until_idle_timeout_unless_node_drains() {
-    let (mut world, ids) = several(2, |c| c.freeze_after = None);
-    world.target(0, 0);
-    world.pass(Duration::from_secs(299));
-    assert!(world.stops().is_empty());
-    world.pass(Duration::from_secs(2));
-    assert_eq!(world.stops().len(), 2);
-    let (mut world, _) = several(2, |_| {});
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    let (mut harness, ids) = harness_with_instances(2, |c| c.freeze_after = None);
+    harness.target(0, 0);
+    harness.pass(Duration::from_secs(299));
+    assert!(harness.stops().is_empty());
+    harness.pass(Duration::from_secs(2));
+    assert_eq!(harness.stops().len(), 2);
+    let (mut harness, _) = harness_with_instances(2, |_| {});
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         draining: true,
         ..NodeTarget::default()
     }));
-    assert_eq!(world.stops().len(), ids.len());
+    assert_eq!(harness.stops().len(), ids.len());
 }

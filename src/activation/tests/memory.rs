@@ -5,65 +5,65 @@ use super::*;
 #[test]
 fn first_instance_needs_reservation_and_later_ones_observed_usage() {
     const MIB: u64 = 1 << 20;
-    let mut world = Harness::new(|c| c.memory_reserve = 128 * MIB);
-    world.free = 800 * MIB;
-    world.wait(1);
-    let first = world.starts().pop().expect("the first one");
-    world.up(&first);
+    let mut harness = Harness::new(|c| c.memory_reserve = 128 * MIB);
+    harness.free = 800 * MIB;
+    harness.wait(1);
+    let first = harness.starts().pop().expect("the first one");
+    harness.up(&first);
     for memory in [700, 330, 340].map(|mib| mib * MIB) {
         let processor = Duration::ZERO;
-        world.handle_input(ActivationInput::UsageSampled(
+        harness.handle_input(ActivationInput::UsageSampled(
             first.clone(),
             ResourceUsage { processor, memory },
         ));
     }
-    world.target(6, 0);
-    assert_eq!(world.starts().len(), 2, "330 MiB each, without the peak");
+    harness.target(6, 0);
+    assert_eq!(harness.starts().len(), 2, "330 MiB each, without the peak");
     assert!(
-        world
+        harness
             .activation
-            .waits_for(world.now.mono)
+            .waits_for(harness.now.mono)
             .is_some_and(|text| text.contains("330"))
     );
-    world.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
+    harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
     assert!(
-        !world.starts().is_empty(),
+        !harness.starts().is_empty(),
         "nothing is known of the new version"
     );
 }
 
 #[test]
 fn old_instance_stops_first_without_memory_for_both() {
-    let (mut world, old) = several(1, |c| c.memory_reserve = 100);
-    world.free = 50;
-    world.handle_input(ActivationInput::Define(
+    let (mut harness, old) = harness_with_instances(1, |c| c.memory_reserve = 100);
+    harness.free = 50;
+    harness.handle_input(ActivationInput::Define(
         component(|c| c.memory_reserve = 100),
         "v2".into(),
     ));
-    assert!(world.starts().is_empty());
-    assert_eq!(world.activation.missing_memory(), Some(100));
-    world.handle_input(ActivationInput::InsufficientMemory {
+    assert!(harness.starts().is_empty());
+    assert_eq!(harness.activation.missing_memory(), Some(100));
+    harness.handle_input(ActivationInput::InsufficientMemory {
         left: 50,
         capacity: 150,
     });
-    assert_eq!(world.stops(), old);
-    world.free = 150;
-    world.handle_input(ActivationInput::Stopped(old[0].clone(), Ok(())));
-    assert_eq!(world.starts().len(), 1);
+    assert_eq!(harness.stops(), old);
+    harness.free = 150;
+    harness.handle_input(ActivationInput::Stopped(old[0].clone(), Ok(())));
+    assert_eq!(harness.starts().len(), 1);
 }
 
 #[test]
 fn insufficient_memory_rejects_events_as_forwardable() {
-    let mut world = Harness::new(|c| c.memory_reserve = 100);
-    world.free = 50;
-    world.wait(1);
-    assert!(world.starts().is_empty() && world.rejections().is_empty());
-    world.handle_input(ActivationInput::InsufficientMemory {
+    let mut harness = Harness::new(|c| c.memory_reserve = 100);
+    harness.free = 50;
+    harness.wait(1);
+    assert!(harness.starts().is_empty() && harness.rejections().is_empty());
+    harness.handle_input(ActivationInput::InsufficientMemory {
         left: 50,
         capacity: 50,
     });
     assert!(matches!(
-        &world.rejections()[..],
+        &harness.rejections()[..],
         [(1, Failure::NoRoom { .. })]
     ));
 }

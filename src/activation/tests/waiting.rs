@@ -4,116 +4,116 @@ use super::*;
 
 #[test]
 fn excess_job_events_are_forwarded_to_nodes_with_capacity() {
-    let mut world = Harness::new(|component| component.kind = Kind::Job);
-    (1..=4).for_each(|ticket| world.wait(ticket));
-    assert_eq!((world.starts().len(), world.forwards().len()), (1, 0));
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    let mut harness = Harness::new(|component| component.kind = Kind::Job);
+    (1..=4).for_each(|ticket| harness.wait(ticket));
+    assert_eq!((harness.starts().len(), harness.forwards().len()), (1, 0));
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,
         placed_total: 4,
         permits_elsewhere: 3,
         ..NodeTarget::default()
     }));
-    assert_eq!((world.starts().len(), world.forwards().len()), (1, 2));
+    assert_eq!((harness.starts().len(), harness.forwards().len()), (1, 2));
 }
 
 #[test]
 fn a_thousand_cold_events_start_one_instance_and_all_get_a_permit() {
-    let mut world = Harness::new(|c| {
+    let mut harness = Harness::new(|c| {
         c.concurrency = std::num::NonZeroU32::new(1000).expect("not zero");
         c.concurrency_target = std::num::NonZeroU32::new(700).expect("not zero");
         c.max_instances = std::num::NonZeroU32::MIN;
     });
     for ticket in 0..1000 {
-        world.wait(ticket);
+        harness.wait(ticket);
     }
-    let started = world.starts();
+    let started = harness.starts();
     assert_eq!(started.len(), 1);
-    world.up(&started[0]);
-    let grants = world.grants();
+    harness.up(&started[0]);
+    let grants = harness.grants();
     assert_eq!(grants.len(), 1000);
     assert!(
         grants.iter().map(|(ticket, _)| *ticket).eq(0..1000),
         "first in, first out"
     );
     assert_eq!(grants[0].1.in_flight(), 1000);
-    assert!(world.starts().is_empty());
+    assert!(harness.starts().is_empty());
 }
 
 #[test]
 fn first_instance_gets_reserved_cpu_and_head_start() {
-    let mut world = Harness::new(|_| {});
+    let mut harness = Harness::new(|_| {});
     for ticket in 0..25 {
-        world.wait(ticket);
+        harness.wait(ticket);
     }
-    let first = world.starts().pop().expect("a start");
-    world.free_starts = 1;
-    world.target(2, 0);
-    world.pass(Duration::from_millis(500));
-    assert!(world.starts().is_empty());
-    world.up(&first);
-    world.free_starts = 2;
-    world.pass(Duration::from_millis(49));
-    assert!(world.starts().is_empty());
-    world.pass(Duration::from_millis(1));
-    assert_eq!(world.starts().len(), 1, "a tenth of its start is over");
+    let first = harness.starts().pop().expect("a start");
+    harness.free_starts = 1;
+    harness.target(2, 0);
+    harness.pass(Duration::from_millis(500));
+    assert!(harness.starts().is_empty());
+    harness.up(&first);
+    harness.free_starts = 2;
+    harness.pass(Duration::from_millis(49));
+    assert!(harness.starts().is_empty());
+    harness.pass(Duration::from_millis(1));
+    assert_eq!(harness.starts().len(), 1, "a tenth of its start is over");
 }
 
 #[test]
 fn slow_first_start_does_not_block_other_starts() {
-    let mut world = Harness::new(|_| {});
-    world.wait(0);
-    assert_eq!(world.starts().len(), 1);
-    world.free_starts = 1;
-    world.target(2, 0);
-    world.pass(START_SLOT_DURATION);
-    assert_eq!(world.starts().len(), 1);
+    let mut harness = Harness::new(|_| {});
+    harness.wait(0);
+    assert_eq!(harness.starts().len(), 1);
+    harness.free_starts = 1;
+    harness.target(2, 0);
+    harness.pass(START_SLOT_DURATION);
+    assert_eq!(harness.starts().len(), 1);
 }
 
 #[test]
 fn no_head_start_while_other_nodes_serve() {
-    let mut world = Harness::new(|_| {});
-    world.free_starts = 2;
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    let mut harness = Harness::new(|_| {});
+    harness.free_starts = 2;
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 3,
         placed_total: 4,
         serving_elsewhere: 1,
         ..NodeTarget::default()
     }));
-    assert_eq!(world.starts().len(), 2);
+    assert_eq!(harness.starts().len(), 2);
 }
 
 #[test]
 fn an_event_starts_one_instance_at_once_and_the_plan_the_others() {
-    let mut world = Harness::new(|_| {});
+    let mut harness = Harness::new(|_| {});
     for ticket in 0..25 {
-        world.wait(ticket);
+        harness.wait(ticket);
     }
-    assert_eq!(world.starts().len(), 1);
-    world.target(3, 0);
-    assert_eq!(world.starts().len(), 2);
-    world.target(3, 0);
-    assert!(world.starts().is_empty(), "a share is absolute");
+    assert_eq!(harness.starts().len(), 1);
+    harness.target(3, 0);
+    assert_eq!(harness.starts().len(), 2);
+    harness.target(3, 0);
+    assert!(harness.starts().is_empty(), "a share is absolute");
 }
 
 #[test]
 fn events_beyond_the_concurrency_wait_and_follow_as_permits_are_released() {
-    let (mut world, _) = Harness::warm(|c| {
+    let (mut harness, _) = Harness::warm(|c| {
         c.concurrency = std::num::NonZeroU32::MIN;
         c.concurrency_target = std::num::NonZeroU32::MIN;
         c.max_instances = std::num::NonZeroU32::MIN;
     });
-    world.wait(1);
-    world.wait(2);
-    let first = world.grants();
+    harness.wait(1);
+    harness.wait(2);
+    let first = harness.grants();
     assert_eq!(first.len(), 1);
     assert!(
-        world.activation.endpoints().try_acquire(0).is_none(),
+        harness.activation.endpoints().try_acquire(0).is_none(),
         "nobody overtakes ticket 2"
     );
-    first[0].1.release(world.now.mono);
-    world.handle_input(ActivationInput::PermitReleased);
+    first[0].1.release(harness.now.mono);
+    harness.handle_input(ActivationInput::PermitReleased);
     assert_eq!(
-        world
+        harness
             .grants()
             .iter()
             .map(|(ticket, _)| *ticket)
@@ -124,13 +124,13 @@ fn events_beyond_the_concurrency_wait_and_follow_as_permits_are_released() {
 
 #[test]
 fn expired_event_is_rejected_with_blocking_phase() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    let id = world.starts().pop().expect("a start");
-    world.handle_input(ActivationInput::Pulling(id));
-    world.pass(Duration::from_secs(61));
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    let id = harness.starts().pop().expect("a start");
+    harness.handle_input(ActivationInput::Pulling(id));
+    harness.pass(Duration::from_secs(61));
     assert!(matches!(
-        world.rejections()[..],
+        harness.rejections()[..],
         [(
             1,
             Failure::Deadline {
@@ -140,7 +140,7 @@ fn expired_event_is_rejected_with_blocking_phase() {
         )]
     ));
     assert!(
-        world.starts().is_empty(),
+        harness.starts().is_empty(),
         "the start goes on, nobody asks for a second"
     );
 }
@@ -149,50 +149,50 @@ fn expired_event_is_rejected_with_blocking_phase() {
 fn default_concurrency_limit_grows_at_max_instances() {
     let at_most_one = |c: &mut Component| c.max_instances = std::num::NonZeroU32::MIN;
     for (limit, granted) in [(80, 200), (79, 79)] {
-        let (mut world, _) = Harness::warm(|c| {
+        let (mut harness, _) = Harness::warm(|c| {
             at_most_one(c);
             c.concurrency = std::num::NonZeroU32::new(limit).expect("not zero");
         });
-        (0..200).for_each(|ticket| world.wait(ticket));
-        world.pass(Duration::from_secs(2));
-        assert_eq!(world.grants().len(), granted, "{limit}");
+        (0..200).for_each(|ticket| harness.wait(ticket));
+        harness.pass(Duration::from_secs(2));
+        assert_eq!(harness.grants().len(), granted, "{limit}");
     }
 }
 
 #[test]
 fn queued_events_are_forwarded_when_peers_have_permits() {
-    let (mut world, _) = Harness::warm(|_| {});
-    (0..40).for_each(|ticket| world.wait(ticket));
-    let waiting = world.activation.waiting();
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    let (mut harness, _) = Harness::warm(|_| {});
+    (0..40).for_each(|ticket| harness.wait(ticket));
+    let waiting = harness.activation.waiting();
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         permits_elsewhere: 7,
         ..NodeTarget::default()
     }));
-    assert_eq!(world.forwards().len(), 7);
-    world.handle_input(ActivationInput::Tick);
+    assert_eq!(harness.forwards().len(), 7);
+    harness.handle_input(ActivationInput::Tick);
     assert!(
-        world.forwards().is_empty(),
+        harness.forwards().is_empty(),
         "no more are on their way at one moment"
     );
-    world.handle_input(ActivationInput::ForwardEnded);
+    harness.handle_input(ActivationInput::ForwardEnded);
     assert_eq!(
-        (world.forwards().len(), world.activation.waiting()),
+        (harness.forwards().len(), harness.activation.waiting()),
         (1, waiting - 8)
     );
 }
 
 #[test]
 fn event_starts_nothing_when_max_instances_run_elsewhere() {
-    let mut world = Harness::new(|_| {});
-    world.handle_input(ActivationInput::SetTarget(NodeTarget {
+    let mut harness = Harness::new(|_| {});
+    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         placed_total: 1,
         serving_elsewhere: 1,
         full_elsewhere: true,
         ..NodeTarget::default()
     }));
-    world.wait(1);
-    assert!(world.starts().is_empty());
-    assert_eq!(world.forwards(), [1]);
+    harness.wait(1);
+    assert!(harness.starts().is_empty());
+    assert_eq!(harness.forwards(), [1]);
 }
 
 #[test]
@@ -212,13 +212,13 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
         (0, 0, true, 0),
         (1, 0, true, 0),
     ] {
-        let mut world = Harness::new(|_| {});
-        world.handle_input(target(before));
+        let mut harness = Harness::new(|_| {});
+        harness.handle_input(target(before));
         let (since, deadline) = (
-            world.now.mono,
-            world.now.mono.after(Duration::from_secs(60)),
+            harness.now.mono,
+            harness.now.mono.after(Duration::from_secs(60)),
         );
-        world.handle_input(ActivationInput::Wait(Waiter {
+        harness.handle_input(ActivationInput::Wait(Waiter {
             ticket: 1,
             since,
             deadline,
@@ -229,22 +229,22 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
             waits_for_memory: false,
             instance: None,
         }));
-        let id = world.starts().pop().expect("a start");
-        world.up(&id);
-        let (_, endpoint) = world.grants().pop().expect("a permit");
-        endpoint.release(world.now.mono);
-        world.handle_input(target(after));
+        let id = harness.starts().pop().expect("a start");
+        harness.up(&id);
+        let (_, endpoint) = harness.grants().pop().expect("a permit");
+        endpoint.release(harness.now.mono);
+        harness.handle_input(target(after));
         // The instance that the plan placed on another node becomes ready.
-        world.handle_input(target(1));
-        world.pass(Duration::from_secs(25));
+        harness.handle_input(target(1));
+        harness.pass(Duration::from_secs(25));
         assert_eq!(
-            world.activation.instance_count() - world.stops().len(),
+            harness.activation.instance_count() - harness.stops().len(),
             kept,
             "{before} {after} {stays}"
         );
-        world.pass(Duration::from_secs(10));
+        harness.pass(Duration::from_secs(10));
         assert_eq!(
-            world.stops().len(),
+            harness.stops().len(),
             kept,
             "the network is well again, or it is started anew"
         );
@@ -253,11 +253,11 @@ fn last_resort_instance_is_retained_while_other_nodes_serve() {
 
 #[test]
 fn draining_rejects_queued_events_and_starts_nothing() {
-    let mut world = Harness::new(|_| {});
-    world.wait(1);
-    world.starts();
-    world.handle_input(ActivationInput::Drain);
-    world.wait(2);
-    assert_eq!(world.rejections().len(), 2);
-    assert!(world.starts().is_empty());
+    let mut harness = Harness::new(|_| {});
+    harness.wait(1);
+    harness.starts();
+    harness.handle_input(ActivationInput::Drain);
+    harness.wait(2);
+    assert_eq!(harness.rejections().len(), 2);
+    assert!(harness.starts().is_empty());
 }

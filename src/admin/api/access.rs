@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use super::ApiError;
 use crate::model::authority::CaPublicKey;
 
-const PREFIX: &str = "maelapi1-";
+const TOKEN_PREFIX: &str = "maelapi1-";
 
 /// The access level of a token. Each role includes the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -54,7 +54,7 @@ impl fmt::Display for ApiToken {
             self.addresses.join(",").as_bytes(),
         ]
         .concat();
-        write!(f, "{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+        write!(f, "{TOKEN_PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
@@ -64,7 +64,7 @@ impl FromStr for ApiToken {
     fn from_str(text: &str) -> Result<Self, ApiError> {
         let parse = || {
             let bytes = BASE64_URL_SAFE_NO_PAD
-                .decode(text.trim().strip_prefix(PREFIX)?)
+                .decode(text.trim().strip_prefix(TOKEN_PREFIX)?)
                 .ok()?;
             let (secret, rest) = bytes.split_first_chunk()?;
             let (authority, addresses) = rest.split_first_chunk()?;
@@ -82,7 +82,7 @@ impl FromStr for ApiToken {
         parse().ok_or_else(|| {
             ApiError::new(
                 super::ErrorCode::Unauthorized,
-                format!("this is no token of the admin API, which begins with `{PREFIX}`"),
+                format!("this is no token of the admin API, which begins with `{TOKEN_PREFIX}`"),
             )
             .hint("copy the whole line that `maelctl token create` prints")
         })

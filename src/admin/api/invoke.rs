@@ -13,25 +13,25 @@ use crate::admin::api::ApiError;
 
 /// Wrapper header that carries one header of the invocation's request or response, as
 /// `name: value`.
-const HEADER: HeaderName = HeaderName::from_static("maelstrom-header");
+const WRAPPER_HEADER: HeaderName = HeaderName::from_static("maelstrom-header");
 /// Carries the component's response status.
-pub(crate) const STATUS: HeaderName = HeaderName::from_static("maelstrom-status");
-/// Carries the response's [`Timing`] as JSON.
-pub(crate) const TIMING: HeaderName = HeaderName::from_static("maelstrom-timing");
+pub(crate) const STATUS_HEADER: HeaderName = HeaderName::from_static("maelstrom-status");
+/// Carries the response's [`InvokeTiming`] as JSON.
+pub(crate) const TIMING_HEADER: HeaderName = HeaderName::from_static("maelstrom-timing");
 
 /// Carries a job's command arguments as an ASCII-only JSON array of strings.
-pub(crate) const ARGUMENTS: HeaderName = HeaderName::from_static("maelstrom-arguments");
+pub(crate) const ARGUMENTS_HEADER: HeaderName = HeaderName::from_static("maelstrom-arguments");
 
 /// Header that carries the client-chosen ID of an invocation: `[a-z0-9][a-z0-9_-]*`, at most 60
 /// bytes.
-pub(crate) const CALL: HeaderName = HeaderName::from_static("maelstrom-call");
+pub(crate) const CALL_ID_HEADER: HeaderName = HeaderName::from_static("maelstrom-call");
 
 /// Media type of Docker's multiplexed stream, in which a job can send both stdout and stderr. Each
 /// frame has a stream id (1 or 2; 3 for the final exit code), three zero bytes, a big-endian 32-bit
 /// length and the payload.
 pub const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
 
-/// Encodes a job's command arguments as the value of the [`ARGUMENTS`] header.
+/// Encodes a job's command arguments as the value of the [`ARGUMENTS_HEADER`] header.
 pub(crate) fn arguments(arguments: &[String]) -> HeaderValue {
     let json = serde_json::Value::from(arguments).to_string();
     let mut text = String::with_capacity(json.len());
@@ -76,7 +76,7 @@ pub struct CallView {
 
 /// Latency breakdown of an event, in milliseconds. Skipped phases are 0.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, ToSchema)]
-pub struct Timing {
+pub struct InvokeTiming {
     /// Time spent waiting for a free instance.
     pub queue_ms: f64,
     /// Time spent pulling the image.
@@ -90,23 +90,23 @@ pub struct Timing {
     pub total_ms: f64,
 }
 
-/// Wraps each header in a [`HEADER`].
+/// Wraps each header in a [`WRAPPER_HEADER`].
 pub(crate) fn pack(headers: &HeaderMap, into: &mut HeaderMap) {
     for (name, value) in headers {
         let line = [name.as_str().as_bytes(), b": ", value.as_bytes()].concat();
         if let Ok(line) = HeaderValue::from_bytes(&line) {
-            into.append(HEADER, line);
+            into.append(WRAPPER_HEADER, line);
         }
     }
 }
 
-/// Unwraps the header in each [`HEADER`].
+/// Unwraps the header in each [`WRAPPER_HEADER`].
 ///
 /// # Errors
 /// A value is not of the form `name: value`.
 pub(crate) fn unpack(from: &HeaderMap) -> Result<HeaderMap, ApiError> {
     let mut headers = HeaderMap::new();
-    for line in from.get_all(HEADER) {
+    for line in from.get_all(WRAPPER_HEADER) {
         let line = line.as_bytes();
         let at = line.iter().position(|&b| b == b':');
         let (name, value) = line.split_at(at.unwrap_or(line.len()));
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn header_without_colon_is_rejected() {
         let mut packed = HeaderMap::new();
-        packed.append(HEADER, HeaderValue::from_static("nothing"));
+        packed.append(WRAPPER_HEADER, HeaderValue::from_static("nothing"));
         assert!(unpack(&packed).is_err());
     }
 }

@@ -30,7 +30,7 @@ pub struct Overview {
     /// Instance summaries, keyed by instance id.
     pub instances: BTreeMap<String, InstanceSummary>,
     /// Request metrics, keyed by component name. Omits components without recent requests.
-    pub rates: BTreeMap<String, Rates>,
+    pub rates: BTreeMap<String, RequestRates>,
     /// Schedule summaries, keyed by event source name.
     pub schedules: BTreeMap<String, ScheduleSummary>,
     /// Queue summaries, keyed by queue name.
@@ -60,10 +60,10 @@ pub struct NodeSummary {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cores: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<Usage>,
+    pub memory: Option<ByteUsage>,
     /// Disk usage of the file system holding the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disk: Option<Usage>,
+    pub disk: Option<ByteUsage>,
     /// Round-trip time from the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
@@ -74,7 +74,7 @@ pub struct NodeSummary {
 
 /// Memory or disk usage, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Usage {
+pub struct ByteUsage {
     pub used: u64,
     pub total: u64,
 }
@@ -117,7 +117,7 @@ pub struct InstanceSummary {
 /// Request metrics of a component over a time window. Scheduled runs and queue messages count as
 /// requests.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, ToSchema)]
-pub struct Rates {
+pub struct RequestRates {
     /// Requests per second.
     pub requests: f64,
     /// Requests per second that got a 5xx or no response.
@@ -139,7 +139,7 @@ pub struct RecentRates {
     /// The window over which the rates are computed.
     pub span_ms: u64,
     /// Request metrics, keyed by component name. Omits components without requests.
-    pub rates: BTreeMap<String, Rates>,
+    pub rates: BTreeMap<String, RequestRates>,
     /// Names of the nodes that did not respond, whose metrics are excluded.
     pub missing: Vec<String>,
 }
@@ -280,7 +280,7 @@ pub struct HistoryPoint {
     /// Start time of the step.
     pub at: u64,
     #[serde(flatten)]
-    pub rates: Rates,
+    pub rates: RequestRates,
     /// The revisions that served requests.
     pub revisions: Vec<u32>,
     /// Request counts by outcome: 2xx (or 101), 3xx, 4xx, 5xx and no response.

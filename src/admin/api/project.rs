@@ -83,7 +83,7 @@ pub struct ProjectPlan {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedChange {
-    pub action: Action,
+    pub action: PlannedAction,
     /// The kind of the changed resource: `component` or `source`.
     pub kind: String,
     pub name: String,
@@ -95,7 +95,7 @@ pub struct PlannedChange {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub enum PlannedAction {
     Create,
     Change,
     Remove,

@@ -15,7 +15,7 @@ pub const TAIL_MAX: u32 = 100_000;
 pub const EVENTS_MAX: u32 = 100_000;
 
 /// Maximum number of scheduled times per response.
-pub const NEXT_MAX: u32 = 100;
+pub const NEXT_RUNS_MAX: u32 = 100;
 
 /// Maximum number of queue messages per response.
 pub const PEEK_MAX: u32 = 100;
@@ -71,7 +71,7 @@ pub struct VolumeQuery {
 pub struct NextRunsQuery {
     /// Number of scheduled times to list. Defaults to 5.
     #[param(maximum = 100)]
-    #[serde(deserialize_with = "at_most::<NEXT_MAX, _>")]
+    #[serde(deserialize_with = "at_most::<NEXT_RUNS_MAX, _>")]
     pub count: Option<u32>,
 }
 
@@ -246,33 +246,35 @@ pub struct InvokeQuery {
     pub timeout_ms: Option<u32>,
 }
 
-fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
-    let number = u64::deserialize(from).ok();
+fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    let number = u64::deserialize(deserializer).ok();
     let number = number.and_then(|number| u32::try_from(number).ok());
-    let wrong = || format!("is invalid; use a whole number from 0 to {MAX}");
+    let invalid = || format!("is invalid; use a whole number from 0 to {MAX}");
     let number = number.filter(|number| *number <= MAX);
-    number.map(Some).ok_or_else(|| de::Error::custom(wrong()))
+    number.map(Some).ok_or_else(|| de::Error::custom(invalid()))
 }
 
-fn text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
-    Ok(Some(String::deserialize(from)?).filter(|text| !text.is_empty()))
+fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(String::deserialize(deserializer)?).filter(|text| !text.is_empty()))
 }
 
-fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Wall>, D::Error> {
-    let wrong = || {
+fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Wall>, D::Error> {
+    let invalid = || {
         de::Error::custom("is invalid; use a time such as 2026-01-31T14:05:00Z, and %2B for a plus")
     };
-    text(from)?
-        .map(|text| Wall::parse(&text).ok_or_else(wrong))
+    text(deserializer)?
+        .map(|text| Wall::parse(&text).ok_or_else(invalid))
         .transpose()
 }
 
-fn write_time<S: Serializer>(at: &Option<Wall>, to: S) -> Result<S::Ok, S::Error> {
-    at.map(|at| at.to_string()).serialize(to)
+fn write_time<S: Serializer>(at: &Option<Wall>, serializer: S) -> Result<S::Ok, S::Error> {
+    at.map(|at| at.to_string()).serialize(serializer)
 }
 
-fn log_stream<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
-    let stream = String::deserialize(from)?;
+fn log_stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let stream = String::deserialize(deserializer)?;
     match stream.as_str() {
         "stdout" | "stderr" | "system" | "access" => Ok(Some(stream)),
         _ => Err(de::Error::custom(

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Message bodies are truncated to this many bytes, so 100 messages total about 6 MiB.
-pub const PEEK_BODY: usize = 64 * 1024;
+pub const PEEK_BODY_MAX: usize = 64 * 1024;
 
 /// A queue consumed by an event source. Counts are the queue service's approximations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -95,7 +95,7 @@ pub struct RevisionView {
 
 /// An explanation of a component's placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PlanView {
+pub struct PlacementPlanView {
     /// The name of the component.
     pub component: String,
     /// The desired instance count across the cluster.
@@ -110,12 +110,12 @@ pub struct PlanView {
     /// Number of WebSockets and event streams open on the component's instances.
     #[serde(default)]
     pub connections: u32,
-    pub nodes: Vec<PlanNode>,
+    pub nodes: Vec<NodePlacementView>,
 }
 
 /// One node's entry in a placement plan. Nodes are listed in the component's order of preference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PlanNode {
+pub struct NodePlacementView {
     /// The name of the node.
     pub node: String,
     /// The node's 1-based placement rank for this component.

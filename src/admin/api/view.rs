@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::overview::Usage;
+use super::overview::ByteUsage;
 use super::schedule::RunView;
 use crate::admin::api::{ComponentDefinition, NodeState, SourceDefinition};
 use crate::model::failure::Phase;
@@ -45,7 +45,7 @@ impl<T> List<T> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "kebab-case")]
-pub enum Change {
+pub enum PutOutcome {
     Created,
     Updated,
     Unchanged,
@@ -57,7 +57,7 @@ pub struct PutResponse {
     pub name: String,
     /// The current version.
     pub version: String,
-    pub changed: Change,
+    pub changed: PutOutcome,
     /// Warnings about valid but probably unintended values.
     pub warnings: Vec<String>,
     /// Informational messages about the change.
@@ -80,7 +80,7 @@ pub struct DeleteResponse {
 
 /// A setting. The value and the size of a secret are never shown.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct CfgView {
+pub struct SettingView {
     pub name: String,
     /// The component that the setting is scoped to; absent if global.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -351,7 +351,7 @@ pub struct NodeView {
     pub memory: Option<NodeMemory>,
     /// Disk usage of the file system holding the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disk: Option<Usage>,
+    pub disk: Option<ByteUsage>,
     /// The UDP address for peer traffic.
     pub peer: String,
     /// Whether this is the responding node.

@@ -14,7 +14,7 @@ pub struct MoveQuery {
 
 /// The status of a volume move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MoveView {
+pub struct VolumeMoveView {
     /// A per-volume sequence number of the move. 0 if the volume is already on the destination
     /// node.
     pub number: u64,

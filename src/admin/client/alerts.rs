@@ -17,10 +17,10 @@ impl Client {
         &self,
         name: &str,
         spec: &AlertSpec,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
     ) -> Result<PutResponse, ClientError> {
         let body = serde_json::json!(spec).to_string();
-        self.edit(Method::PUT, &["alerts", name], &(), body, expect)
+        self.edit(Method::PUT, &["alerts", name], &(), body, precondition)
             .await
     }
 

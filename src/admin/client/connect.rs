@@ -31,9 +31,11 @@ pub(super) async fn connect(
     token: Option<&ApiToken>,
 ) -> Result<Box<dyn Stream>, ClientError> {
     let opened = match target {
-        Target::Tcp { host, port, is_tls } => within(tcp((host, *port), *is_tls, token)).await,
+        Target::Tcp { host, port, is_tls } => {
+            with_connect_timeout(tcp((host, *port), *is_tls, token)).await
+        }
         Target::Unix(path) => {
-            (within(UnixStream::connect(path)).await).map(|one| Box::new(one) as _)
+            (with_connect_timeout(UnixStream::connect(path)).await).map(|one| Box::new(one) as _)
         }
         Target::Ssh {
             destination,
@@ -67,7 +69,7 @@ async fn tcp(
         (false, _) => return port_owner::check(peer).map(|()| Box::new(stream) as _),
     };
     let roots = vec![TrustAnchor {
-        subject: CaPublicKey::subject(authority::API).into(),
+        subject: CaPublicKey::subject(authority::API_CA_NAME).into(),
         subject_public_key_info: authority.public_key_info().into(),
         name_constraints: None,
     }];
@@ -82,22 +84,22 @@ async fn tcp(
     let connected = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config))
         .connect(name, stream)
         .await;
-    let stranger = |error| {
+    let handshake_error = |error| {
         io::Error::other(format!(
             "it is no admin API of the token's cluster ({error})"
         ))
     };
-    Ok(Box::new(connected.map_err(stranger)?))
+    Ok(Box::new(connected.map_err(handshake_error)?))
 }
 
-async fn within<S>(connected: impl Future<Output = io::Result<S>>) -> io::Result<S> {
-    let late = |_| {
+async fn with_connect_timeout<S>(connected: impl Future<Output = io::Result<S>>) -> io::Result<S> {
+    let timed_out = |_| {
         let text = format!("no connection within {CONNECT_TIMEOUT:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     };
     tokio::time::timeout(CONNECT_TIMEOUT, connected)
         .await
-        .unwrap_or_else(late)
+        .unwrap_or_else(timed_out)
 }
 
 /// Sends one request. The connection lives until the response body is dropped.

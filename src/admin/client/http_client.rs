@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
-use crate::admin::api::{ApiError, ApiToken, CALL, ErrorCode, VersionPrecondition};
+use crate::admin::api::{ApiError, ApiToken, CALL_ID_HEADER, ErrorCode, VersionPrecondition};
 use crate::base::id::CallId;
 use crate::model::failure::with_causes;
 
@@ -35,7 +35,7 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const MAX_RESPONSE_SIZE: usize = 64 * 1024 * 1024;
 
 /// Percent-encoding set for path segments. Leaves only unreserved characters unescaped.
-const UNESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+const PATH_SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -139,16 +139,16 @@ impl Client {
         self.request_json(request, RESPONSE_TIMEOUT).await
     }
 
-    /// Sends a write with the version precondition `expect`.
+    /// Sends a write with the version precondition `precondition`.
     pub(super) async fn edit<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &[&str],
         query: &impl Serialize,
         body: impl Into<Bytes>,
-        expect: &VersionPrecondition,
+        precondition: &VersionPrecondition,
     ) -> Result<T, ClientError> {
-        let limit = match (&method, path) {
+        let timeout = match (&method, path) {
             // A component update may wait for a pre-deploy job, so use the long timeout.
             (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
             // A project update waits for its images to replicate to a second node.
@@ -157,7 +157,7 @@ impl Client {
         };
         let mut request = self.request(method, path, query, body)?;
         let headers = request.headers_mut();
-        match expect {
+        match precondition {
             VersionPrecondition::Any => {}
             VersionPrecondition::Absent => {
                 headers.insert(http::header::IF_NONE_MATCH, HeaderValue::from_static("*"));
@@ -168,7 +168,7 @@ impl Client {
                 headers.insert(http::header::IF_MATCH, tag);
             }
         }
-        self.request_json(request, limit).await
+        self.request_json(request, timeout).await
     }
 
     pub(super) async fn stream<T: DeserializeOwned>(
@@ -187,7 +187,7 @@ impl Client {
         &self,
         mut request: Request<Full<Bytes>>,
         protocol: &'static str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Connection, ClientError> {
         let headers = request.headers_mut();
         headers.insert(
@@ -195,7 +195,7 @@ impl Client {
             HeaderValue::from_static("upgrade"),
         );
         headers.insert(http::header::UPGRADE, HeaderValue::from_static(protocol));
-        let upgraded = hyper::upgrade::on(self.send(request, limit).await?).await;
+        let upgraded = hyper::upgrade::on(self.send(request, timeout).await?).await;
         let failed = |error| self.protocol(format!("the connection was not upgraded: {error}"));
         upgraded.map(Connection::new).map_err(failed)
     }
@@ -227,7 +227,9 @@ impl Client {
         if let Some(call) = &self.call {
             // The conversion cannot fail, because a call ID is printable ASCII.
             let id = HeaderValue::from_str(call.as_str());
-            request.headers_mut().extend(id.ok().map(|id| (CALL, id)));
+            request
+                .headers_mut()
+                .extend(id.ok().map(|id| (CALL_ID_HEADER, id)));
         }
         Ok(request)
     }
@@ -236,12 +238,12 @@ impl Client {
     pub(super) async fn request_json<T: DeserializeOwned>(
         &self,
         request: Request<impl RequestBody>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<T, ClientError> {
         // Connect outside the timeout, because `ssh` may prompt for a password.
         let stream = self.connect().await?;
-        let answer = async {
-            let response = self.send_over(stream, request, limit).await?;
+        let result = async {
+            let response = self.send_over(stream, request, timeout).await?;
             let body = self.read_body(response.into_body()).await?;
             serde_json::from_slice(&body).map_err(|error| {
                 self.protocol(format!(
@@ -250,35 +252,36 @@ impl Client {
                 ))
             })
         };
-        self.within(limit, answer).await
+        self.within(timeout, result).await
     }
 
     /// Sends a request and waits for the response head. Error statuses become `Err`.
     pub(super) async fn send(
         &self,
         request: Request<Full<Bytes>>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<http::Response<Incoming>, ClientError> {
-        self.send_over(self.connect().await?, request, limit).await
+        self.send_over(self.connect().await?, request, timeout)
+            .await
     }
 
     async fn send_over(
         &self,
         stream: Box<dyn Stream>,
         mut request: Request<impl RequestBody>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<http::Response<Incoming>, ClientError> {
         let host = HeaderValue::from_str(&self.target().authority());
         request.headers_mut().insert(
             http::header::HOST,
             host.unwrap_or(HeaderValue::from_static("localhost")),
         );
-        let answer = async {
+        let result = async {
             connect::exchange(stream, request).await.map_err(|error| {
                 self.protocol(format!("the connection was lost: {}", with_causes(&error)))
             })
         };
-        let response = self.within(limit, answer).await?;
+        let response = self.within(timeout, result).await?;
         if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
@@ -308,17 +311,17 @@ impl Client {
     pub(super) async fn connect(&self) -> Result<Box<dyn Stream>, ClientError> {
         let first = self.current.load(Ordering::Relaxed);
         let mut failed: Option<ClientError> = None;
-        for place in first..first + self.targets.len() {
-            let place = place % self.targets.len();
+        for index in first..first + self.targets.len() {
+            let index = index % self.targets.len();
             match connect::connect(
-                &self.targets[place],
-                &self.sessions[place],
+                &self.targets[index],
+                &self.sessions[index],
                 self.token.as_ref(),
             )
             .await
             {
                 Ok(stream) => {
-                    self.current.store(place, Ordering::Relaxed);
+                    self.current.store(index, Ordering::Relaxed);
                     return Ok(stream);
                 }
                 Err(_) if failed.as_ref().is_some_and(ClientError::is_denied) => {}
@@ -339,16 +342,16 @@ impl Client {
 
     async fn within<T>(
         &self,
-        limit: Duration,
-        answer: impl Future<Output = Result<T, ClientError>>,
+        timeout: Duration,
+        result: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        let late = || ClientError::Timeout {
+        let timed_out = || ClientError::Timeout {
             target: self.target().clone(),
-            limit,
+            limit: timeout,
         };
-        tokio::time::timeout(limit, answer)
+        tokio::time::timeout(timeout, result)
             .await
-            .unwrap_or_else(|_| Err(late()))
+            .unwrap_or_else(|_| Err(timed_out()))
     }
 
     pub(super) fn protocol(&self, what: impl Into<String>) -> ClientError {
@@ -360,7 +363,7 @@ impl Client {
 fn path_of(parts: &[&str]) -> String {
     let parts = parts
         .iter()
-        .map(|part| utf8_percent_encode(part, UNESCAPED));
+        .map(|part| utf8_percent_encode(part, PATH_SEGMENT_ENCODE_SET));
     parts.fold("/v1".to_owned(), |path, part| format!("{path}/{part}"))
 }
 

@@ -24,7 +24,7 @@ use crate::model::blob::Digest;
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Read buffer size for blob uploads, in bytes.
-const CHUNK: u64 = 256 * 1024;
+const UPLOAD_CHUNK_SIZE: u64 = 256 * 1024;
 
 /// Project and blob endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {
@@ -106,8 +106,8 @@ impl Client {
         request
             .headers_mut()
             .insert(http::header::CONTENT_LENGTH, size.into());
-        let answer =
-            self.request_json::<BlobList>(request.map(|_| Upload { from, left }), CHANGE_TIMEOUT);
+        let result = self
+            .request_json::<BlobList>(request.map(|_| UploadBody { from, left }), CHANGE_TIMEOUT);
         let stalled = async {
             while tokio::time::timeout(STALL_TIMEOUT, changes.changed())
                 .await
@@ -117,20 +117,20 @@ impl Client {
             }
         };
         tokio::select! {
-            answer = answer => answer.map(drop),
+            result = result => result.map(drop),
             () = stalled => Err(ClientError::Timeout { target: self.target().clone(), limit: STALL_TIMEOUT }),
         }
     }
 }
 
 /// The body of an upload.
-struct Upload<R> {
+struct UploadBody<R> {
     from: R,
     /// Number of bytes left to upload, watched for progress reporting and stall detection.
     left: watch::Sender<u64>,
 }
 
-impl<R: AsyncRead + Unpin> Body for Upload<R> {
+impl<R: AsyncRead + Unpin> Body for UploadBody<R> {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -142,7 +142,7 @@ impl<R: AsyncRead + Unpin> Body for Upload<R> {
         if left == 0 {
             return Poll::Ready(None);
         }
-        let mut bytes = vec![0; left.min(CHUNK) as usize];
+        let mut bytes = vec![0; left.min(UPLOAD_CHUNK_SIZE) as usize];
         let mut buffer = ReadBuf::new(&mut bytes);
         ready!(Pin::new(&mut self.from).poll_read(task, &mut buffer))?;
         let read = buffer.filled().len();

@@ -28,7 +28,7 @@ pub const DIAL_COMMAND: &str = "dial-stdio";
 const GREETING: &str = "maelstrom-stdio 1\n";
 
 /// Byte limit for output before the greeting and for captured `ssh` stderr.
-const TEXT_MAX: u64 = 64 * 1024;
+const CAPTURED_OUTPUT_MAX: u64 = 64 * 1024;
 
 /// Login timeout. Allows for a password prompt or a hardware key touch.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// HTTP/2 flow-control window per tunnel, in bytes: 320 Mbit/s at 100 ms RTT.
-const WINDOW: u32 = 4 << 20;
+const FLOW_CONTROL_WINDOW: u32 = 4 << 20;
 
 /// The `ssh` process for one target. Spawned lazily and respawned if it has exited.
 #[derive(Debug, Default)]
@@ -81,14 +81,14 @@ impl Session {
                 .iter()
                 .flat_map(|path| ["--node".to_owned(), format!("'unix:{path}'")]),
         );
-        let late = |_| {
+        let timed_out = |_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "ssh has not logged in within two minutes",
             ))
         };
         let logged_in = tokio::time::timeout(LOGIN_TIMEOUT, log_in(command)).await;
-        let (sender, _) = session.insert(logged_in.unwrap_or_else(late)?);
+        let (sender, _) = session.insert(logged_in.unwrap_or_else(timed_out)?);
         tunnel(sender).await
     }
 }
@@ -109,12 +109,15 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
     else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
-    let (mut output, mut printed) = (BufReader::new(output).take(TEXT_MAX), Vec::new());
+    let (mut output, mut printed) = (BufReader::new(output).take(CAPTURED_OUTPUT_MAX), Vec::new());
     while !printed.ends_with(GREETING.as_bytes()) {
         if output.read_until(b'\n', &mut printed).await? == 0 {
             drop((input, output));
             let mut text = Vec::new();
-            (&mut errors).take(TEXT_MAX).read_to_end(&mut text).await?;
+            (&mut errors)
+                .take(CAPTURED_OUTPUT_MAX)
+                .read_to_end(&mut text)
+                .await?;
             return Err(explain(
                 child.wait().await?.code(),
                 &String::from_utf8_lossy(&text),
@@ -124,8 +127,8 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
     spawn(async move { tokio::io::copy(&mut errors, &mut tokio::io::sink()).await });
     let pipes = TokioIo::new(tokio::io::join(output.into_inner(), input));
     let mut http = http2::Builder::new(TokioExecutor::new());
-    http.initial_stream_window_size(WINDOW)
-        .initial_connection_window_size(16 * WINDOW);
+    http.initial_stream_window_size(FLOW_CONTROL_WINDOW)
+        .initial_connection_window_size(16 * FLOW_CONTROL_WINDOW);
     let (sender, connection) = http.handshake(pipes).await.map_err(io::Error::other)?;
     spawn(connection);
     Ok((sender, child))
@@ -138,7 +141,7 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
         .map(str::trim)
         .filter(|line| !line.is_empty());
     let own = lines.clone().find_map(|line| line.strip_prefix("error: "));
-    let said = own
+    let message = own
         .or_else(|| lines.next_back())
         .unwrap_or("it has ended without a word");
     let (kind, text) = match code {
@@ -150,9 +153,9 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
         ),
         // The following exit codes come from the remote `maelctl`.
         Some(2) => (io::ErrorKind::Unsupported, "maelctl is too old there; upgrade the node".to_owned()),
-        Some(4) => (io::ErrorKind::PermissionDenied, said.to_owned()),
-        Some(8) => (io::ErrorKind::ConnectionRefused, format!("maelstromd does not run there ({said})")),
-        _ => (io::ErrorKind::Other, format!("ssh: {}", said.trim_start_matches("ssh: "))),
+        Some(4) => (io::ErrorKind::PermissionDenied, message.to_owned()),
+        Some(8) => (io::ErrorKind::ConnectionRefused, format!("maelstromd does not run there ({message})")),
+        _ => (io::ErrorKind::Other, format!("ssh: {}", message.trim_start_matches("ssh: "))),
     };
     io::Error::new(kind, text)
 }
@@ -214,8 +217,8 @@ pub async fn serve_stdio(client: &Client) -> Result<(), ClientError> {
         }
     });
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    http.initial_stream_window_size(WINDOW)
-        .initial_connection_window_size(16 * WINDOW);
+    http.initial_stream_window_size(FLOW_CONTROL_WINDOW)
+        .initial_connection_window_size(16 * FLOW_CONTROL_WINDOW);
     let pipes = TokioIo::new(tokio::io::join(tokio::io::stdin(), output));
     // The client kills `ssh` without a graceful shutdown, so errors are expected.
     let _ = http.serve_connection(pipes, service).await;

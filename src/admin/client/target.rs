@@ -51,30 +51,30 @@ impl FromStr for Target {
     type Err = TargetError;
 
     fn from_str(text: &str) -> Result<Self, TargetError> {
-        let wrong = |problem: &str| TargetError {
+        let invalid = |problem: &str| TargetError {
             problem: problem.to_owned(),
         };
         if let Some(path) = text.strip_prefix("unix:") {
             let path = path.strip_prefix("//").unwrap_or(path);
             if !path.starts_with('/') {
-                return Err(wrong("the path of the socket does not start with /"));
+                return Err(invalid("the path of the socket does not start with /"));
             }
             return Ok(Self::Unix(path.into()));
         }
         if let Some(rest) = text.strip_prefix("ssh://") {
-            return ssh(rest).map_err(wrong);
+            return ssh(rest).map_err(invalid);
         }
         let rest = match text.split_once("://") {
             Some(("http" | "https", rest)) => rest,
-            Some((scheme, _)) => return Err(wrong(&format!("unknown scheme {scheme:?}"))),
+            Some((scheme, _)) => return Err(invalid(&format!("unknown scheme {scheme:?}"))),
             None => text,
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let authority: http::uri::Authority = rest
             .parse()
-            .map_err(|_| wrong("this is not a host and port"))?;
+            .map_err(|_| invalid("this is not a host and port"))?;
         if authority.as_str().contains('@') {
-            return Err(wrong("a login is not allowed here"));
+            return Err(invalid("a login is not allowed here"));
         }
         let host = authority.host();
         let host = host
@@ -82,13 +82,13 @@ impl FromStr for Target {
             .and_then(|host| host.strip_suffix(']'))
             .unwrap_or(host);
         if host.is_empty() {
-            return Err(wrong("the host is missing"));
+            return Err(invalid("the host is missing"));
         }
         let given = authority.as_str().len() > authority.host().len();
         let port = match authority.port_u16() {
-            Some(0) => return Err(wrong("the port cannot be 0")),
+            Some(0) => return Err(invalid("the port cannot be 0")),
             Some(port) => port,
-            None if given => return Err(wrong("the port is invalid")),
+            None if given => return Err(invalid("the port is invalid")),
             None => DEFAULT_PORT,
         };
         Ok(Self::Tcp {

@@ -109,9 +109,9 @@ struct ValueDeserializer<'a>(&'a str);
 
 impl ValueDeserializer<'_> {
     fn number<N: FromStr>(&self, max: impl Display) -> Result<N, ApiError> {
-        let wrong =
+        let invalid =
             |_| de::Error::custom(format!("is invalid; use a whole number from 0 to {max}"));
-        self.0.parse().map_err(wrong)
+        self.0.parse().map_err(invalid)
     }
 }
 

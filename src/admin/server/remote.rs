@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 
 #[derive(Debug, Clone)]
-pub struct RemoteConnection {
+pub struct ConnectionInfo {
     pub origin: Origin,
     /// Cancellation token that aborts the connection, even after an upgrade. Also canceled when the
     /// connection closes.
@@ -28,10 +28,10 @@ pub enum Origin {
     Tls(SocketAddr),
 }
 
-/// A stream that fails once [`RemoteConnection::end`] is cancelled.
+/// A stream that fails once [`ConnectionInfo::end`] is cancelled.
 pub(super) struct AbortableStream<S> {
     stream: S,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    aborted: Pin<Box<WaitForCancellationFutureOwned>>,
     _end: DropGuard,
 }
 
@@ -39,13 +39,13 @@ impl<S: Unpin> AbortableStream<S> {
     pub(super) fn new(stream: S, end: &CancellationToken) -> Self {
         Self {
             stream,
-            cut: Box::pin(end.clone().cancelled_owned()),
+            aborted: Box::pin(end.clone().cancelled_owned()),
             _end: end.clone().drop_guard(),
         }
     }
 
     fn stream(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
-        match self.cut.as_mut().poll(cx) {
+        match self.aborted.as_mut().poll(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
             Poll::Pending => Ok(Pin::new(&mut self.stream)),
         }

@@ -68,8 +68,9 @@ impl JsonBody {
     /// # Errors
     /// The document does not match `T`.
     pub fn read<T: serde::de::DeserializeOwned>(self) -> Result<T, ApiError> {
-        let wrong = |error| ApiError::invalid(format!("the request body is invalid: {error:.300}"));
-        serde_json::from_value(self.0).map_err(|error| wrong(error.to_string()))
+        let invalid =
+            |error| ApiError::invalid(format!("the request body is invalid: {error:.300}"));
+        serde_json::from_value(self.0).map_err(|error| invalid(error.to_string()))
     }
 }
 

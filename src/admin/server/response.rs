@@ -5,7 +5,7 @@ use http::header::{CONTENT_TYPE, ETAG, HeaderName};
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 
-use crate::admin::api::{ApiError, Change, ErrorCode, PutResponse};
+use crate::admin::api::{ApiError, ErrorCode, PutOutcome, PutResponse};
 
 /// A single-line JSON response.
 #[derive(Debug)]
@@ -35,8 +35,8 @@ pub fn etag(version: &str) -> [(HeaderName, String); 1] {
 impl IntoResponse for PutResponse {
     fn into_response(self) -> Response {
         let status = match self.changed {
-            Change::Created => StatusCode::CREATED,
-            Change::Updated | Change::Unchanged => StatusCode::OK,
+            PutOutcome::Created => StatusCode::CREATED,
+            PutOutcome::Updated | PutOutcome::Unchanged => StatusCode::OK,
         };
         (status, etag(&self.version), Json(self)).into_response()
     }

@@ -48,13 +48,14 @@ impl Upgrade {
             let hint = format!("send the headers `Connection: upgrade` and `Upgrade: {protocol}`");
             return Err(ApiError::invalid("the request asks for no upgrade").hint(hint));
         };
-        let (answer, answered) = oneshot::channel();
-        let served = self
-            .permit
-            .during(serve(PendingUpgrade { answer, upgraded }));
+        let (decision_tx, decision_rx) = oneshot::channel();
+        let served = self.permit.during(serve(PendingUpgrade {
+            decision_tx,
+            upgraded,
+        }));
         telemetry::spawn("upgraded connection", served);
         let stopping = |_| ApiError::new(ErrorCode::Unavailable, "this node is stopping");
-        answered.await.map_err(stopping)??;
+        decision_rx.await.map_err(stopping)??;
         let headers = [(CONNECTION, "upgrade"), (UPGRADE, protocol)];
         Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
     }
@@ -63,19 +64,19 @@ impl Upgrade {
 /// An upgrade that has not been accepted or rejected yet.
 #[derive(Debug)]
 pub struct PendingUpgrade {
-    answer: oneshot::Sender<Result<(), ApiError>>,
+    decision_tx: oneshot::Sender<Result<(), ApiError>>,
     upgraded: OnUpgrade,
 }
 
 impl PendingUpgrade {
     /// Accepts the upgrade. Returns `None` if the client has disconnected.
     pub async fn accept(self) -> Option<TokioIo<Upgraded>> {
-        self.answer.send(Ok(())).ok()?;
+        self.decision_tx.send(Ok(())).ok()?;
         self.upgraded.await.ok().map(TokioIo::new)
     }
 
     pub fn reject(self, error: ApiError) {
         // Ignore a send error, which only means that the client has disconnected.
-        let _ = self.answer.send(Err(error));
+        let _ = self.decision_tx.send(Err(error));
     }
 }

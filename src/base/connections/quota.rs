@@ -49,7 +49,7 @@ pub struct Quota {
 #[derive(Debug, Default)]
 struct QuotaUsage {
     all: u64,
-    by: BTreeMap<ClientKey, u64>,
+    by_client: BTreeMap<ClientKey, u64>,
 }
 
 impl Quota {
@@ -85,13 +85,13 @@ impl QuotaPermit {
     /// Grows the allocation. Returns false, changing nothing, if that would exceed the quota.
     pub fn grow(&mut self, more: u64) -> bool {
         let (limit, mut used) = (self.quota.limit, self.quota.used.lock());
-        let own = used.by.get(&self.client).copied().unwrap_or(0) + more;
+        let own = used.by_client.get(&self.client).copied().unwrap_or(0) + more;
         let all = used.all + more;
         if all > limit / 2 && (all > limit || own > limit / 32) {
             return false;
         }
         used.all = all;
-        used.by.insert(self.client, own);
+        used.by_client.insert(self.client, own);
         self.amount += more;
         true
     }
@@ -101,9 +101,9 @@ impl Drop for QuotaPermit {
     fn drop(&mut self) {
         let mut used = self.quota.used.lock();
         used.all -= self.amount;
-        let own = used.by.remove(&self.client).unwrap_or(0) - self.amount;
+        let own = used.by_client.remove(&self.client).unwrap_or(0) - self.amount;
         if own > 0 {
-            used.by.insert(self.client, own);
+            used.by_client.insert(self.client, own);
         }
     }
 }
@@ -135,6 +135,6 @@ mod tests {
         drop(greedy);
         assert!(other.grow(100));
         drop(other);
-        assert!(quota.used() == 0 && quota.used.lock().by.is_empty());
+        assert!(quota.used() == 0 && quota.used.lock().by_client.is_empty());
     }
 }

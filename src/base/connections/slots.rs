@@ -67,11 +67,11 @@ impl Drop for ActiveRequest {
 #[derive(Debug)]
 pub struct ConnectionSlots {
     limit: usize,
-    state: Mutex<State>,
+    state: Mutex<SlotTable>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SlotTable {
     taken: usize,
     arrivals: u64,
     clients: BTreeMap<ClientKey, ClientSlots>,
@@ -116,7 +116,7 @@ impl ConnectionSlots {
         self: &Arc<Self>,
         client: ClientKey,
         is_proxy: bool,
-        usage: &Arc<ConnectionActivity>,
+        activity: &Arc<ConnectionActivity>,
     ) -> ConnectionSlot {
         let mut state = self.state.lock();
         let displaced = (state.taken >= self.limit).then(|| state.close_one(self.limit));
@@ -124,7 +124,7 @@ impl ConnectionSlots {
         let arrival = state.arrivals;
         let holder = state.clients.entry(client).or_default();
         holder.is_proxy = is_proxy;
-        holder.open.insert(arrival, (Arc::clone(usage), 0));
+        holder.open.insert(arrival, (Arc::clone(activity), 0));
         let (count, turn) = (holder.open.len(), Arc::clone(&holder.turn));
         state.by_count.remove(&(count - 1, client));
         state.by_count.insert((count, client));
@@ -138,26 +138,30 @@ impl ConnectionSlots {
     }
 }
 
-impl State {
+impl SlotTable {
     /// Evicts one connection. An active request is aborted only if its client holds more than 1/16
     /// of the slots.
     fn close_one(&mut self, limit: usize) -> Option<ClientKey> {
         let mut greediest = self.by_count.iter().rev().take(8);
         let (client, arrival) = greediest.find_map(|&(count, client)| {
             let holder = self.clients.get_mut(&client)?;
-            let may_cut = !holder.is_proxy && count > limit / 16;
+            let may_abort = !holder.is_proxy && count > limit / 16;
             let oldest = holder.open.iter_mut().take(EVICTION_SCAN_MAX);
-            let ranked = oldest.map(|(arrival, (usage, seen))| {
-                let changes = usage.changes.load(Ordering::Acquire);
+            let ranked = oldest.map(|(arrival, (activity, seen))| {
+                let changes = activity.changes.load(Ordering::Acquire);
                 let was_used = std::mem::replace(seen, changes) != changes;
-                (usage.active.load(Ordering::Acquire) > 0, was_used, *arrival)
+                (
+                    activity.active.load(Ordering::Acquire) > 0,
+                    was_used,
+                    *arrival,
+                )
             });
             let (is_busy, _, arrival) = ranked.min()?;
-            (may_cut || !is_busy).then_some((client, arrival))
+            (may_abort || !is_busy).then_some((client, arrival))
         })?;
-        let usage = self.remove(client, arrival)?;
-        usage.is_closed.store(true, Ordering::Release);
-        usage.waker.wake();
+        let activity = self.remove(client, arrival)?;
+        activity.is_closed.store(true, Ordering::Release);
+        activity.waker.wake();
         Some(client)
     }
 

@@ -23,9 +23,9 @@ fn put(
     registry: &mut Registry,
     name: &str,
     text: &str,
-    expect: WritePrecondition,
+    precondition: WritePrecondition,
 ) -> Result<WriteReceipt, PutError> {
-    registry.put(Kind::COMPONENT, name, row(text), expect, NOW)
+    registry.put(Kind::COMPONENT, name, row(text), precondition, NOW)
 }
 
 fn text(registry: &Registry, name: &str) -> Option<String> {
@@ -46,17 +46,17 @@ fn sync(from: &Registry, to: &mut Registry) {
 #[test]
 fn put_is_readable_and_returns_changes_to_persist() {
     let mut registry = registry(1);
-    let written = put(&mut registry, "api", "v1", WritePrecondition::Absent).expect("a put");
+    let receipt = put(&mut registry, "api", "v1", WritePrecondition::Absent).expect("a put");
     assert_eq!(text(&registry, "api").as_deref(), Some("v1"));
-    let [change] = &written.changed[..] else {
-        panic!("{written:?}")
+    let [change] = &receipt.changed[..] else {
+        panic!("{receipt:?}")
     };
     assert_eq!(
         Register::decode(&change.encoded).as_ref(),
         Ok(registry.register(&change.key).expect("there"))
     );
     assert_eq!(
-        written.version,
+        receipt.version,
         registry.get(Kind::COMPONENT, "api").map(Register::version)
     );
 }

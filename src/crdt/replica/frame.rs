@@ -12,21 +12,21 @@ use crate::base::wire::{self, WireError};
 use crate::crdt::clock::Hlc;
 use crate::crdt::context::{VersionVector, WRITERS_MAX};
 use crate::crdt::row::{KEY_MAX, Key, REGISTER_MAX};
-use crate::crdt::tree::FAN;
+use crate::crdt::tree::FAN_OUT;
 
 /// Maximum keys per row request. 16,384 (hash, digest) pairs take 256 KiB, and comparing 100,000
 /// mostly shared rows takes seven requests.
 pub(super) const ITEMS_MAX: usize = 16 * 1024;
 
 /// Maximum ranges per row request: one per bucket.
-pub(super) const RANGES_MAX: usize = FAN * FAN;
+pub(super) const RANGES_MAX: usize = FAN_OUT * FAN_OUT;
 
 /// Maximum frame size in bytes: [`super::Options::chunk`] (1 MiB) of rows, one maximum-size
 /// register by which the last row may overshoot, and 256 KiB for other fields.
 pub const FRAME_MAX: usize = (1 << 20) + REGISTER_MAX + KEY_MAX + (256 << 10);
 
 /// Bytes preallocated for a frame's fields other than rows.
-const OVERHEAD: usize = 64;
+const FRAME_OVERHEAD: usize = 64;
 
 /// A frame decoding error. The sender is faulty or runs a newer release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,7 +98,7 @@ impl Frame {
             Self::Push { rows, .. } | Self::Rows { rows, .. } => rows.len(),
             Self::Root { .. } | Self::Ask { .. } | Self::Digests { .. } | Self::Want { .. } => 0,
         };
-        wire::encode_sized(self, rows + OVERHEAD)
+        wire::encode_sized(self, rows + FRAME_OVERHEAD)
             .unwrap_or_default()
             .into()
     }
@@ -111,14 +111,14 @@ impl Frame {
     fn check(&self) -> Result<(), FrameError> {
         let is_valid = match self {
             Self::Root { .. } | Self::Push { .. } => true,
-            Self::Ask { groups, .. } => groups.is_empty() || groups.len() == FAN,
+            Self::Ask { groups, .. } => groups.is_empty() || groups.len() == FAN_OUT,
             Self::Digests {
                 context,
                 mask,
                 buckets,
                 ..
             } => {
-                let sums = mask.count_ones() as usize * FAN * 8;
+                let sums = mask.count_ones() as usize * FAN_OUT * 8;
                 context.len() <= WRITERS_MAX && (buckets.is_empty() || buckets.len() == sums)
             }
             Self::Want { ranges, items, .. } => {

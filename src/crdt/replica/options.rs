@@ -18,11 +18,11 @@ pub enum TombstoneGc {
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Minimum interval between anti-entropy rounds with a random peer. With
-    /// [`Options::compare_max`], each node sends one frame of about 25 bytes and one response every
+    /// [`Options::anti_entropy_max_interval`], each node sends one frame of about 25 bytes and one response every
     /// 7.5 s: about 30 B/s of its 350 B/s budget.
-    pub compare_min: Duration,
+    pub anti_entropy_min_interval: Duration,
     /// Maximum interval between anti-entropy rounds.
-    pub compare_max: Duration,
+    pub anti_entropy_max_interval: Duration,
     /// Initial backoff before refetching from a peer that still differs; doubles each time. 100 ms
     /// covers a push, a commit and a relay hop on a slow disk.
     pub retry_min: Duration,
@@ -57,7 +57,7 @@ pub struct Options {
     /// been restored from a backup, leaving its latest writes only on peers. The node must also
     /// have synced with every member, or else wait a day. Tombstones that depend on these writes
     /// are kept until then.
-    pub vouch_after: Duration,
+    pub own_writes_cover_delay: Duration,
     /// The minimum age of a tombstone when it is dropped. Not needed for safety: it ensures that a
     /// put within an hour of a delete replaces it everywhere, instead of conflicting on nodes that
     /// still have the tombstone.
@@ -71,8 +71,8 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            compare_min: Duration::from_secs(5),
-            compare_max: Duration::from_secs(10),
+            anti_entropy_min_interval: Duration::from_secs(5),
+            anti_entropy_max_interval: Duration::from_secs(10),
             retry_min: Duration::from_millis(100),
             retry_busy: Duration::from_secs(1),
             retry_max: Duration::from_secs(30),
@@ -83,7 +83,7 @@ impl Default for Options {
             flat: 32,
             fan_out: 8,
             queue: 32 << 20,
-            vouch_after: Duration::from_secs(3600),
+            own_writes_cover_delay: Duration::from_secs(3600),
             tombstone_age: Duration::from_secs(3600),
             collect_every: Duration::from_secs(60),
             collect: TombstoneGc::Proven,
@@ -93,7 +93,12 @@ impl Default for Options {
 
 impl Options {
     pub(super) fn anti_entropy_interval(&self, rng: &mut Rng) -> Duration {
-        self.compare_min + jitter(self.compare_max.saturating_sub(self.compare_min), rng)
+        self.anti_entropy_min_interval
+            + jitter(
+                self.anti_entropy_max_interval
+                    .saturating_sub(self.anti_entropy_min_interval),
+                rng,
+            )
     }
 
     /// Jittered backoff before the next fetch from a peer, after `step` fetches without
@@ -112,11 +117,11 @@ impl Options {
     }
 }
 
-/// A random duration of up to `most`.
-pub(super) fn jitter(most: Duration, rng: &mut Rng) -> Duration {
+/// A random duration of up to `max`.
+pub(super) fn jitter(max: Duration, rng: &mut Rng) -> Duration {
     Duration::from_nanos(
         rng.below(
-            u64::try_from(most.as_nanos())
+            u64::try_from(max.as_nanos())
                 .unwrap_or(u64::MAX)
                 .saturating_add(1),
         ),

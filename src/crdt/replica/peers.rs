@@ -14,9 +14,9 @@ use crate::crdt::replica::pull::PullSession;
 /// Maximum number of tracked peers; well above the largest simulated cluster.
 const PEERS_MAX: usize = 16 * 1024;
 
-/// Factor by which `vouch_after` is extended while this node has not yet synced with every member:
+/// Factor by which `own_writes_cover_delay` is extended while this node has not yet synced with every member:
 /// by default, from an hour to a day.
-const ABSENCE_FACTOR: u32 = 24;
+const UNSYNCED_DELAY_FACTOR: u32 = 24;
 
 /// Replication status relative to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -34,7 +34,7 @@ pub struct ReplicationLag {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Peer {
+pub(super) struct PeerSyncState {
     equal_at: Option<Mono>,
     equal_wall: Wall,
     differs: bool,
@@ -50,7 +50,7 @@ pub(super) struct Peer {
     pub(super) is_heard: bool,
 }
 
-impl Peer {
+impl PeerSyncState {
     pub(super) fn stop(&mut self) {
         (self.check, self.pull) = (None, None);
     }
@@ -91,9 +91,12 @@ impl Replica {
     /// would make them look deleted.
     pub(super) fn cover_own_writes(&mut self) {
         let is_heard = |peer: &NodeId| self.peers.get(peer).is_some_and(|peer| peer.is_heard);
-        let (time, after) = (self.now.mono.since(self.began), self.options.vouch_after);
-        let is_certain =
-            time >= after && (time >= after * ABSENCE_FACTOR || self.known.iter().all(is_heard));
+        let (time, after) = (
+            self.now.mono.since(self.started_at),
+            self.options.own_writes_cover_delay,
+        );
+        let is_certain = time >= after
+            && (time >= after * UNSYNCED_DELAY_FACTOR || self.known.iter().all(is_heard));
         if !self.covers_own_writes && is_certain {
             self.covers_own_writes = true;
             if self.own > self.registry.context().seen(self.node) {
@@ -103,7 +106,7 @@ impl Replica {
         }
     }
 
-    fn peer(&mut self, peer: NodeId) -> Option<&mut Peer> {
+    fn peer(&mut self, peer: NodeId) -> Option<&mut PeerSyncState> {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&peer) {
             return None;
         }
@@ -118,7 +121,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn send_root(&mut self, to: NodeId, answer: bool) {
+    pub(super) fn send_root(&mut self, to: NodeId, is_response: bool) {
         if let Some(peer) = self.peers.get_mut(&to) {
             peer.check = None;
         }
@@ -128,7 +131,7 @@ impl Replica {
             Frame::Root {
                 root,
                 context,
-                answer,
+                answer: is_response,
                 busy: self.pull.is_some(),
             }
             .encode(),
@@ -140,7 +143,7 @@ impl Replica {
         from: NodeId,
         root: u64,
         context: u64,
-        answer: bool,
+        is_response: bool,
         busy: bool,
     ) {
         let is_equal = root == self.registry.root();
@@ -169,7 +172,7 @@ impl Replica {
         }
         self.cover_own_writes();
         self.handle_peers();
-        if !answer {
+        if !is_response {
             self.send_root(from, true);
         }
     }

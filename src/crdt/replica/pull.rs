@@ -14,7 +14,7 @@ use crate::crdt::context::VersionVector;
 use crate::crdt::registry::Registry;
 use crate::crdt::replica::frame::{Frame, ITEMS_MAX, RANGES_MAX, pack, unpack};
 use crate::crdt::row::{Dot, Key, Register};
-use crate::crdt::tree::{FAN, bucket_range};
+use crate::crdt::tree::{FAN_OUT, bucket_range};
 
 /// Target number of remote rows per request: about 1 MB at a typical 300 bytes per row.
 const ROWS_PER_WANT: u128 = 3500;
@@ -35,7 +35,7 @@ pub(super) struct PullSession {
     pub(super) is_clean: bool,
     /// Whether the fetch changed local state.
     pub(super) has_changed: bool,
-    has_answer: bool,
+    has_digests: bool,
     /// The peer's row count.
     rows: u128,
     remaining: VecDeque<(u64, u64)>,
@@ -55,7 +55,7 @@ impl PullSession {
             context: None,
             is_clean: true,
             has_changed: false,
-            has_answer: false,
+            has_digests: false,
             rows: 0,
             remaining: VecDeque::new(),
             in_flight: BTreeMap::new(),
@@ -74,7 +74,7 @@ impl PullSession {
         mask: u64,
         sums: &Bytes,
     ) -> bool {
-        if std::mem::replace(&mut self.has_answer, true) {
+        if std::mem::replace(&mut self.has_digests, true) {
             return false;
         }
         let is_new = context.is_empty();
@@ -92,11 +92,11 @@ impl PullSession {
         }
         let mut theirs = unpack(sums);
         let has_sums = !sums.is_empty();
-        for group in (0..FAN).filter(|group| mask & (1 << group) != 0) {
+        for group in (0..FAN_OUT).filter(|group| mask & (1 << group) != 0) {
             let ours = registry.tree().buckets(group);
             for (bucket, ours) in ours.iter().enumerate() {
                 if !has_sums || theirs.next() != Some(*ours) {
-                    self.add_range(bucket_range(group * FAN + bucket));
+                    self.add_range(bucket_range(group * FAN_OUT + bucket));
                 }
             }
         }
@@ -119,11 +119,11 @@ impl PullSession {
         let (mut ranges, mut items, mut covered) = (Vec::new(), Vec::new(), 0_u128);
         while let Some((first, mut last)) = self.remaining.pop_front() {
             let estimate = |last: u64| ((u128::from(last - first) + 1) * self.rows) >> 64;
-            let room = ROWS_PER_WANT - covered.min(ROWS_PER_WANT);
-            if estimate(last) > room {
+            let budget = ROWS_PER_WANT - covered.min(ROWS_PER_WANT);
+            if estimate(last) > budget {
                 // Request as much of the range as fits, but at least one bucket to guarantee
                 // progress.
-                let part = (room << 64) / self.rows.max(1);
+                let part = (budget << 64) / self.rows.max(1);
                 let end = first
                     .saturating_add(u64::try_from(part).unwrap_or(u64::MAX))
                     .max(first | (u64::MAX >> 12));
@@ -232,7 +232,7 @@ impl PullSession {
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.has_answer && self.remaining.is_empty() && self.in_flight.is_empty()
+        self.has_digests && self.remaining.is_empty() && self.in_flight.is_empty()
     }
 
     /// The local values that the completed fetch showed to be overwritten.

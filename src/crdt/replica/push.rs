@@ -54,7 +54,7 @@ pub(super) fn children(
 }
 
 #[derive(Debug)]
-struct Push {
+struct RecentPush {
     id: u64,
     at: Mono,
     origin: NodeId,
@@ -65,7 +65,7 @@ struct Push {
 /// Recent pushes, kept for deduplication and resending.
 #[derive(Debug, Default)]
 pub(super) struct RecentPushes {
-    pushes: VecDeque<Push>,
+    pushes: VecDeque<RecentPush>,
     bytes: usize,
 }
 
@@ -89,7 +89,7 @@ impl RecentPushes {
             Bytes::new()
         };
         self.bytes += rows.len();
-        self.pushes.push_back(Push {
+        self.pushes.push_back(RecentPush {
             id,
             at: now,
             origin,

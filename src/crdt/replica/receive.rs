@@ -320,15 +320,15 @@ impl Replica {
         }
     }
 
-    fn reject(&mut self, from: NodeId, what: &str, why: &dyn std::fmt::Display) {
+    fn reject(&mut self, from: NodeId, what: &str, reason: &dyn std::fmt::Display) {
         self.stats.refused += 1;
-        self.stats.last_refused = Some(format!("{what} of node {from}: {why}"));
+        self.stats.last_refused = Some(format!("{what} of node {from}: {reason}"));
     }
 
     /// Registers an unknown sender as a peer.
     fn add_sender(&mut self, from: NodeId) {
         if from != self.node && !self.peers.contains_key(&from) {
-            self.check_soon(from, self.options.compare_max);
+            self.check_soon(from, self.options.anti_entropy_max_interval);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::crdt::registry::Registry;
 use crate::crdt::replica::frame::{Frame, add_row, pack, version_vector_to_wire};
-use crate::crdt::tree::FAN;
+use crate::crdt::tree::FAN_OUT;
 
 /// Compares the requester's hash tree group sums with the local ones.
 pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process: u64) -> Frame {
@@ -15,7 +15,7 @@ pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process
     }
     // One side is empty, so there are no buckets to compare.
     let is_whole = groups.is_empty() || registry.is_empty();
-    let differing = (0..FAN).filter(|group| !is_whole && mask & (1 << group) != 0);
+    let differing = (0..FAN_OUT).filter(|group| !is_whole && mask & (1 << group) != 0);
     let buckets = pack(differing.flat_map(|group| tree.buckets(group).iter().copied()));
     let rows = registry.len() as u64;
     Frame::Digests {

@@ -63,7 +63,7 @@ struct Cluster {
     now: Mono,
     commits: usize,
     frames: Vec<(NodeId, NodeId, Bytes)>,
-    cut: BTreeSet<NodeId>,
+    partitioned: BTreeSet<NodeId>,
 }
 
 impl Cluster {
@@ -73,7 +73,7 @@ impl Cluster {
             now: Mono(0),
             commits: 0,
             frames: Vec::new(),
-            cut: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
         };
         let all: BTreeSet<NodeId> = cluster.nodes.iter().map(|node| node.node).collect();
         for node in &mut cluster.nodes {
@@ -103,7 +103,7 @@ impl Cluster {
             }
             for (from, to, frame) in in_flight {
                 self.frames.push((from, to, frame.clone()));
-                if self.cut.contains(&to) || self.cut.contains(&from) {
+                if self.partitioned.contains(&to) || self.partitioned.contains(&from) {
                     continue;
                 }
                 let node = self
@@ -151,8 +151,8 @@ impl Cluster {
             expect: WritePrecondition::Any,
         };
         let node = &mut self.nodes[node];
-        let written = node.write(vec![write], at(self.now).wall).expect("a write");
-        node.publish(&written.changed, at(self.now));
+        let receipt = node.write(vec![write], at(self.now).wall).expect("a write");
+        node.publish(&receipt.changed, at(self.now));
     }
 
     fn text(&self, node: usize, name: &str) -> Option<String> {
@@ -206,7 +206,7 @@ fn fifty_nodes_get_one_copy_each_through_relays_and_a_dead_relay_is_replaced() {
     );
 
     let relay = cluster.frames[0].1;
-    cluster.cut.insert(relay);
+    cluster.partitioned.insert(relay);
     cluster.frames.clear();
     cluster.put(7, "api", Some("v2"));
     cluster.deliver();
@@ -290,7 +290,7 @@ fn node_rejoining_after_tombstone_gc_drops_stale_rows_and_keeps_new_ones() {
     // Run long enough for each node's version vector to cover its own writes.
     cluster.run_for(Duration::from_secs(2 * 3600));
     assert!(cluster.is_equal());
-    cluster.cut.insert(NodeId(3));
+    cluster.partitioned.insert(NodeId(3));
     cluster.put(1, "old", None);
     cluster.put(0, "mine", None);
     cluster.put(2, "unseen", Some("y"));
@@ -304,7 +304,7 @@ fn node_rejoining_after_tombstone_gc_drops_stale_rows_and_keeps_new_ones() {
         Some("x"),
         "nobody told it"
     );
-    cluster.cut.clear();
+    cluster.partitioned.clear();
     cluster.run_for(Duration::from_secs(60));
     assert!(cluster.is_equal());
     let rows: Vec<Key> = cluster.nodes[0]
@@ -366,10 +366,10 @@ fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
     node.handle_frame(NodeId(2), &push, at(Mono(1)))
         .expect("a frame");
     assert_eq!((node.registry.len(), node.stats.refused), (2, 1));
-    let why = node.stats.last_refused.clone().expect("a reason");
+    let reason = node.stats.last_refused.clone().expect("a reason");
     assert!(
-        why.contains("component poison of node 0000000000000002"),
-        "{why}"
+        reason.contains("component poison of node 0000000000000002"),
+        "{reason}"
     );
 
     // Simulate a peer whose root hash always differs and that offers only the invalid row.
@@ -529,8 +529,8 @@ fn a_kind_of_a_newer_release_is_stored_and_sent_on() {
         row: Some(row),
         expect: WritePrecondition::Any,
     };
-    let written = node.write(vec![write], Wall(WALL)).expect("a write");
-    node.publish(&written.changed, at(Mono(0)));
+    let receipt = node.write(vec![write], Wall(WALL)).expect("a write");
+    node.publish(&receipt.changed, at(Mono(0)));
     cluster.deliver();
     assert!(
         cluster
@@ -592,10 +592,10 @@ fn a_long_write_is_pushed_in_several_frames_and_a_peer_that_floods_costs_a_bound
         row: Some(row.clone()),
         expect: WritePrecondition::Any,
     });
-    let written = cluster.nodes[0]
+    let receipt = cluster.nodes[0]
         .write(batch.collect(), Wall(WALL + 1000))
         .expect("a write");
-    cluster.nodes[0].publish(&written.changed, at(cluster.now));
+    cluster.nodes[0].publish(&receipt.changed, at(cluster.now));
     cluster.frames.clear();
     cluster.deliver();
     assert!(
@@ -632,7 +632,7 @@ fn sync_state_round_trips_and_truncations_are_rejected() {
     };
     let bytes = saved.encode();
     assert_eq!(SyncState::decode(&bytes), Ok(saved));
-    assert!((0..bytes.len()).all(|cut| SyncState::decode(&bytes[..cut]).is_err()));
+    assert!((0..bytes.len()).all(|partitioned| SyncState::decode(&bytes[..partitioned]).is_err()));
     assert_eq!(
         SyncState::decode(&SyncState::default().encode()),
         Ok(SyncState::default())
@@ -680,10 +680,11 @@ fn frames() -> Vec<(NodeId, NodeId, Bytes)> {
 fn truncated_frame_is_rejected_or_harmless() {
     for (from, _, frame) in frames() {
         let mut node = replica(3, rows(5, 20));
-        for cut in (0..frame.len()).step_by(1 + frame.len() / 200) {
+        for partitioned in (0..frame.len()).step_by(1 + frame.len() / 200) {
             assert!(
-                node.handle_frame(from, &frame[..cut], at(Mono(1))).is_err(),
-                "{cut}"
+                node.handle_frame(from, &frame[..partitioned], at(Mono(1)))
+                    .is_err(),
+                "{partitioned}"
             );
         }
         assert_eq!(node.registry.len(), 5);

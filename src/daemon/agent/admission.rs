@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::task::{MESSAGES, Message};
+use super::task::{INBOX_CAPACITY, Message};
 use crate::activation::ActivationInput;
 use crate::activation::queue::Waiter;
 use crate::base::clock::Clock;
@@ -84,8 +84,8 @@ impl AdmissionHandle {
         })
     }
 
-    fn send(&self, component: &ComponentName, fact: ActivationInput) {
-        let message = Message::Input(component.clone(), fact);
+    fn send(&self, component: &ComponentName, input: ActivationInput) {
+        let message = Message::Input(component.clone(), input);
         if self.messages.try_send(message).is_err() {
             self.missed.store(true, Ordering::Release);
         }
@@ -94,31 +94,31 @@ impl AdmissionHandle {
 
 /// A queued permit request. Dropping it before the reply cancels it.
 struct QueuedRequest<'a> {
-    core: &'a AdmissionHandle,
+    admission: &'a AdmissionHandle,
     component: &'a ComponentName,
     ticket: u64,
-    answer: oneshot::Receiver<WaitResult>,
-    is_answered: bool,
+    response: oneshot::Receiver<WaitResult>,
+    is_resolved: bool,
 }
 
 impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
-        if self.is_answered {
+        if self.is_resolved {
             return;
         }
-        self.answer.close();
-        match self.answer.try_recv() {
+        self.response.close();
+        match self.response.try_recv() {
             // A grant raced with the cancellation, so release the permit.
             Ok(Ok(Some(endpoint))) => {
-                endpoint.release(self.core.now());
-                self.core.freed(self.component);
+                endpoint.release(self.admission.now());
+                self.admission.freed(self.component);
             }
-            Ok(Ok(None)) => self.core.forward_ended(self.component),
+            Ok(Ok(None)) => self.admission.forward_ended(self.component),
             Ok(Err(_)) => {}
             // Cancel the queued request. If this message is dropped, a later grant finds no
             // receiver and the node task releases the permit.
             Err(_) => self
-                .core
+                .admission
                 .send(self.component, ActivationInput::Cancel(self.ticket)),
         }
     }
@@ -173,7 +173,7 @@ impl Admission for AdmissionHandle {
                 instance,
                 client,
             };
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             let message = Message::Wait {
                 component: component.clone(),
                 waiter,
@@ -183,22 +183,22 @@ impl Admission for AdmissionHandle {
                 return Err(match error {
                     mpsc::error::TrySendError::Full(_) => Failure::QueueFull {
                         component: component.clone(),
-                        what: format!("{} requests are about to enter it", MESSAGES),
+                        what: format!("{} requests are about to enter it", INBOX_CAPACITY),
                         retry_after: Duration::from_secs(1),
                     },
                     mpsc::error::TrySendError::Closed(_) => Failure::Draining,
                 });
             }
             let mut queued = QueuedRequest {
-                core: self,
+                admission: self,
                 component,
                 ticket,
-                answer,
-                is_answered: false,
+                response,
+                is_resolved: false,
             };
-            let answer = (&mut queued.answer).await;
-            queued.is_answered = true;
-            answer.unwrap_or(Err(Failure::Draining))
+            let response = (&mut queued.response).await;
+            queued.is_resolved = true;
+            response.unwrap_or(Err(Failure::Draining))
         })
     }
 

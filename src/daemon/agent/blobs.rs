@@ -30,7 +30,7 @@ use crate::runtime::{BlobFetcher, BoxFuture, Progress, ProgressCallback, Runtime
 pub(crate) mod repair;
 
 /// Disk write size in bytes.
-const CHUNK: u64 = 1 << 20;
+const CHUNK_SIZE: u64 = 1 << 20;
 
 /// An error from storing or replicating a blob. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +88,7 @@ impl BlobFetcher for ClusterBlobs {
     ) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(async move {
             let fetched = self.fetch_all(artifact, &progress).await;
-            fetched.map_err(|why| RuntimeError::new(Phase::Pull, why.to_string()))
+            fetched.map_err(|cause| RuntimeError::new(Phase::Pull, cause.to_string()))
         })
     }
 }
@@ -144,17 +144,17 @@ impl ClusterBlobs {
         check().await
     }
 
-    /// Receives a blob and stores it durably. Calls `arrived` with the size of each chunk.
+    /// Receives a blob and stores it durably. Calls `on_progress` with the size of each chunk.
     pub(crate) async fn receive(
         &self,
         (digest, size): (Digest, u64),
         from: &mut (impl AsyncRead + Unpin),
-        mut arrived: impl FnMut(u64),
+        mut on_progress: impl FnMut(u64),
     ) -> Result<(), TransferError> {
         self.ensure_free_space(size).await?;
         let (mut new, mut left) = (self.on_disk(move |store| store.create(size)).await?, size);
         while left > 0 {
-            let (mut bytes, mut filled) = (vec![0; left.min(CHUNK) as usize], 0);
+            let (mut bytes, mut filled) = (vec![0; left.min(CHUNK_SIZE) as usize], 0);
             while filled < bytes.len() {
                 let read = async {
                     from.read(&mut bytes[filled..])
@@ -167,7 +167,7 @@ impl ClusterBlobs {
                 }
             }
             left -= filled as u64;
-            arrived(filled as u64);
+            on_progress(filled as u64);
             new = (self.on_disk(move |_| new.write(&bytes).map(|()| new))).await?;
         }
         self.on_disk(move |store| store.keep(new, digest)).await
@@ -180,14 +180,14 @@ impl ClusterBlobs {
         progress: &ProgressCallback,
     ) -> Result<(), TransferError> {
         let mut done = 0;
-        let mut arrived = |bytes| {
+        let mut on_progress = |bytes| {
             done += bytes;
             progress(Progress::Pulling(done, None));
         };
-        self.fetch_one(artifact.digest(), &mut arrived).await?;
+        self.fetch_one(artifact.digest(), &mut on_progress).await?;
         let all = self.on_disk(move |store| Ok(store.blobs(artifact))).await?;
         for digest in all.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))? {
-            self.fetch_one(digest, &mut arrived).await?;
+            self.fetch_one(digest, &mut on_progress).await?;
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl ClusterBlobs {
     async fn fetch_one(
         &self,
         digest: Digest,
-        arrived: &mut impl FnMut(u64),
+        on_progress: &mut impl FnMut(u64),
     ) -> Result<(), TransferError> {
         let lock = {
             let mut all = self.fetching.lock();
@@ -221,12 +221,12 @@ impl ClusterBlobs {
             let Ok((size, mut stream)) = within(STALL_TIMEOUT, "the answer", offered).await else {
                 continue;
             };
-            let received = self.receive((digest, size), &mut stream.receive, &mut *arrived);
+            let received = self.receive((digest, size), &mut stream.receive, &mut *on_progress);
             match received.await {
                 Ok(()) => return Ok(()),
-                Err(why) => {
+                Err(cause) => {
                     let from = self.cluster.name(peer.node);
-                    problem = TransferError::Fetch(from, Box::new(why));
+                    problem = TransferError::Fetch(from, Box::new(cause));
                 }
             }
         }
@@ -238,7 +238,7 @@ impl ClusterBlobs {
         let sent = async {
             let mut file = tokio::fs::File::open(self.store.path(digest)).await?;
             stream.send.write_u64(file.metadata().await?.len()).await?;
-            let mut buffer = vec![0; CHUNK as usize / 4];
+            let mut buffer = vec![0; CHUNK_SIZE as usize / 4];
             while let read @ 1.. = file.read(&mut buffer).await? {
                 tokio::time::timeout(STALL_TIMEOUT, stream.send.write_all(&buffer[..read]))
                     .await??;

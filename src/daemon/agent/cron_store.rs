@@ -18,7 +18,7 @@ use crate::daemon::rpc::RpcError;
 use crate::daemon::rpc::cron::{GetRuns, GrantRun, WarmUp};
 use crate::model::Source;
 use crate::model::component::Kind;
-use crate::model::source::Request;
+use crate::model::source::RequestTemplate;
 use crate::proxy::admission::Destination;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
@@ -26,7 +26,7 @@ use crate::registry::rows::runs::RunClaim;
 use crate::registry::rows::{runs, sources};
 use crate::registry::writer::RegistryWriter;
 use crate::source::cron::RunHistory;
-use crate::source::cron::driver::{BoxFuture, CronRecords};
+use crate::source::cron::driver::{BoxFuture, CronBackend};
 use crate::source::cron::history::RunId;
 use crate::source::cron::worker::{AsyncOperation, Input, WorkerContext};
 use crate::source::event_sender::EventSender;
@@ -58,10 +58,10 @@ impl CronStore {
     /// Updates the run history by compare-and-swap.
     async fn record(&self, source: &SourceName, old: RunHistory, new: RunHistory) -> Input {
         let (sender, is_current) = oneshot::channel();
-        let act = move |ledger: &mut RunHistory| {
-            let is_current = *ledger == old;
+        let act = move |history: &mut RunHistory| {
+            let is_current = *history == old;
             if is_current {
-                *ledger = new;
+                *history = new;
             }
             let _ = sender.send(is_current);
         };
@@ -104,7 +104,7 @@ impl CronStore {
     }
 }
 
-impl CronRecords for CronStore {
+impl CronBackend for CronStore {
     fn worker_context(&self, source: &Source) -> WorkerContext {
         let cluster = self.cluster.members.load();
         let members = cluster.all.iter().map(|member| {
@@ -118,7 +118,7 @@ impl CronRecords for CronStore {
             // Read `current_since` after `now`, so a stall between the two reads cannot go
             // unnoticed.
             current_since: self.event_sender.current_since(),
-            ledger: self.catalog.read().run_history(&source.name),
+            history: self.catalog.read().run_history(&source.name),
             members: members.collect(),
             known: cluster.known.others.clone(),
             kind: component.map_or(Kind::Service, |component| component.kind),
@@ -134,7 +134,7 @@ impl CronRecords for CronStore {
         &'a self,
         run: &'a str,
         to: &'a ComponentName,
-        request: Request,
+        request: RequestTemplate,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let once = json!({

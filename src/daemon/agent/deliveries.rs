@@ -19,7 +19,7 @@ use crate::proxy::Timing;
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
 use crate::runtime::delivery::{self, JobState, TerminationSignal};
-use crate::source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH};
+use crate::source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH_TIMEOUT};
 use crate::source::event_sender::EventResponse;
 
 /// Maximum concurrent queries to local jobs. Each uses a connection and completes within a
@@ -64,7 +64,7 @@ impl JobSearch {
         };
         let live = names.iter().filter_map(|name| self.catalog.live(name));
         let endpoints: Vec<_> = live.map(|(_, endpoints)| endpoints.live()).collect();
-        let asked: Vec<_> = endpoints
+        let queries: Vec<_> = endpoints
             .iter()
             .flat_map(|list| list.iter())
             .map(|endpoint| async move {
@@ -76,9 +76,9 @@ impl JobSearch {
                 })
             })
             .collect();
-        let answers = stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES);
-        let answers: Vec<_> = answers.collect().await;
-        answers.into_iter().flatten().next()
+        let responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+        let responses: Vec<_> = responses.collect().await;
+        responses.into_iter().flatten().next()
     }
 
     /// Searches all nodes. The flag is true if the result is inconclusive, because a node that may
@@ -92,7 +92,7 @@ impl JobSearch {
         let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
         // Shortly after startup, treat the result as inconclusive if some known nodes are not
         // connected yet.
-        let mut is_unclear = now.since(Mono(0)) < SEARCH
+        let mut is_inconclusive = now.since(Mono(0)) < SEARCH_TIMEOUT
             && members
                 .known
                 .others
@@ -103,10 +103,13 @@ impl JobSearch {
             match results.remove(&member.peer.node) {
                 Some(Ok(Some(found))) => return (Some(found), false),
                 Some(Ok(None)) => {}
-                _ => is_unclear |= member.state.is_live() || now.since(member.since) < SEARCH,
+                _ => {
+                    is_inconclusive |=
+                        member.state.is_live() || now.since(member.since) < SEARCH_TIMEOUT
+                }
             }
         }
-        (None, is_unclear)
+        (None, is_inconclusive)
     }
 }
 

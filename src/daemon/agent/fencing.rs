@@ -21,7 +21,7 @@ use crate::base::clock::Clock;
 use crate::base::id::{ClusterId, ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
 use crate::daemon::DaemonError;
-use crate::placement::lease::{HOLD, TERM};
+use crate::placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::logs::LogStore;
 use crate::runtime::process::{self, ProcessRuntime};
@@ -56,21 +56,21 @@ impl WatchdogConfig {
 const KILL_RETRY: (u32, Duration) = (600, Duration::from_millis(500));
 
 /// Capacity of the lease update channel. Only the latest update matters.
-const MESSAGES: usize = 4;
+const LEASE_CHANNEL_CAPACITY: usize = 4;
 
 /// Capacity of the runtime event channel, which is never read.
-const EVENTS: usize = 1024;
+const EVENT_CHANNEL_CAPACITY: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct FencingWatchdogs {
     config: WatchdogConfig,
     clock: Clock,
-    state: Mutex<State>,
+    state: Mutex<WatchdogTable>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    guards: BTreeMap<InstanceId, (Child, ChildStdin)>,
+struct WatchdogTable {
+    watchdogs: BTreeMap<InstanceId, (Child, ChildStdin)>,
     /// Per-component deadline at which the instance must begin to stop, unless its lease is
     /// extended.
     until: BTreeMap<ComponentName, Mono>,
@@ -120,7 +120,7 @@ impl FencingWatchdogs {
             .copied()
             .unwrap_or_default();
         send_time_left(&input, until, self.clock.mono())?;
-        state.guards.insert(id.clone(), (child, input));
+        state.watchdogs.insert(id.clone(), (child, input));
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl FencingWatchdogs {
         let mut state = self.state.lock();
         state.until.insert(component.clone(), until);
         for (id, (_, input)) in state
-            .guards
+            .watchdogs
             .iter()
             .filter(|(id, _)| id.component() == *component)
         {
@@ -145,7 +145,7 @@ impl FencingWatchdogs {
 
     /// Kills the watchdog of an instance that has exited.
     pub(crate) fn end(&self, id: &InstanceId) {
-        if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
+        if let Some((mut child, input)) = self.state.lock().watchdogs.remove(id) {
             drop(input);
             // Ignore errors, because the watchdog has already exited if it fenced the instance.
             let _ = child.kill();
@@ -156,7 +156,7 @@ impl FencingWatchdogs {
     /// Detaches the watchdog but leaves it armed, because an unresponsive runtime may still
     /// complete a start that was reported as failed.
     pub(crate) fn leave(&self, id: &InstanceId) {
-        if let Some((mut child, input)) = self.state.lock().guards.remove(id) {
+        if let Some((mut child, input)) = self.state.lock().watchdogs.remove(id) {
             drop(input);
             std::thread::spawn(move || child.wait());
         }
@@ -164,7 +164,9 @@ impl FencingWatchdogs {
 }
 
 fn send_time_left(mut input: &ChildStdin, until: Mono, now: Mono) -> std::io::Result<()> {
-    let left = until.after(TERM.saturating_sub(HOLD)).since(now);
+    let left = until
+        .after(LEASE_DURATION.saturating_sub(RENEW_DEADLINE))
+        .since(now);
     input.write_all(format!("{}\n", left.as_millis()).as_bytes())
 }
 
@@ -178,7 +180,7 @@ pub fn run_watchdog(
     daemon: impl Read + Send + 'static,
 ) -> Result<(), DaemonError> {
     let clock = Clock::new();
-    let (sender, receiver) = sync_channel(MESSAGES);
+    let (sender, receiver) = sync_channel(LEASE_CHANNEL_CAPACITY);
     std::thread::spawn(move || {
         for line in BufReader::new(daemon).lines().map_while(Result::ok) {
             let left = line.parse().map(Duration::from_millis).unwrap_or_default();
@@ -187,7 +189,7 @@ pub fn run_watchdog(
             }
         }
     });
-    let mut until = clock.mono().after(TERM);
+    let mut until = clock.mono().after(LEASE_DURATION);
     loop {
         let left = until.since(clock.mono());
         match receiver.recv_timeout(left) {
@@ -219,7 +221,7 @@ pub fn run_watchdog(
 
 async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
     let logs = Arc::new(LogStore::open(&config.data_dir)?);
-    let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENTS);
+    let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENT_CHANNEL_CAPACITY);
     if config.runtime != "docker" {
         let opened = ProcessRuntime::open(&config.data_dir, config.owner(), logs, events)
             .map_err(std::io::Error::other)?;

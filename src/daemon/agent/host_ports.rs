@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::instance_worker::WorkerContext;
-use super::task::{InfoChange, Message};
+use super::task::{Message, NodeInfoUpdate};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::model::Component;
 use crate::model::component::Kind;
@@ -42,11 +42,11 @@ impl HostPorts {
 
     /// Checks an exited instance's log tail for a port conflict.
     pub(crate) fn exited(&self, component: &Component, log: &[String]) {
-        let says_so = |line: &String| {
+        let is_port_conflict = |line: &String| {
             let line = line.to_ascii_lowercase();
             line.contains("already in use") || line.contains("eaddrinuse")
         };
-        if component.host_port().is_some() && log.iter().any(says_so) {
+        if component.host_port().is_some() && log.iter().any(is_port_conflict) {
             self.wildcard_binders.lock().insert(component.name.clone());
         }
     }
@@ -101,15 +101,16 @@ pub(crate) async fn inspect(
         all.keys().cloned().collect()
     };
     if let Some(open) = open {
-        let text = format!("it listens on {open}, {ADVICE}");
+        let text = format!("it listens on {open}, {WILDCARD_BIND_HINT}");
         context
             .event_log
             .record_instance_event(EventKind::Exposed, id, &text);
     }
-    let change = InfoChange(Box::new(|info| info.exposed = exposed));
+    let change = NodeInfoUpdate(Box::new(|info| info.exposed = exposed));
     // Ignore a send error: the node task's channel closes only on daemon shutdown.
     let _ = context.messages.send(Message::UpdateInfo(change)).await;
 }
 
 /// Warning suffix for a process that binds the wildcard address.
-const ADVICE: &str = "so other machines reach it without the node; let it listen on 127.0.0.1";
+const WILDCARD_BIND_HINT: &str =
+    "so other machines reach it without the node; let it listen on 127.0.0.1";

@@ -48,13 +48,13 @@ use crate::runtime::{
 
 /// Command queue capacity per worker. Except for a stop, the node task sends a command only after
 /// the previous one completed, so two would suffice.
-const COMMANDS: usize = 8;
+const COMMAND_QUEUE_CAPACITY: usize = 8;
 
 /// Number of trailing log lines reported with a failure; enough for the end of a stack trace.
-pub(crate) const LAST_LINES: usize = 20;
+pub(crate) const LOG_TAIL_LINES: usize = 20;
 
 /// Timeout for reading the log tail, so a hung disk cannot block the failure report.
-const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
+const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum characters per reported log line. The whole tail must fit in a 64 KiB peer message.
 const MAX_LINE_LENGTH: usize = 500;
@@ -73,27 +73,29 @@ const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::f
 
 /// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
 /// have loaded their code and tried their dependencies.
-const STEADY_AFTER: Duration = Duration::from_secs(5);
+const WORKER_READY_UPTIME: Duration = Duration::from_secs(5);
 
 /// Poll interval for the listening ports of an instance that is not responding.
-const PORT_CHECK: Duration = Duration::from_millis(500);
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay before falling back to a different port, if it is the only one the instance listens on.
-const OTHER_PORT_AFTER: Duration = Duration::from_secs(3);
+const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
 
 /// Delay before warning the user about an unreachable port. Some processes open a debugger port
 /// first.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Backoff between health checks during startup.
-const HEALTH_CHECK: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const HEALTH_CHECK_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// Backoff between checks that an instance is accepting connections.
-const ACCEPT_CHECK: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+const ACCEPT_CHECK_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
 /// Timeout for the final readiness probe after the start timeout, and again for the port diagnosis
 /// that follows.
-const LAST_CHECK: Duration = Duration::from_secs(2);
+const FINAL_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A command to the worker of an instance.
 #[derive(Debug)]
@@ -141,7 +143,7 @@ pub(crate) struct WorkerContext {
     pub(crate) logs: Arc<LogStore>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) messages: mpsc::Sender<Message>,
-    pub(crate) guards: Arc<FencingWatchdogs>,
+    pub(crate) watchdogs: Arc<FencingWatchdogs>,
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) audited_writer: AuditedWriter,
     pub(crate) event_log: Arc<EventLog>,
@@ -154,11 +156,11 @@ pub(crate) struct WorkerContext {
 impl WorkerContext {
     /// Sends an input to the node task. Waits if the queue is full, because inputs must not be
     /// dropped.
-    pub(crate) async fn report(&self, id: &InstanceId, fact: ActivationInput) {
+    pub(crate) async fn report(&self, id: &InstanceId, input: ActivationInput) {
         // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self
             .messages
-            .send(Message::Input(id.component(), fact))
+            .send(Message::Input(id.component(), input))
             .await;
     }
 
@@ -171,13 +173,13 @@ impl WorkerContext {
     ) {
         let worker_context = Arc::clone(self);
         telemetry::spawn("health check", async move {
-            let subject = worker_context.subject(&component, address);
+            let target = worker_context.subject(&component, address);
             let _no_idle_connections = worker_context.forwarder.pool().pause(&id);
             let result = async {
                 if component.kind != Kind::Worker {
-                    probe::check(subject.clone()).await?;
+                    probe::check(target.clone()).await?;
                 }
-                worker_context.run_check(&id, &component, &subject).await
+                worker_context.run_check(&id, &component, &target).await
             };
             let result = result.await.map_err(|error| EffectError(error.to_string()));
             worker_context
@@ -185,8 +187,8 @@ impl WorkerContext {
                 .await;
             // Sample usage last, so a hung container engine cannot delay the health result.
             if let Some(usage) = worker_context.runtime.usage(&id).await {
-                let fact = ActivationInput::UsageSampled(id.clone(), usage);
-                worker_context.report(&id, fact).await;
+                let input = ActivationInput::UsageSampled(id.clone(), usage);
+                worker_context.report(&id, input).await;
             }
         });
     }
@@ -196,9 +198,9 @@ impl WorkerContext {
         &self,
         id: &InstanceId,
         component: &Arc<Component>,
-        subject: &ProbeTarget,
+        target: &ProbeTarget,
     ) -> Result<(), HealthError> {
-        let health = &subject.health;
+        let health = &target.health;
         if !health.has_command() {
             return Ok(());
         }
@@ -208,7 +210,7 @@ impl WorkerContext {
         let command = &spec.component.health.command;
         let check = self
             .runtime
-            .run_in_instance(&spec, subject.address, command, health.timeout);
+            .run_in_instance(&spec, target.address, command, health.timeout);
         Ok(check.await?)
     }
 
@@ -238,8 +240,8 @@ impl WorkerContext {
                 .moves
                 .fill(name, &self.blobs.store().path(digest))
                 .await;
-            let failed = |why| format!("cannot fill volume {name}: {why}");
-            filled.map_err(|why| RuntimeError::new(Phase::Pull, failed(why)))?;
+            let failed = |cause| format!("cannot fill volume {name}: {cause}");
+            filled.map_err(|cause| RuntimeError::new(Phase::Pull, failed(cause)))?;
         }
         Ok(())
     }
@@ -297,7 +299,7 @@ impl WorkerContext {
 
     pub(crate) fn forget(&self, id: &InstanceId) {
         self.forwarder.pool().forget(id);
-        self.guards.end(id);
+        self.watchdogs.end(id);
         self.host_ports.forget(id);
     }
 
@@ -320,8 +322,8 @@ impl WorkerContext {
     /// Reads an instance's log tail for a failure report. Empty if the disk hangs.
     pub(crate) async fn last_lines(&self, id: &InstanceId) -> Vec<String> {
         let (logs, id) = (Arc::clone(&self.logs), id.clone());
-        let read = on_disk(move || logs.last_lines(&id, LAST_LINES));
-        let lines = tokio::time::timeout(LAST_LINES_TIMEOUT, read).await;
+        let read = on_disk(move || logs.last_lines(&id, LOG_TAIL_LINES));
+        let lines = tokio::time::timeout(LOG_TAIL_TIMEOUT, read).await;
         lines
             .ok()
             .flatten()
@@ -342,7 +344,7 @@ pub(crate) struct InstanceWorker {
 
 impl InstanceWorker {
     pub(crate) fn start(id: InstanceId, worker_context: Arc<WorkerContext>) -> Self {
-        let (commands, receiver) = mpsc::channel(COMMANDS);
+        let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let abandoned = CancellationToken::new();
         let work = InstanceTask {
             id,
@@ -456,7 +458,7 @@ impl InstanceTask {
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
         if component.singleton == Singleton::Strict
-            && let Err(error) = self.worker_context.guards.begin(&self.id)
+            && let Err(error) = self.worker_context.watchdogs.begin(&self.id)
         {
             return self
                 .start_failed(
@@ -497,17 +499,17 @@ impl InstanceTask {
                 let declared = self
                     .worker_context
                     .declare_volumes(&component.name, error.undeclared);
-                let fact = match declared.await {
+                let input = match declared.await {
                     // Nothing was started. Placement is recomputed with the declared volumes.
                     Ok(()) => ActivationInput::Stopped(self.id.clone(), Ok(())),
                     Err(error) => {
                         ActivationInput::NoRuntime(self.id.clone(), Phase::Start, error.to_string())
                     }
                 };
-                return self.report(fact).await;
+                return self.report(input).await;
             }
             Ok(Err(error)) if error.unavailable => {
-                self.worker_context.guards.leave(&self.id);
+                self.worker_context.watchdogs.leave(&self.id);
                 return self
                     .report(ActivationInput::NoRuntime(
                         self.id.clone(),
@@ -581,22 +583,22 @@ impl InstanceTask {
         }
         let clock = Clock::new();
         let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
-        let seen = loop {
-            let subject = || self.worker_context.subject(component, address);
-            let tell = |error: &probe::ProbeError| {
+        let readiness = loop {
+            let target = || self.worker_context.subject(component, address);
+            let report_not_ready = |error: &probe::ProbeError| {
                 // Report the probe error only for HTTP health checks; `detect_listen_address` gives
                 // a better diagnosis for a closed port.
                 if component.health.path.is_some() {
-                    let fact = ActivationInput::NotReady(self.id.clone(), error.to_string());
+                    let input = ActivationInput::NotReady(self.id.clone(), error.to_string());
                     // The report is informational, so dropping it is harmless.
-                    let message = Message::Input(self.id.component(), fact);
+                    let message = Message::Input(self.id.component(), input);
                     let _ = self.worker_context.messages.try_send(message);
                 }
             };
-            let left = left().max(LAST_CHECK.min(limit));
+            let left = left().max(FINAL_PROBE_TIMEOUT.min(limit));
             let found = tokio::select! {
                 biased;
-                seen = probe::wait_ready(subject, left, WARN_AFTER, tell) => break seen,
+                readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
                 found = self.detect_listen_address(component, address) => found,
                 () = self.until_worker(component) => return Ok(()),
             };
@@ -610,11 +612,12 @@ impl InstanceTask {
                 .await;
             address = found;
         };
-        if let Err(error) = seen {
+        if let Err(error) = readiness {
             if self.is_worker(component).await {
                 return Ok(());
             }
-            let advice = tokio::time::timeout(LAST_CHECK, self.advise(component, address)).await;
+            let advice =
+                tokio::time::timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
             return Err(match advice {
                 Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
                     HealthError::FunctionPort(text)
@@ -641,7 +644,7 @@ impl InstanceTask {
             }
             tracing::debug!(instance = %self.id, %problem, "not ready yet");
             failures += 1;
-            tokio::time::sleep(HEALTH_CHECK.pause(failures, fastrand::u64(..))).await;
+            tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
         Ok(())
     }
@@ -656,8 +659,8 @@ impl InstanceTask {
         let context = &self.worker_context;
         context.runtime.check_port(&self.id, address).await?;
         if !component.health.command.is_empty() {
-            let subject = context.subject(component, address);
-            return context.run_check(&self.id, component, &subject).await;
+            let target = context.subject(component, address);
+            return context.run_check(&self.id, component, &target).await;
         }
         if component.health.path.is_some() {
             return Ok(());
@@ -676,17 +679,17 @@ impl InstanceTask {
         limit: Duration,
     ) -> Result<(), HealthError> {
         if !component.health.has_command() {
-            tokio::time::sleep(STEADY_AFTER.min(limit)).await;
+            tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
             return Ok(());
         }
         let (clock, context) = (Clock::new(), &self.worker_context);
         for failures in 1.. {
-            let subject = context.subject(component, address);
-            let result = context.run_check(&self.id, component, &subject).await;
+            let target = context.subject(component, address);
+            let result = context.run_check(&self.id, component, &target).await;
             if result.is_ok() || clock.mono().since(Mono(0)) >= limit {
                 return result;
             }
-            tokio::time::sleep(HEALTH_CHECK.pause(failures, fastrand::u64(..))).await;
+            tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
         Ok(())
     }
@@ -694,7 +697,7 @@ impl InstanceTask {
     /// Waits until the component's kind changes to worker.
     async fn until_worker(&self, component: &Component) {
         loop {
-            tokio::time::sleep(PORT_CHECK).await;
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
             if self.worker_context.kind(&component.name) == Some(Kind::Worker) {
                 return;
             }
@@ -745,7 +748,7 @@ impl InstanceTask {
         };
         let (mut is_held, mut checks) = (false, 0);
         loop {
-            tokio::time::sleep(ACCEPT_CHECK.pause(checks, fastrand::u64(..))).await;
+            tokio::time::sleep(ACCEPT_CHECK_BACKOFF.pause(checks, fastrand::u64(..))).await;
             checks += 1;
             let runtime = &self.worker_context.runtime;
             match runtime.queued(&self.id, address.port()).await {
@@ -769,13 +772,13 @@ impl InstanceTask {
         component: &Component,
         address: SocketAddr,
     ) -> SocketAddr {
-        let (mut waited, mut is_told) = (Duration::ZERO, component.kind != Kind::Service);
-        let mut is_refused = false;
+        let (mut waited, mut has_warned) = (Duration::ZERO, component.kind != Kind::Service);
+        let mut has_reported_unreachable = false;
         loop {
-            tokio::time::sleep(PORT_CHECK).await;
-            waited += PORT_CHECK;
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            waited += PORT_POLL_INTERVAL;
             let is_free = !component.port_variable && component.named_port().is_none();
-            if is_free && waited >= OTHER_PORT_AFTER {
+            if is_free && waited >= PORT_FALLBACK_DELAY {
                 let listening = self.worker_context.runtime.listening(&self.id).await;
                 if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
                     return found;
@@ -786,31 +789,33 @@ impl InstanceTask {
                 // Switch ports only after a delay and an HTTP probe, because the process may open a
                 // debugger or metrics port first.
                 PortDiagnosis::Use(found)
-                    if waited >= OTHER_PORT_AFTER && probe::speaks_http(found).await =>
+                    if waited >= PORT_FALLBACK_DELAY && probe::speaks_http(found).await =>
                 {
                     return found;
                 }
                 PortDiagnosis::Wait
-                    if waited >= OTHER_PORT_AFTER
+                    if waited >= PORT_FALLBACK_DELAY
                         && self.is_only_on_ipv6(component, address).await =>
                 {
                     return (Ipv6Addr::LOCALHOST, address.port()).into();
                 }
-                PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !is_told => {
-                    is_told = true;
+                PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !has_warned => {
+                    has_warned = true;
                     self.report(ActivationInput::NotReady(self.id.clone(), text))
                         .await;
                 }
                 // The detected port does not speak HTTP and may belong to a database, so warn
                 // instead of switching to it.
-                PortDiagnosis::Use(found) if waited >= WARN_AFTER && !is_told => {
-                    is_told = true;
+                PortDiagnosis::Use(found) if waited >= WARN_AFTER && !has_warned => {
+                    has_warned = true;
                     let text = other_port(found, address);
                     self.report(ActivationInput::NotReady(self.id.clone(), text))
                         .await;
                 }
-                PortDiagnosis::Unreachable(text) if waited >= OTHER_PORT_AFTER && !is_refused => {
-                    is_refused = true;
+                PortDiagnosis::Unreachable(text)
+                    if waited >= PORT_FALLBACK_DELAY && !has_reported_unreachable =>
+                {
+                    has_reported_unreachable = true;
                     self.report(ActivationInput::Unreachable(self.id.clone(), text))
                         .await;
                 }
@@ -878,13 +883,13 @@ impl InstanceTask {
             let result = self.stop(signal, grace, is_worker).await;
             let result = result.map_err(|error| EffectError(error.reason));
             let is_gone = result.is_ok();
-            let pause = STOP_RETRY.pause(failures, fastrand::u64(..));
+            let delay = STOP_RETRY.pause(failures, fastrand::u64(..));
             self.report(ActivationInput::Stopped(self.id.clone(), result))
                 .await;
             if is_gone
                 || self
                     .abandoned
-                    .run_until_cancelled(tokio::time::sleep(pause))
+                    .run_until_cancelled(tokio::time::sleep(delay))
                     .await
                     .is_none()
             {
@@ -920,8 +925,8 @@ impl InstanceTask {
         }
     }
 
-    async fn report(&self, fact: ActivationInput) {
-        self.worker_context.report(&self.id, fact).await;
+    async fn report(&self, input: ActivationInput) {
+        self.worker_context.report(&self.id, input).await;
     }
 
     /// Returns a callback that reports start phase changes to the node task. Byte-level pull
@@ -930,7 +935,7 @@ impl InstanceTask {
         let (id, worker_context) = (self.id.clone(), Arc::clone(&self.worker_context));
         let pulling = AtomicBool::new(false);
         Arc::new(move |progress| {
-            let fact = match progress {
+            let input = match progress {
                 Progress::Pulling(..) if pulling.swap(true, Ordering::Relaxed) => return,
                 Progress::Pulling(..) => ActivationInput::Pulling(id.clone()),
                 Progress::Creating => ActivationInput::Creating(id.clone()),
@@ -938,7 +943,7 @@ impl InstanceTask {
             // Progress is only shown to users, so a lost report does no harm.
             let _ = worker_context
                 .messages
-                .try_send(Message::Input(id.component(), fact));
+                .try_send(Message::Input(id.component(), input));
         })
     }
 }

@@ -97,7 +97,7 @@ impl VolumeMover {
     /// Creates a volume from an archive, unless it already exists.
     pub(super) async fn fill(&self, name: &str, archive: &Path) -> Result<(), MoveError> {
         // The lock also prevents two instances from seeding a shared volume concurrently.
-        let (_turn, copier) = (self.move_lock.lock().await, self.copier()?);
+        let (_lock, copier) = (self.move_lock.lock().await, self.copier()?);
         copier.clear().await?;
         if copier.has(name).await? {
             return Ok(());

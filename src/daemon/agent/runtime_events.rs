@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use super::instance_worker::WorkerContext;
 use super::sessions;
-use super::task::{InfoChange, Message};
+use super::task::{Message, NodeInfoUpdate};
 use crate::activation::ActivationInput;
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
@@ -25,7 +25,7 @@ use crate::runtime::{AdoptedInstance, InstanceOwner, Runtime, RuntimeEvent};
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
 
 /// Capacity of the runtime event channel. Each event becomes one message to the node task.
-const RUNTIME_EVENTS: usize = 1024;
+const EVENT_CHANNEL_CAPACITY: usize = 1024;
 
 /// An opened runtime and the instances left by the previous daemon.
 pub(crate) struct OpenRuntime {
@@ -53,7 +53,7 @@ pub(crate) async fn open_runtime(
     };
     let logs = LogStore::open_with(&config.data_dir, retention);
     let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
-    let (sender, events) = mpsc::channel(RUNTIME_EVENTS);
+    let (sender, events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let runtime = connect(config, owner, &logs, sender).await?;
     runtime.confine(crate::runtime::IsolationConfig {
         has_users: config.has_users(),
@@ -113,7 +113,7 @@ pub(crate) fn adopted(
     found: Vec<AdoptedInstance>,
     used_until: Mono,
 ) -> Vec<(InstanceId, ActivationInput)> {
-    let fact = |found: AdoptedInstance| ActivationInput::Found {
+    let input = |found: AdoptedInstance| ActivationInput::Found {
         id: found.id,
         fingerprint: found.version,
         address: found.started.address,
@@ -122,7 +122,9 @@ pub(crate) fn adopted(
         used_until,
     };
     let found = found.into_iter();
-    found.map(|found| (found.id.clone(), fact(found))).collect()
+    found
+        .map(|found| (found.id.clone(), input(found)))
+        .collect()
 }
 
 /// Reports the events of the runtime to the node task.
@@ -167,7 +169,7 @@ pub(crate) async fn follow_runtime(
 
 /// Publishes whether this node's runtime is unavailable.
 async fn set_lost(worker_context: &WorkerContext, is_lost: bool) {
-    let change = InfoChange(Box::new(move |info| info.is_runtime_lost = is_lost));
+    let change = NodeInfoUpdate(Box::new(move |info| info.is_runtime_lost = is_lost));
     // Ignore a send error: the node task's channel closes only on daemon shutdown.
     let _ = worker_context
         .messages

@@ -24,7 +24,9 @@ use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::Failure;
 use crate::model::instance::InstanceState;
-use crate::model::session::{CHUNK, Exec, Frame, HEAD, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
+use crate::model::session::{
+    CHUNK, Exec, FRAME_HEADER_LEN, Frame, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
+};
 use crate::model::volume_move::VolumeAccess;
 use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest};
 use crate::proxy::components::ComponentLookup as _;
@@ -80,7 +82,7 @@ enum SessionError {
 
 /// Manages this node's exec sessions.
 #[derive(Debug)]
-pub(crate) struct Sessions {
+pub(crate) struct ExecSessions {
     runtime: Arc<dyn Runtime>,
     catalog: Arc<Catalog>,
     admission: Arc<dyn Admission>,
@@ -100,7 +102,7 @@ struct RunningCommand {
     permit: Option<Permit>,
 }
 
-impl Sessions {
+impl ExecSessions {
     pub(crate) fn new(
         runtime: &Arc<dyn Runtime>,
         catalog: &Arc<Catalog>,
@@ -297,13 +299,17 @@ impl Sessions {
     }
 
     async fn instance_view(&self, id: &InstanceId) -> Option<InstanceView> {
-        let ((reply, answer), component) = (oneshot::channel(), Some(id.component()));
+        let ((reply, response), component) = (oneshot::channel(), Some(id.component()));
         let sent = self
             .messages
             .send(Message::GetStatus { component, reply })
             .await;
         sent.ok()?;
-        let mut instances = answer.await.ok()?.into_iter().flat_map(|one| one.instances);
+        let mut instances = response
+            .await
+            .ok()?
+            .into_iter()
+            .flat_map(|one| one.instances);
         instances.find(|instance| instance.id == *id)
     }
 
@@ -341,11 +347,11 @@ async fn until_started(mut supervisor: Pipes) -> Result<Pipes, SessionError> {
         let mut part = (&mut supervisor.receive).take(count as u64);
         let _ = timeout(SESSION_IDLE_TIMEOUT, part.read_to_end(into)).await;
     };
-    read(HEAD, &mut first).await;
+    read(FRAME_HEADER_LEN, &mut first).await;
     if first != started {
         read(CHUNK / 2, &mut first).await;
-        let said = String::from_utf8_lossy(&first);
-        return Err(SessionError::Supervisor(said.trim().to_owned()));
+        let output = String::from_utf8_lossy(&first);
+        return Err(SessionError::Supervisor(output.trim().to_owned()));
     }
     supervisor.receive = Box::new(std::io::Cursor::new(first).chain(supervisor.receive));
     Ok(supervisor)

@@ -19,20 +19,20 @@ use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::Source;
 use crate::observe::events::Subject;
-use crate::placement::assignments::{HANDOVER, RESTART_DELAY};
+use crate::placement::assignments::{HANDOVER_TIMEOUT, RESTART_DELAY};
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
 use crate::registry::rows::sources;
 use crate::registry::writer::RegistryWriter;
-use crate::source::worker::{Partition, Reporter, SourceWorker};
+use crate::source::worker::{EventLogReporter, Partition, SourceWorker};
 
 /// Capacity of the report channel. Each worker has at most two reports in flight.
-const REPORTS: usize = 256;
+const REPORT_CHANNEL_CAPACITY: usize = 256;
 
 /// Time to hold a partition after removing its finished source, so the removal replicates first.
 /// Otherwise a peer could acquire the partition and repeat the work: registry changes take tens of
 /// milliseconds to propagate, and a partition release is faster.
-const REMOVAL_TIME: Duration = Duration::from_secs(1);
+const REMOVAL_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 
 /// A report of a source worker.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl SourceWorkers {
             partition_counts: BTreeMap::new(),
             sources: BTreeMap::new(),
             background,
-            reports: mpsc::channel(REPORTS),
+            reports: mpsc::channel(REPORT_CHANNEL_CAPACITY),
             idle,
         };
         (workers, leaving)
@@ -194,7 +194,7 @@ impl SourceWorkers {
         let (wanted, wanted_seen) = watch::channel(1);
         let finished = Arc::<OnceLock<Arc<Source>>>::default();
         let (event_log, seen) = (Arc::clone(&self.event_log), source_seen.clone());
-        let reporter = Reporter::new(move |what, text| {
+        let reporter = EventLogReporter::new(move |what, text| {
             let source = Arc::clone(&seen.borrow());
             let subject = Subject::Source(source.name.to_string());
             event_log.note(what, subject, Some(&source.component), text);
@@ -217,7 +217,7 @@ impl SourceWorkers {
             supervise(work, &of, partition, wanted_seen, until, &reports).await;
             if let Some(done) = finished.get() {
                 remove(&registry_writer, &catalog, done).await;
-                tokio::time::sleep(REMOVAL_TIME).await;
+                tokio::time::sleep(REMOVAL_PROPAGATION_DELAY).await;
             }
             let _ = reports.send(WorkerReport::Ended(of, partition)).await;
         });
@@ -238,7 +238,7 @@ impl SourceWorkers {
 /// rewritten is kept.
 async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Source) {
     loop {
-        let is_it = |source: &Source| {
+        let is_same = |source: &Source| {
             Source {
                 enabled: done.enabled,
                 ..source.clone()
@@ -248,7 +248,7 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
             .read()
             .sources
             .get(&done.name)
-            .map(|entry| (is_it(&entry.value), entry.version));
+            .map(|entry| (is_same(&entry.value), entry.version));
         let Some((true, version)) = found else { return };
         let edit = sources::remove(done.name.clone(), WritePrecondition::Version(version));
         match registry_writer.edit(edit).await {
@@ -263,7 +263,7 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
 }
 
 /// Forwards a worker's desired partition count until it exits, panics, or fails to stop within
-/// [`HANDOVER`] of cancellation.
+/// [`HANDOVER_TIMEOUT`] of cancellation.
 async fn supervise(
     mut work: JoinHandle<()>,
     name: &SourceName,
@@ -274,7 +274,7 @@ async fn supervise(
 ) {
     let waited = async {
         stop.cancelled().await;
-        tokio::time::sleep(HANDOVER).await;
+        tokio::time::sleep(HANDOVER_TIMEOUT).await;
     };
     let mut waited = pin!(waited);
     loop {
@@ -288,7 +288,7 @@ async fn supervise(
             }
             () = &mut waited => {
                 tracing::warn!(
-                    source = %name, partition, after = ?HANDOVER,
+                    source = %name, partition, after = ?HANDOVER_TIMEOUT,
                     "a source worker has not finished in time; another node takes over its \
                      partition"
                 );

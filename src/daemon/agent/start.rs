@@ -21,11 +21,11 @@ use super::instance_worker::WorkerContext;
 use super::memory;
 use super::moves::VolumeMover;
 use super::runtime_events::{self, OpenRuntime};
-use super::sessions::Sessions;
+use super::sessions::ExecSessions;
 use super::source_logs::SourceLogs;
 use super::source_workers::{SourceDrainHandle, SourceWorkers};
 use super::streams::{self, PeerConnector};
-use super::task::{MESSAGES, Message, NodeContext, NodeTask, RegistryWatch};
+use super::task::{INBOX_CAPACITY, Message, NodeContext, NodeTask, RegistryWatch};
 use super::volume_guard::VolumeGuard;
 use crate::admin::api::ControllerErrorView;
 use crate::base::clock::Clock;
@@ -33,7 +33,7 @@ use crate::base::id::{ComponentName, SourceName};
 use crate::base::rng::Rng;
 use crate::base::telemetry;
 use crate::daemon::cluster::binding_resolver::BindingResolver;
-use crate::daemon::cluster::replica::Registry;
+use crate::daemon::cluster::replica::RegistryHandle;
 use crate::daemon::cluster::{Cluster, JoinContext};
 use crate::daemon::config::Config;
 use crate::daemon::lifecycle::shutdown::Shutdown;
@@ -54,15 +54,15 @@ use crate::runtime::{InstanceOwner, Runtime};
 use crate::source::cron::driver::CronDriver;
 use crate::source::cron::history::NodeIncarnation;
 use crate::source::event_sender::EventSender;
-use crate::source::once::OneShot;
+use crate::source::once::OneShotWorker;
 use crate::source::sqs::status::QueueStatuses;
-use crate::source::sqs::worker::SqsSource;
+use crate::source::sqs::worker::SqsSourceWorker;
 use crate::source::worker::SourceWorker;
 
 /// The fraction of the machine's memory that can be allocated to instances unless the operator sets
 /// a limit. The rest is for the system, the container engine and the page cache: some 800 MiB of 4
 /// GiB, about what Debian with Docker needs.
-const MEMORY_SHARE: (u64, u64) = (4, 5);
+const ALLOCATABLE_MEMORY_FRACTION: (u64, u64) = (4, 5);
 
 /// Shared handles used by the node's tasks, the admin API and the servers.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ pub(crate) struct Services {
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) files: Arc<AssetCache>,
     pub(crate) jobs: Arc<JobSearch>,
-    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) sessions: Arc<ExecSessions>,
     pub(crate) event_sender: EventSender,
     pub(crate) cron_store: Arc<CronStore>,
     pub(crate) queue_statuses: Arc<QueueStatuses>,
@@ -117,7 +117,7 @@ pub(crate) struct AgentHandle {
 pub(crate) fn start(
     config: &Config,
     (cluster, joining): (Cluster, JoinContext),
-    registry: &Registry,
+    registry: &RegistryHandle,
     runtime: OpenRuntime,
     shutdown: &Shutdown,
     clock: Clock,
@@ -139,7 +139,7 @@ pub(crate) fn start(
 
     // Set up the request path.
     let (me, view) = (joining.me, Arc::clone(node.view()));
-    let (messages, inbox) = mpsc::channel(MESSAGES);
+    let (messages, inbox) = mpsc::channel(INBOX_CAPACITY);
     let missed = Arc::new(AtomicBool::new(false));
     let admission: Arc<dyn Admission> = Arc::new(AdmissionHandle::new(
         messages.clone(),
@@ -172,7 +172,7 @@ pub(crate) fn start(
     );
     let guard = VolumeGuard::new(me.node, config.name.as_str(), &runtime.runtime, catalog);
     let services = Services {
-        sessions: Sessions::new(
+        sessions: ExecSessions::new(
             &runtime.runtime,
             catalog,
             &admission,
@@ -251,7 +251,7 @@ fn new_node(
     rng: &mut Rng,
 ) -> Node {
     let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
-    let share = || total() / MEMORY_SHARE.1 * MEMORY_SHARE.0;
+    let share = || total() / ALLOCATABLE_MEMORY_FRACTION.1 * ALLOCATABLE_MEMORY_FRACTION.0;
     let start = NodeParams {
         me: joining.me,
         info: NodeInfo {
@@ -307,7 +307,7 @@ impl Services {
             incoming: joining.incoming,
             discovery: joining.discovery,
             names: self.cluster.members.load().names.clone(),
-            guards: Arc::clone(&worker_context.guards),
+            watchdogs: Arc::clone(&worker_context.watchdogs),
             worker_context,
             source_workers,
             messages: inbox.messages,
@@ -351,13 +351,13 @@ impl Services {
             incarnation: self.me.start,
         };
         let workers: Vec<Arc<dyn SourceWorker>> = vec![
-            Arc::new(OneShot::new(sender(), Clock::wall)),
+            Arc::new(OneShotWorker::new(sender(), Clock::wall)),
             Arc::new(CronDriver::new(
                 holder,
                 sender(),
                 Arc::clone(&self.cron_store) as Arc<_>,
             )),
-            Arc::new(SqsSource::new(
+            Arc::new(SqsSourceWorker::new(
                 sender(),
                 Clock::wall,
                 Arc::clone(&self.queue_statuses),
@@ -377,7 +377,7 @@ impl Services {
     }
 
     fn worker_context(&self, config: &Config, owner: InstanceOwner) -> Arc<WorkerContext> {
-        let guards = WatchdogConfig {
+        let watchdogs = WatchdogConfig {
             data_dir: config.data_dir.clone(),
             runtime: self.runtime.name().to_owned(),
             docker_host: config.docker_host.clone().unwrap_or_default(),
@@ -385,7 +385,7 @@ impl Services {
             cluster: owner.cluster,
         };
         Arc::new(WorkerContext {
-            guards: FencingWatchdogs::new(guards, self.clock),
+            watchdogs: FencingWatchdogs::new(watchdogs, self.clock),
             runtime: Arc::clone(&self.runtime),
             catalog: Arc::clone(&self.catalog),
             view: Arc::clone(&self.view),

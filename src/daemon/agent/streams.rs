@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::blobs::ClusterBlobs;
 use super::moves::{self, VolumeMover};
-use super::sessions::Sessions;
+use super::sessions::ExecSessions;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::telemetry;
 use crate::daemon::cluster::Cluster;
@@ -63,7 +63,7 @@ pub(crate) struct PeerStreamServer {
     pub(crate) logs: Arc<LogStore>,
     pub(crate) moves: Arc<VolumeMover>,
     pub(crate) name: NodeName,
-    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) sessions: Arc<ExecSessions>,
 }
 
 /// Serves peer requests until the transport closes. `requests` tracks those in flight.
@@ -80,8 +80,8 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, reque
                 .serve_peer(|name| server.catalog.live(name), stream, abandoned)
                 .await;
             match unfinished {
-                Some(StreamHandoff::Rpc(question)) => {
-                    telemetry::spawn("peer stream", handle_stream_request(server, question));
+                Some(StreamHandoff::Rpc(rpc)) => {
+                    telemetry::spawn("peer stream", handle_stream_request(server, rpc));
                 }
                 Some(StreamHandoff::Connection(accepted, peer)) => {
                     let forwarder = Arc::clone(&server.forwarder);
@@ -99,13 +99,13 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, reque
 /// transfer.
 async fn handle_stream_request(
     server: Arc<PeerStreamServer>,
-    question: IncomingRpc<impl Future<Output = ()>>,
+    rpc: IncomingRpc<impl Future<Output = ()>>,
 ) {
     let IncomingRpc {
         bytes,
         stream,
         abandoned,
-    } = question;
+    } = rpc;
     match StreamRequest::decode(&bytes) {
         Some(StreamRequest::Logs(request)) => {
             let (logs, name) = (Arc::clone(&server.logs), server.name.clone());

@@ -46,13 +46,13 @@ use metadata::PeerMetadata;
 
 /// Capacity of the node task's inbox. At a few microseconds per message this is tens of
 /// milliseconds of work, and four times a component's default queue.
-pub(crate) const MESSAGES: usize = 16_384;
+pub(crate) const INBOX_CAPACITY: usize = 16_384;
 
 /// Maximum messages per tick, so peer packets are never delayed by more than a few milliseconds.
 const BATCH_MAX: usize = 256;
 
 /// Interval for persisting known peers and passing RTTs to membership.
-const MAINTENANCE: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Debounce window for event source changes. An update is linear in the number of sources, and the
 /// delay only affects the changed ones.
@@ -70,7 +70,7 @@ pub(crate) enum Message {
     Wait {
         component: ComponentName,
         waiter: Waiter,
-        reply: Reply,
+        reply: AdmissionReplySender,
     },
     /// A peer's response to the request with this id.
     PeerResponse(u64, Option<NodeResponse>),
@@ -79,7 +79,7 @@ pub(crate) enum Message {
     /// Adopts instances found after a daemon restart or a runtime outage.
     Adopt(Vec<(InstanceId, ActivationInput)>),
     /// Updates this node's published info.
-    UpdateInfo(InfoChange),
+    UpdateInfo(NodeInfoUpdate),
     /// Queries the status of one or all components.
     GetStatus {
         component: Option<ComponentName>,
@@ -107,12 +107,12 @@ pub(crate) enum Message {
     Leave,
 }
 
-pub(crate) type Reply = oneshot::Sender<WaitResult>;
+pub(crate) type AdmissionReplySender = oneshot::Sender<WaitResult>;
 
 /// An update to this node's published info.
-pub(crate) struct InfoChange(pub(crate) Box<dyn FnOnce(&mut NodeInfo) + Send>);
+pub(crate) struct NodeInfoUpdate(pub(crate) Box<dyn FnOnce(&mut NodeInfo) + Send>);
 
-impl fmt::Debug for InfoChange {
+impl fmt::Debug for NodeInfoUpdate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("InfoChange")
     }
@@ -186,7 +186,7 @@ pub(crate) struct NodeContext {
     /// The names of the nodes that belong to the cluster.
     pub(crate) names: BTreeMap<NodeId, String>,
     pub(crate) worker_context: Arc<WorkerContext>,
-    pub(crate) guards: Arc<FencingWatchdogs>,
+    pub(crate) watchdogs: Arc<FencingWatchdogs>,
     pub(crate) source_workers: SourceWorkers,
     pub(crate) messages: mpsc::Receiver<Message>,
     /// Set when a message, possibly a permit release, was dropped because the inbox was full.
@@ -205,13 +205,13 @@ pub(crate) struct NodeTask {
     node: Node,
     context: NodeContext,
     workers: BTreeMap<InstanceId, InstanceWorker>,
-    replies: BTreeMap<WaiterId, Reply>,
+    replies: BTreeMap<WaiterId, AdmissionReplySender>,
     /// Handshake info of each peer.
     peers: BTreeMap<NodeId, PeerInfo>,
     /// Peer changes not yet delivered to the registry writer.
     registry_changes: VecDeque<PeerChange>,
-    notes: watch::Sender<PeerMetadata>,
-    maintained: peers::MaintenanceTimers,
+    peer_metadata: watch::Sender<PeerMetadata>,
+    timers: peers::MaintenanceTimers,
     lockout: LockoutDetector,
     /// Debounce deadline for reloading event sources.
     sources_due: Option<Mono>,
@@ -222,7 +222,7 @@ pub(crate) struct NodeTask {
 impl NodeTask {
     /// Creates the node task. `planned` is signalled once requests can be served.
     pub(crate) fn new(node: Node, context: NodeContext, planned: oneshot::Sender<()>) -> Self {
-        let notes = PeerMetadata {
+        let peer_metadata = PeerMetadata {
             known: node.known().clone(),
             names: context.names.clone(),
             ..PeerMetadata::default()
@@ -230,7 +230,7 @@ impl NodeTask {
         let messages = context.worker_context.messages.clone();
         Self {
             node,
-            notes: notes.start(
+            peer_metadata: peer_metadata.start(
                 context.registry_writer.clone(),
                 messages,
                 context.data_dir.clone(),
@@ -239,7 +239,7 @@ impl NodeTask {
             replies: BTreeMap::new(),
             peers: BTreeMap::new(),
             registry_changes: VecDeque::new(),
-            maintained: peers::MaintenanceTimers::new(&context),
+            timers: peers::MaintenanceTimers::new(&context),
             lockout: LockoutDetector::default(),
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
@@ -249,7 +249,7 @@ impl NodeTask {
 
     /// Runs until [`Message::Leave`].
     pub(crate) async fn run(mut self) {
-        let mut maintenance = tokio::time::interval(MAINTENANCE);
+        let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.ban_removed();
         self.set_mode();
@@ -264,7 +264,7 @@ impl NodeTask {
         let context = &mut self.context;
         let due = self.node.poll_timeout().into_iter().chain(self.sources_due);
         let timer = context.clock.sleep_until(due.min());
-        let news = &mut context.registry_watch;
+        let registry_watch = &mut context.registry_watch;
         tokio::select! {
             message = context.messages.recv() => return self.handle_batch(message),
             incoming = context.incoming.recv() => match incoming {
@@ -274,13 +274,13 @@ impl NodeTask {
             () = context.catalog.has_changed() => {}
             report = context.source_workers.next_report() => self.handle_report(report),
             () = context.event_log.has_rows() => {}
-            Ok(()) = news.definitions.changed() => {
+            Ok(()) = registry_watch.definitions.changed() => {
                 let due = self.context.clock.mono().after(SOURCE_BATCH_TIME);
                 self.sources_due.get_or_insert(due);
             }
-            Ok(()) = news.removed.changed() => self.ban_removed(),
-            Ok(()) = news.modes.changed() => self.set_mode(),
-            Ok(()) = news.disk.changed() => self.handle_disk(),
+            Ok(()) = registry_watch.removed.changed() => self.ban_removed(),
+            Ok(()) = registry_watch.modes.changed() => self.set_mode(),
+            Ok(()) = registry_watch.disk.changed() => self.handle_disk(),
             () = tokio::time::sleep(REGISTRY_RETRY), if !self.registry_changes.is_empty() => {}
             _ = maintenance.tick() => self.maintain(),
             () = timer => {}
@@ -313,14 +313,14 @@ impl NodeTask {
 
     /// Handles a batch of queued messages. Returns false on shutdown.
     fn handle_batch(&mut self, first: Option<Message>) -> bool {
-        let mut is_going_on = first.is_some_and(|first| self.handle(first));
+        let mut keep_running = first.is_some_and(|first| self.handle(first));
         for _ in 1..BATCH_MAX {
             let Ok(next) = self.context.messages.try_recv() else {
                 break;
             };
-            is_going_on &= self.handle(next);
+            keep_running &= self.handle(next);
         }
-        is_going_on
+        keep_running
     }
 
     /// Advances the state machine and executes its outputs until it is quiescent.
@@ -368,11 +368,11 @@ impl NodeTask {
     fn handle(&mut self, message: Message) -> bool {
         let now = self.context.clock.now();
         match message {
-            Message::Input(component, fact) => {
-                if let ActivationInput::Cancel(ticket) = &fact {
+            Message::Input(component, input) => {
+                if let ActivationInput::Cancel(ticket) = &input {
                     self.replies.remove(ticket);
                 }
-                self.node.handle_input(&component, fact, now);
+                self.node.handle_input(&component, input, now);
             }
             Message::Wait {
                 component,
@@ -383,10 +383,12 @@ impl NodeTask {
                 self.node
                     .handle_input(&component, ActivationInput::Wait(waiter), now);
             }
-            Message::PeerResponse(number, answer) => self.node.handle_response(number, answer, now),
+            Message::PeerResponse(number, response) => {
+                self.node.handle_response(number, response, now)
+            }
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
-            Message::UpdateInfo(InfoChange(change)) => self.node.update_info(change),
+            Message::UpdateInfo(NodeInfoUpdate(change)) => self.node.update_info(change),
             // Ignore send errors on query replies: they only mean that the caller is no longer
             // waiting.
             Message::GetStatus { component, reply } => {

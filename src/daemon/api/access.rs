@@ -19,7 +19,7 @@ use ring::digest::{SHA256, digest};
 
 use super::Context;
 use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
-use crate::admin::server::{Origin, RemoteConnection};
+use crate::admin::server::{ConnectionInfo, Origin};
 use crate::base::clock::Clock;
 use crate::base::telemetry;
 use crate::daemon::monitor::event_log::AUTHOR;
@@ -31,7 +31,7 @@ use endpoints::authorize;
 pub(super) use tls::server_config;
 
 /// Interval for revalidating the token of an open connection.
-const RECHECK: Duration = Duration::from_secs(1);
+const TOKEN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     static CALLER: Caller;
@@ -112,7 +112,7 @@ pub(super) async fn check(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let remote = request.extensions().get::<RemoteConnection>().cloned();
+    let remote = request.extensions().get::<ConnectionInfo>().cloned();
     let remote =
         remote.ok_or_else(|| ApiError::new(ErrorCode::Internal, "the connection is unknown"))?;
     let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
@@ -138,7 +138,7 @@ pub(super) async fn check(
             while context.catalog.read().tokens.0.get(&name) == Some(&grant)
                 && Clock::wall() < grant.expires
             {
-                tokio::time::sleep(RECHECK).await;
+                tokio::time::sleep(TOKEN_RECHECK_INTERVAL).await;
             }
             end.cancel();
         };
@@ -160,7 +160,7 @@ fn identify(
     origin: Origin,
     headers: &HeaderMap,
 ) -> Result<(Caller, String), ApiError> {
-    let refuse = |message: String| ApiError::new(ErrorCode::Unauthorized, message);
+    let reject = |message: String| ApiError::new(ErrorCode::Unauthorized, message);
     let get_one = "`maelctl token create` on a node makes one; put it into MAEL_TOKEN";
     let user = match origin {
         Origin::Socket(user) => user,
@@ -175,12 +175,12 @@ fn identify(
         let is_ours =
             user.is_some_and(|user| [0, rustix::process::geteuid().as_raw()].contains(&user));
         return match origin {
-            Origin::Tls(_) => Err(refuse("this port needs a token".to_owned()).hint(get_one)),
+            Origin::Tls(_) => Err(reject("this port needs a token".to_owned()).hint(get_one)),
             Origin::Tcp { .. } if !is_ours => {
                 let message = format!(
                     "this port answers only root, the user of the node and tokens, and not {from}"
                 );
-                Err(refuse(message)
+                Err(reject(message)
                     .hint("use sudo, a token, or the socket of the node as a member of its group"))
             }
             // Local callers need no token: the socket's file permissions or the uid check above
@@ -203,10 +203,10 @@ fn identify(
         .iter()
         .find(|(_, grant)| grant.hash == hash);
     let unknown =
-        || refuse("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one);
+        || reject("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one);
     let (name, grant) = found.ok_or_else(unknown)?;
     if grant.expires <= Clock::wall() {
-        return Err(refuse(format!("token {name} has expired at {}", grant.expires)).hint(get_one));
+        return Err(reject(format!("token {name} has expired at {}", grant.expires)).hint(get_one));
     }
     let token = Some((name.clone(), Arc::clone(grant)));
     Ok((Caller { token }, format!("token {name} from {from}")))

@@ -6,7 +6,7 @@ use axum::extract::State;
 
 use super::{ApiContext, ApiResult, Context, change, millis};
 use crate::admin::api::{
-    AlertSpec, AlertTestResult, AlertView, ApiError, Change, ErrorCode, List, PutResponse,
+    AlertSpec, AlertTestResult, AlertView, ApiError, ErrorCode, List, PutOutcome, PutResponse,
     VersionPrecondition, rfc3339,
 };
 use crate::admin::server::{Json, JsonBody, Name, Query};
@@ -17,7 +17,7 @@ use crate::daemon::controllers::alerts::receiver::Receiver;
 use crate::daemon::controllers::alerts::{AlertDefinition, leader};
 use crate::model::alert::{Alert, AlertFormat};
 use crate::model::units::format_duration;
-use crate::observe::alerts::Message;
+use crate::observe::alerts::AlertMessage;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::alerts::{self, AlertRows};
 use crate::registry::rows::{Entry, Rows as _};
@@ -47,7 +47,7 @@ pub(super) async fn put_alert(
     State(context): Context,
     Name(name): Name<AlertName>,
     _: Query<()>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
     document: JsonBody,
 ) -> Result<PutResponse, ApiError> {
     let definition = AlertDefinition::of(document.read()?)?;
@@ -59,7 +59,7 @@ pub(super) async fn put_alert(
         return Ok(PutResponse {
             name: name.to_string(),
             version: entry.version.to_string(),
-            changed: Change::Unchanged,
+            changed: PutOutcome::Unchanged,
             warnings: Vec::new(),
             notes: Vec::new(),
         });
@@ -69,7 +69,7 @@ pub(super) async fn put_alert(
     let row = context.catalog.cluster_key.encrypt(&key, plain.as_bytes());
     let row =
         row.map_err(|error| ApiError::new(ErrorCode::Internal, format!("alert {name} {error}")))?;
-    let edit = alerts::put(name.clone(), row, change::expected(expect)?);
+    let edit = alerts::put(name.clone(), row, change::expected(precondition)?);
     Ok(change::put_response(
         name.as_str(),
         context.edit(edit).await?,
@@ -97,7 +97,7 @@ pub(super) async fn test_alert(
 ) -> ApiResult<AlertTestResult> {
     let receiver = find_alert(&context.catalog, &name)?.1.receiver()?;
     let node = context.name.to_string();
-    let message = Message::test(name.as_str(), &node, Clock::wall());
+    let message = AlertMessage::test(name.as_str(), &node, Clock::wall());
     receiver.send(&name, &message).await.map_err(|failed| {
         let text = format!("node {node} cannot deliver alert {name}: {}", failed.reason);
         ApiError::new(ErrorCode::Upstream, text)
@@ -110,13 +110,13 @@ pub(super) async fn test_alert(
 
 impl AlertDefinition {
     fn of(spec: AlertSpec) -> Result<Self, ApiError> {
-        let duration = |field: &str, given: Option<u64>, most: u64| {
-            let (least, most) = (Duration::from_secs(1), Duration::from_secs(most));
+        let duration = |field: &str, given: Option<u64>, max: u64| {
+            let (min, max) = (Duration::from_secs(1), Duration::from_secs(max));
             match given.map(Duration::from_millis) {
-                Some(given) if !(least..=most).contains(&given) => Err(ApiError::invalid(format!(
+                Some(given) if !(min..=max).contains(&given) => Err(ApiError::invalid(format!(
                     "{field} is {}; it must be from 1s to {}",
                     format_duration(given),
-                    format_duration(most)
+                    format_duration(max)
                 ))),
                 given => Ok(given),
             }
@@ -148,15 +148,18 @@ fn find_alert(
     let entry = catalog.read().alerts.require(name).cloned();
     let entry = entry.map_err(change::to_api_error)?;
     let definition = AlertDefinition::decrypt(catalog, name, &entry.value)
-        .map_err(|why| ApiError::new(ErrorCode::Conflict, format!("alert {name} {why}")))?;
+        .map_err(|reason| ApiError::new(ErrorCode::Conflict, format!("alert {name} {reason}")))?;
     Ok((entry, definition))
 }
 
 fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiError> {
     let (entry, AlertDefinition { alert, .. }) = find_alert(&context.catalog, name)?;
-    let ledger = context.catalog.read().notification_logs.of(name);
-    let open = ledger.marks.iter().filter(|(_, mark)| mark.is_open());
-    let (failed_at, error) = ledger.failed.unzip();
+    let notification_log = context.catalog.read().notification_logs.of(name);
+    let open = notification_log
+        .marks
+        .iter()
+        .filter(|(_, mark)| mark.is_open());
+    let (failed_at, error) = notification_log.failed.unzip();
     Ok(AlertView {
         name: name.to_string(),
         format: alert.format,
@@ -164,8 +167,12 @@ fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiEr
         wait_ms: millis(alert.wait),
         quiet_ms: millis(alert.quiet),
         open: open.map(|(key, _)| key.clone()).collect(),
-        pending: ledger.marks.values().filter(|mark| !mark.is_told).count() as u64,
-        delivered_at: ledger.delivered.map(rfc3339),
+        pending: notification_log
+            .marks
+            .values()
+            .filter(|mark| !mark.is_told)
+            .count() as u64,
+        delivered_at: notification_log.delivered.map(rfc3339),
         failed_at: failed_at.map(rfc3339),
         error,
         node: context

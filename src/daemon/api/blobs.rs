@@ -30,8 +30,8 @@ pub(super) async fn missing_blobs(
 ) -> ApiResult<BlobList> {
     let BlobList { mut blobs } = document.read()?;
     let digests = blobs.keys().map(|text| {
-        let wrong = |refusal| ApiError::invalid(format!("blobs: {text:.80} {refusal}"));
-        text.parse::<Digest>().map_err(wrong)
+        let invalid = |rejection| ApiError::invalid(format!("blobs: {text:.80} {rejection}"));
+        text.parse::<Digest>().map_err(invalid)
     });
     let digests = digests.collect::<Result<Vec<_>, _>>()?;
     for digest in context.blobs.locate(&digests).await.values().flatten() {
@@ -39,8 +39,8 @@ pub(super) async fn missing_blobs(
     }
     if !blobs.is_empty() {
         let bytes = blobs.values().copied().fold(0, u64::saturating_add);
-        let room = context.blobs.ensure_free_space(bytes).await;
-        room.map_err(|why| not_stored(&context, &why))?;
+        let space_check = context.blobs.ensure_free_space(bytes).await;
+        space_check.map_err(|reason| not_stored(&context, &reason))?;
     }
     Ok(Json(BlobList { blobs }))
 }
@@ -54,7 +54,7 @@ pub(super) async fn missing_blobs(
 )]
 pub(super) async fn put_blob(
     State(context): Context,
-    _lasting: StreamPermit,
+    _permit: StreamPermit,
     _: Query<()>,
     Name(digest): Name<Digest>,
     headers: HeaderMap,
@@ -65,19 +65,19 @@ pub(super) async fn put_blob(
     let size = size.ok_or_else(|| ApiError::invalid("a blob needs the header Content-Length"))?;
     let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
     let stored = context.blobs.receive((digest, size), &mut bytes, |_| {});
-    if let Err(why) = stored.await {
+    if let Err(reason) = stored.await {
         // Drain the body, or a client that is still sending would see a reset instead of the error.
         let mut rest = vec![0; 1 << 16];
         while let Ok(Ok(1..)) = tokio::time::timeout(STALL_TIMEOUT, bytes.read(&mut rest)).await {}
-        return Err(not_stored(&context, &why));
+        return Err(not_stored(&context, &reason));
     }
     let blobs = [(digest.to_string(), size)].into();
     Ok(Json(BlobList { blobs }))
 }
 
-fn not_stored(context: &ApiContext, why: &TransferError) -> ApiError {
+fn not_stored(context: &ApiContext, reason: &TransferError) -> ApiError {
     let message = format!(
-        "node {} cannot store what the project brings: {why}",
+        "node {} cannot store what the project brings: {reason}",
         context.name
     );
     ApiError::new(ErrorCode::Unavailable, message)

@@ -7,7 +7,7 @@ use axum::extract::State;
 use http::HeaderMap;
 
 use super::{ApiContext, ApiResult, Context};
-use crate::admin::api::{ApiError, CALL, CallView, ErrorCode};
+use crate::admin::api::{ApiError, CALL_ID_HEADER, CallView, ErrorCode};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{CallId, ComponentName};
 use crate::daemon::rpc::instances::FindJob;
@@ -19,13 +19,13 @@ use crate::runtime::delivery::{JobState, TerminationSignal};
 
 /// Parses the client-supplied call id, if any.
 pub(super) fn chosen_id(headers: &HeaderMap) -> Result<Option<CallId>, ApiError> {
-    let Some(value) = headers.get(CALL) else {
+    let Some(value) = headers.get(CALL_ID_HEADER) else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(value.as_bytes());
     let id = text.parse::<CallId>();
     id.map(Some)
-        .map_err(|error| ApiError::invalid(format!("header {CALL}: {text:?} {error}")))
+        .map_err(|error| ApiError::invalid(format!("header {CALL_ID_HEADER}: {text:?} {error}")))
 }
 
 /// The delivery id of the job started by this call.
@@ -61,7 +61,7 @@ impl ApiContext {
     async fn job_of(&self, id: &CallId, end: Option<TerminationSignal>) -> ApiResult<CallView> {
         let deploy = release_of(&self.catalog.read(), id);
         let (component, id_of_job) = match &deploy {
-            Some((seen, job)) => (Some(job.clone()), seen.project.release.delivery(job)),
+            Some((observed, job)) => (Some(job.clone()), observed.project.release.delivery(job)),
             None => (None, delivery(id)),
         };
         let call = FindJob {
@@ -72,16 +72,16 @@ impl ApiContext {
         let found = self.jobs.find(&call).await;
         // Abort the release if its job has not started, or the job would run after the client
         // cancelled it.
-        if let Some((seen, job)) = deploy
+        if let Some((observed, job)) = deploy
             && call.end.is_some()
             && found.0.is_none()
-            && seen.project.release.ran.is_empty()
+            && observed.project.release.ran.is_empty()
         {
             let problem = ReleaseFailure {
                 component: Some(job),
                 text: "it was interrupted".to_owned(),
             };
-            self.edit(seen.enter(Stage::GoingBack(problem))).await?;
+            self.edit(observed.enter(Stage::GoingBack(problem))).await?;
         }
         match found {
             (Some(found), _) => Ok(Json(CallView {

@@ -41,7 +41,7 @@ pub(super) async fn put_certificate(
     document: JsonBody,
 ) -> Result<PutResponse, ApiError> {
     let name = parse_host(&name)
-        .map_err(|refusal| ApiError::invalid(format!("name {name:?} {refusal}")))?;
+        .map_err(|rejection| ApiError::invalid(format!("name {name:?} {rejection}")))?;
     let spec: CertificateSpec = document.read()?;
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
     let key =

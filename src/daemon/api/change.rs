@@ -1,7 +1,7 @@
 //! Applies audited registry edits and converts their results to API responses.
 
 use super::ApiContext;
-use crate::admin::api::{ApiError, Change, ErrorCode, PutResponse, VersionPrecondition};
+use crate::admin::api::{ApiError, ErrorCode, PutOutcome, PutResponse, VersionPrecondition};
 use crate::crdt::{self, PutError};
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::Entry;
@@ -69,13 +69,15 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
 }
 
 /// Converts an API precondition to a registry precondition.
-pub(super) fn expected(expect: VersionPrecondition) -> Result<crdt::WritePrecondition, ApiError> {
-    Ok(match expect {
+pub(super) fn expected(
+    precondition: VersionPrecondition,
+) -> Result<crdt::WritePrecondition, ApiError> {
+    Ok(match precondition {
         VersionPrecondition::Any => crdt::WritePrecondition::Any,
         VersionPrecondition::Absent => crdt::WritePrecondition::Absent,
         VersionPrecondition::Version(text) => {
-            let wrong = |error: crdt::row::VersionError| ApiError::invalid(error.to_string());
-            crdt::WritePrecondition::Version(text.parse().map_err(wrong)?)
+            let invalid = |error: crdt::row::VersionError| ApiError::invalid(error.to_string());
+            crdt::WritePrecondition::Version(text.parse().map_err(invalid)?)
         }
     })
 }
@@ -87,9 +89,9 @@ pub(super) fn put_response(name: &str, edited: EditOutcome) -> PutResponse {
         name: name.to_owned(),
         version: version.unwrap_or_default(),
         changed: match (edited.changed, edited.created) {
-            (false, _) => Change::Unchanged,
-            (true, true) => Change::Created,
-            (true, false) => Change::Updated,
+            (false, _) => PutOutcome::Unchanged,
+            (true, true) => PutOutcome::Created,
+            (true, false) => PutOutcome::Updated,
         },
         warnings: edited.warnings,
         notes: Vec::new(),
@@ -101,17 +103,17 @@ pub(super) fn dry_run<T: PartialEq>(
     name: &str,
     new: &T,
     old: Option<&Entry<T>>,
-    expect: &VersionPrecondition,
+    precondition: &VersionPrecondition,
 ) -> Result<PutResponse, ApiError> {
     let current = old.map(|entry| entry.version.to_string());
-    expect.check(name, current.as_deref())?;
+    precondition.check(name, current.as_deref())?;
     Ok(PutResponse {
         name: name.to_owned(),
         version: current.unwrap_or_default(),
         changed: match old {
-            None => Change::Created,
-            Some(entry) if *entry.value == *new => Change::Unchanged,
-            Some(_) => Change::Updated,
+            None => PutOutcome::Created,
+            Some(entry) if *entry.value == *new => PutOutcome::Unchanged,
+            Some(_) => PutOutcome::Updated,
         },
         warnings: Vec::new(),
         notes: Vec::new(),

@@ -34,7 +34,7 @@ use crate::registry::workers;
 mod release;
 
 /// Timeout for the advisory check that warns about files the component's process cannot read.
-const NOTES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+const FILE_CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Lists components.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]
@@ -92,12 +92,12 @@ pub(super) async fn put_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     Query(query): Query<PutQuery>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
     headers: HeaderMap,
     JsonBody(doc): JsonBody,
 ) -> Result<PutResponse, ApiError> {
     let change = ComponentUpdate::Replace(doc);
-    put(&context, name, change, expect, query, &headers).await
+    put(&context, name, change, precondition, query, &headers).await
 }
 
 /// Updates a component with a JSON merge patch (RFC 7396).
@@ -116,12 +116,12 @@ pub(super) async fn patch_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     Query(query): Query<PutQuery>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
     headers: HeaderMap,
     JsonBody(changes): JsonBody,
 ) -> Result<PutResponse, ApiError> {
     let change = ComponentUpdate::Patch(changes);
-    put(&context, name, change, expect, query, &headers).await
+    put(&context, name, change, precondition, query, &headers).await
 }
 
 /// Purges the cached assets of earlier revisions on all nodes. Returns the nodes that did not
@@ -180,9 +180,9 @@ pub(super) async fn delete_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
 ) -> ApiResult<DeleteResponse> {
-    let edit = components::remove(name.clone(), change::expected(expect)?);
+    let edit = components::remove(name.clone(), change::expected(precondition)?);
     let edited = context.edit(edit).await?;
     // Purge the asset cache, since the name may be reused.
     context.cluster.gather_all(&PurgeAssets(name.clone())).await;
@@ -217,7 +217,7 @@ async fn put(
     context: &Arc<ApiContext>,
     name: ComponentName,
     change: ComponentUpdate,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
     PutQuery {
         dry_run,
         end_instances: ends,
@@ -230,24 +230,25 @@ async fn put(
         let ValidatedComponent {
             new, old, notes, ..
         } = checked;
-        let answer = change::dry_run(name.as_str(), &new, old.as_deref(), &expect)?;
-        return Ok(PutResponse { notes, ..answer });
+        let response = change::dry_run(name.as_str(), &new, old.as_deref(), &precondition)?;
+        return Ok(PutResponse { notes, ..response });
     }
     let edited = if let Some(job) = job {
         let version = checked.old.as_ref().map(|old| old.version.to_string());
-        expect.check(name.as_str(), version.as_deref())?;
+        precondition.check(name.as_str(), version.as_deref())?;
         release::run(context, &checked, job, calls::chosen_id(headers)?, ends).await?
     } else {
-        let expect =
-            if expect == VersionPrecondition::Any && matches!(change, ComponentUpdate::Patch(_)) {
-                checked.unchanged_precondition()
-            } else {
-                expect
-            };
+        let precondition = if precondition == VersionPrecondition::Any
+            && matches!(change, ComponentUpdate::Patch(_))
+        {
+            checked.unchanged_precondition()
+        } else {
+            precondition
+        };
         let put = components::PutComponent {
             component: checked.new,
             has_explicit_kind: checked.has_explicit_kind,
-            expect: change::expected(expect)?,
+            expect: change::expected(precondition)?,
             ends,
             home: checked.home,
             why: ChangeReason::Put,
@@ -255,10 +256,10 @@ async fn put(
         };
         context.edit(put.into()).await?
     };
-    let answer = change::put_response(name.as_str(), edited);
+    let response = change::put_response(name.as_str(), edited);
     Ok(PutResponse {
         notes: checked.notes,
-        ..answer
+        ..response
     })
 }
 
@@ -334,7 +335,7 @@ impl ApiContext {
         let has_explicit_kind = workers::has_explicit_kind(&doc);
         let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)
             .map_err(change::to_api_error)?;
-        let (mut new, home) = self.bind(new)?;
+        let (mut new, binding) = self.bind(new)?;
         new.overrides = self.catalog.read().overrides.of(name);
         let mut notes = self.notes(&new, &doc, dry_run);
         if old
@@ -342,14 +343,19 @@ impl ApiContext {
             .is_none_or(|old| old.value.workload != new.workload)
         {
             let (runtime, new) = (Arc::clone(&self.runtime), new.clone());
-            let found = tokio::time::timeout(NOTES_TIMEOUT, on_disk(move || runtime.notes(&new)));
+            let found =
+                tokio::time::timeout(FILE_CHECK_TIMEOUT, on_disk(move || runtime.notes(&new)));
             notes.extend(found.await.ok().flatten().unwrap_or_default());
         }
         Ok(ValidatedComponent {
-            notes: note.map(|why| why.note).into_iter().chain(notes).collect(),
+            notes: note
+                .map(|reason| reason.note)
+                .into_iter()
+                .chain(notes)
+                .collect(),
             new,
             has_explicit_kind,
-            home,
+            home: binding,
             old,
         })
     }
@@ -401,8 +407,8 @@ impl ApiContext {
         }
         let (placement, needs) = (self.view.placement(), scheduler::needs(new));
         if !placement.fits_anywhere(&needs) {
-            let why = placement.explain_no_fit(&needs);
-            notes.push(format!("no node can run it now: {why}"));
+            let reason = placement.explain_no_fit(&needs);
+            notes.push(format!("no node can run it now: {reason}"));
         }
         notes
     }
@@ -502,14 +508,14 @@ impl ApiContext {
             .sources
             .values()
             .filter(|source| source.value.component == *name);
-        let home = entry.value.home.as_ref().map(|home| NodeBindingView {
-            id: home.node.to_string(),
-            node: self.node_bindings.with(|places| places.name_of(home)),
-            volumes: home.volumes.iter().cloned().collect(),
-            removed: self.node_bindings.removed.borrow().contains(&home.node),
+        let binding = entry.value.home.as_ref().map(|binding| NodeBindingView {
+            id: binding.node.to_string(),
+            node: self.node_bindings.with(|places| places.name_of(binding)),
+            volumes: binding.volumes.iter().cloned().collect(),
+            removed: self.node_bindings.removed.borrow().contains(&binding.node),
         });
         ComponentView {
-            home,
+            home: binding,
             exposed_on,
             name: name.to_string(),
             version: entry.version.to_string(),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::logs::{check_range, gather};
 use super::nodes::ambiguous;
-use super::{ApiContext, Context, STREAM_QUEUE};
+use super::{ApiContext, Context, STREAM_QUEUE_CAPACITY};
 use crate::admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
 use crate::admin::server::{Query, StreamPermit};
 use crate::base::clock::Clock;
@@ -28,7 +28,7 @@ use crate::runtime::logs::LogFilter;
 const COMPONENT_VIEW_EVENTS: usize = 8;
 
 /// Timeout for reading archived events, so a hung disk does not hide the recent ones.
-const DISK_WAIT: Duration = Duration::from_secs(2);
+const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Streams cluster events as JSON Lines, oldest first. With a time range, searches the archives of
 /// all nodes. Missing events are reported by an event of kind `gap`.
@@ -40,7 +40,7 @@ const DISK_WAIT: Duration = Duration::from_secs(2);
 )]
 pub(super) async fn get_events(
     State(context): Context,
-    lasting: StreamPermit,
+    permit: StreamPermit,
     Query(query): Query<EventQuery>,
 ) -> Result<Response, ApiError> {
     let now = Clock::wall().0;
@@ -57,7 +57,7 @@ pub(super) async fn get_events(
     };
     check_range(query.since, query.until)?;
     let tail = query.tail.unwrap_or(EVENTS_MAX) as usize;
-    let (mut all, mut news) = context.event_log.follow(&filter);
+    let (mut all, mut live_events) = context.event_log.follow(&filter);
     let mut views = Vec::new();
     for line in stored_events(&context, &filter, tail, all.len()).await {
         match event_archive::parse(&line.text) {
@@ -76,7 +76,7 @@ pub(super) async fn get_events(
     all.retain(|record| sent.insert(key(record)));
     let last = &all[all.len().saturating_sub(tail)..];
     views.extend(last.iter().map(|record| view(record, &shared)));
-    let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     crate::base::telemetry::spawn("events", async move {
         for view in views {
             if sender.send(view).await.is_err() {
@@ -89,7 +89,7 @@ pub(super) async fn get_events(
         loop {
             let next = tokio::select! {
                 () = sender.closed() => return,
-                next = news.recv() => next,
+                next = live_events.recv() => next,
             };
             let view = match next {
                 // Skip live entries that were already sent from the archive.
@@ -109,7 +109,7 @@ pub(super) async fn get_events(
             }
         }
     });
-    Ok(lasting.lines(receiver))
+    Ok(permit.lines(receiver))
 }
 
 /// An entry's origin node, incarnation and sequence number.
@@ -154,12 +154,12 @@ async fn stored_events(
     known: usize,
 ) -> Vec<LogLine> {
     // The archive search cannot filter by node, so fetch the maximum when a node filter is set.
-    let most = if filter.nodes.is_empty() {
+    let max = if filter.nodes.is_empty() {
         tail
     } else {
         EVENTS_MAX as usize
     };
-    let selection = event_archive::selection(filter, most);
+    let selection = event_archive::selection(filter, max);
     if filter.since.is_some() || filter.until.is_some() {
         let mut found = gather(context, selection, false).await;
         found.notes.append(&mut found.lines);
@@ -177,7 +177,7 @@ async fn stored_events(
         follow: false,
     };
     let own = tokio::time::timeout(
-        DISK_WAIT,
+        ARCHIVE_READ_TIMEOUT,
         logs::read_local(&context.logs, &context.name, &request),
     );
     own.await.map(|(lines, _)| lines).unwrap_or_default()

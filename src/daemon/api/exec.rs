@@ -27,7 +27,7 @@ use crate::runtime::exec::Pipes;
 
 /// Maximum JSON size of an exec request. It is passed to the supervisor as one argument, which
 /// Linux limits to 128 KiB.
-const EXEC_MAX: usize = 100_000;
+const EXEC_REQUEST_MAX: usize = 100_000;
 
 /// Runs a command in an instance, selected by component name or instance ID. The request requires
 /// the headers `Connection: upgrade` and `Upgrade: maelstrom-exec`. The upgraded connection uses
@@ -40,8 +40,8 @@ pub(super) async fn exec(
     upgrade: Upgrade,
     JsonBody(document): JsonBody,
 ) -> Result<Response, ApiError> {
-    if document.to_string().len() > EXEC_MAX {
-        let message = format!("command: has more than {EXEC_MAX} bytes");
+    if document.to_string().len() > EXEC_REQUEST_MAX {
+        let message = format!("command: has more than {EXEC_REQUEST_MAX} bytes");
         return Err(ApiError::new(ErrorCode::TooLarge, message).hint("send a script as its input"));
     }
     let exec: Exec = serde_json::from_value(document)
@@ -150,10 +150,10 @@ fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiEr
     let (placement, needs) = (view.placement(), scheduler::needs(component));
     let first = placement.first(&component.name, &needs, &[], |_| true);
     first.ok_or_else(|| {
-        let (name, why) = (&component.name, placement.explain_no_fit(&needs));
+        let (name, reason) = (&component.name, placement.explain_no_fit(&needs));
         ApiError::new(
             ErrorCode::Unavailable,
-            format!("no node can run {name}: {why}"),
+            format!("no node can run {name}: {reason}"),
         )
     })
 }
@@ -175,11 +175,17 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
         Ok(PeerStream { send, receive }) => {
             // This idle timeout is only a backstop: once the command runs, the remote node applies
             // a shorter one.
-            let (silence, never) = (
+            let (idle_timeout, never) = (
                 START_TIMEOUT + SESSION_IDLE_TIMEOUT,
                 CancellationToken::new(),
             );
-            relay(&mut client, &mut Pipes { send, receive }, silence, &never).await;
+            relay(
+                &mut client,
+                &mut Pipes { send, receive },
+                idle_timeout,
+                &never,
+            )
+            .await;
         }
         Err(error) => {
             let reason = format!("node {} is not reached: {error}", cluster.name(node));

@@ -10,7 +10,7 @@ use crate::admin::api::{ApiError, HistoryPoint, HistoryQuery, MetricsHistory};
 use crate::admin::server::{Json, Query};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
-use crate::daemon::monitor::files::HOURS_BY_MINUTES;
+use crate::daemon::monitor::files::MINUTE_RESOLUTION_HOURS;
 use crate::daemon::monitor::overview::{rates, short};
 use crate::daemon::rpc::monitor::GetHistory;
 use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange, StepMetrics};
@@ -51,12 +51,12 @@ pub(super) async fn get_history(
 
 fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
     let time = |name: &str, text: Option<String>| {
-        let wrong = |text| {
+        let invalid = |text| {
             format!(
                 "query parameter {name}: {text:?} is invalid; use a time such as 2030-01-31T08:00:00Z"
             )
         };
-        text.map(|text| Wall::parse(&text).ok_or_else(|| ApiError::invalid(wrong(text))))
+        text.map(|text| Wall::parse(&text).ok_or_else(|| ApiError::invalid(invalid(text))))
             .transpose()
     };
     let until = time("until", query.until)?.unwrap_or(now).0;
@@ -67,7 +67,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
             "query parameter since is later than until",
         ));
     }
-    let has_minutes = now.0.saturating_sub(since) <= (HOURS_BY_MINUTES as u64 - 1) * HOUR_MS;
+    let has_minutes = now.0.saturating_sub(since) <= (MINUTE_RESOLUTION_HOURS as u64 - 1) * HOUR_MS;
     let wanted = u64::from(query.step.unwrap_or_default())
         .max((until - since) / STEPS_MAX)
         .max(1);
@@ -128,7 +128,7 @@ mod tests {
             [HOUR_MS, 2 * HOUR_MS]
         );
         let until = Some("yesterday".to_owned());
-        let refusal = range(
+        let rejection = range(
             HistoryQuery {
                 until,
                 ..HistoryQuery::default()
@@ -137,8 +137,8 @@ mod tests {
         )
         .expect_err("no time");
         assert!(
-            refusal.message.contains("until") && refusal.message.contains("2030-01-31"),
-            "{refusal}"
+            rejection.message.contains("until") && rejection.message.contains("2030-01-31"),
+            "{rejection}"
         );
     }
 }

@@ -10,7 +10,7 @@ use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::daemon::rpc::client::PartialResult;
 use crate::daemon::rpc::instances::{GetCounters, ListInstances, StopInstance};
-use crate::node::status::Counters;
+use crate::node::status::ComponentCounters;
 
 /// Lists instances, optionally filtered by component.
 #[utoipa::path(
@@ -89,7 +89,7 @@ pub(super) async fn gather(
 pub(super) async fn counters(
     context: &ApiContext,
     component: &ComponentName,
-) -> BTreeMap<NodeId, Counters> {
+) -> BTreeMap<NodeId, ComponentCounters> {
     let hosts = context.view.status().hosts(component).collect();
     let request = GetCounters(component.clone());
     let results = context.cluster.broadcast(hosts, &request).await;

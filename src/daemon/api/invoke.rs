@@ -8,8 +8,8 @@ use http::{HeaderMap, HeaderValue, Method};
 
 use super::{Context, calls, stopping};
 use crate::admin::api::{
-    self, ARGUMENTS, ApiError, ErrorCode, INVOKE_BODY_MAX, INVOKE_TIMEOUT_MAX, InvokeQuery, STATUS,
-    TIMING, Timing,
+    self, ARGUMENTS_HEADER, ApiError, ErrorCode, INVOKE_BODY_MAX, INVOKE_TIMEOUT_MAX, InvokeQuery,
+    InvokeTiming, STATUS_HEADER, TIMING_HEADER,
 };
 use crate::admin::server::{LimitedBody, Name, Query, StreamPermit};
 use crate::base::id::ComponentName;
@@ -43,13 +43,13 @@ const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
         headers(
             ("maelstrom-status" = u16, description = "The status code of the component's response"),
             ("maelstrom-header" = String, description = "A response header from the component as `NAME: VALUE`; can be repeated"),
-            ("maelstrom-timing" = inline(Timing), description = "A timing breakdown in JSON format")
+            ("maelstrom-timing" = inline(InvokeTiming), description = "A timing breakdown in JSON format")
         )
     ))
 )]
 pub(super) async fn invoke(
     State(context): Context,
-    lasting: StreamPermit,
+    permit: StreamPermit,
     Name(component): Name<ComponentName>,
     Query(query): Query<InvokeQuery>,
     headers: HeaderMap,
@@ -73,13 +73,13 @@ pub(super) async fn invoke(
     };
     let mut event_headers = HeaderMap::new();
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
-    if let Some(arguments) = headers.get(ARGUMENTS) {
+    if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
         if definition.kind != Kind::Job {
             let message = format!("component {component} is not a job, and only jobs can be run");
             let hint = "send it a request with `maelctl invoke`, or put it with --kind job";
             return Err(ApiError::invalid(message).hint(hint));
         }
-        event_headers.insert(ARGUMENTS, arguments.clone());
+        event_headers.insert(ARGUMENTS_HEADER, arguments.clone());
     }
     if definition.kind == Kind::Worker {
         let message = format!("component {component} is a worker, which gets no requests");
@@ -101,23 +101,23 @@ pub(super) async fn invoke(
         timeout,
         delivery: id.as_ref().map(calls::delivery),
     };
-    let begun = context.admission.now();
+    let started_at = context.admission.now();
     let limit = timeout.unwrap_or(MAX_TIMEOUT);
-    let answered = tokio::time::timeout(limit, context.event_sender.open(event)).await;
-    let answer = answered
+    let result = tokio::time::timeout(limit, context.event_sender.open(event)).await;
+    let upstream = result
         .map_err(|_| {
             let message = format!("the component did not answer within {limit:?}");
             ApiError::new(ErrorCode::Timeout, message)
         })?
         .map_err(|failure| failure_to_api_error(&failure))?;
-    let timing =
-        serde_json::to_string(&timing_of(&context.catalog, begun, &answer)).unwrap_or_default();
-    let (head, body) = answer.into_parts();
-    let mut response = lasting.body(body).into_response();
+    let timing = serde_json::to_string(&timing_of(&context.catalog, started_at, &upstream))
+        .unwrap_or_default();
+    let (head, body) = upstream.into_parts();
+    let mut response = permit.body(body).into_response();
     let headers = response.headers_mut();
-    headers.insert(STATUS, HeaderValue::from(head.status.as_u16()));
+    headers.insert(STATUS_HEADER, HeaderValue::from(head.status.as_u16()));
     if let Ok(timing) = HeaderValue::from_str(&timing) {
-        headers.insert(TIMING, timing);
+        headers.insert(TIMING_HEADER, timing);
     }
     api::pack(&head.headers, headers);
     Ok(response)
@@ -145,14 +145,14 @@ fn check_function_event(
 }
 
 /// Breaks the wait for an instance down into startup phases.
-fn timing_of<B>(catalog: &Catalog, begun: Mono, response: &http::Response<B>) -> Timing {
+fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B>) -> InvokeTiming {
     let Some(timing) = response.extensions().get::<crate::proxy::Timing>() else {
-        return Timing::default();
+        return InvokeTiming::default();
     };
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let (_, endpoints) = match catalog.live(&timing.instance.component()) {
         Some(live) => live,
-        None => return Timing::default(),
+        None => return InvokeTiming::default(),
     };
     let live = endpoints.live();
     let timings = live
@@ -161,7 +161,7 @@ fn timing_of<B>(catalog: &Catalog, begun: Mono, response: &http::Response<B>) ->
         .map(|endpoint| endpoint.timings);
     let (mut pull, mut start, mut ready) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
     if let Some(timings) = timings {
-        let part = |from: Mono, to: Mono| to.since(from.max(begun));
+        let part = |from: Mono, to: Mono| to.since(from.max(started_at));
         (pull, start, ready) = (
             part(timings.asked, timings.pulled),
             part(timings.pulled, timings.started),
@@ -169,7 +169,7 @@ fn timing_of<B>(catalog: &Catalog, begun: Mono, response: &http::Response<B>) ->
         );
     }
     let rest = timing.wait.saturating_sub(pull + start + ready);
-    Timing {
+    InvokeTiming {
         queue_ms: ms(rest),
         pull_ms: ms(pull),
         start_ms: ms(start),

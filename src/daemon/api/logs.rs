@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-use super::{ApiContext, Context, STREAM_QUEUE};
+use super::{ApiContext, Context, STREAM_QUEUE_CAPACITY};
 use crate::admin::api::{ApiError, LogLine, LogQuery, TAIL_MAX};
 use crate::admin::server::{Name, Query, StreamPermit};
 use crate::base::id::{ComponentName, NodeId, NodeName};
@@ -22,7 +22,7 @@ use crate::gossip::Peer;
 use crate::runtime::logs::{LogFilter, LogKind, LogSubscription, Search, Stream};
 
 /// Default number of lines; fits a large terminal.
-const TAIL: u32 = 100;
+const DEFAULT_TAIL: u32 = 100;
 
 /// Maximum `grep` pattern length in bytes, which bounds the search cost.
 const GREP_MAX: usize = 1024;
@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 )]
 pub(super) async fn get_logs(
     State(context): Context,
-    lasting: StreamPermit,
+    permit: StreamPermit,
     Name(component): Name<ComponentName>,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
@@ -48,7 +48,7 @@ pub(super) async fn get_logs(
             ApiError::invalid("query parameter components: the path names the component already");
         return Err(error.hint("use /v1/logs for several components"));
     }
-    send(&context, lasting, [component].into(), query).await
+    send(&context, permit, [component].into(), query).await
 }
 
 /// Streams the logs of several or all components as JSON Lines, oldest first.
@@ -60,22 +60,22 @@ pub(super) async fn get_logs(
 )]
 pub(super) async fn get_all_logs(
     State(context): Context,
-    lasting: StreamPermit,
+    permit: StreamPermit,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
     let name = |name: &str| {
-        let wrong =
+        let invalid =
             |error| ApiError::invalid(format!("query parameter components: {name:?} {error}"));
-        name.parse::<ComponentName>().map_err(wrong)
+        name.parse::<ComponentName>().map_err(invalid)
     };
     let names = query.components.iter().flat_map(|names| names.split(','));
     let names = names.map(name).collect::<Result<_, _>>()?;
-    send(&context, lasting, names, query).await
+    send(&context, permit, names, query).await
 }
 
 async fn send(
     context: &ApiContext,
-    lasting: StreamPermit,
+    permit: StreamPermit,
     names: BTreeSet<ComponentName>,
     query: LogQuery,
 ) -> Result<Response, ApiError> {
@@ -95,18 +95,18 @@ async fn send(
             return Err(context.unknown_component(name));
         }
     }
-    let (sender, receiver) = mpsc::channel(STREAM_QUEUE);
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     crate::base::telemetry::spawn("logs", async move {
         for line in notes.into_iter().chain(lines) {
             if sender.send(line).await.is_err() {
                 return;
             }
         }
-        if let Some((following, follow, peers)) = rest {
-            following.run(follow, peers, sender).await;
+        if let Some((follower, follow, peers)) = rest {
+            follower.run(follow, peers, sender).await;
         }
     });
-    Ok(lasting.lines(receiver))
+    Ok(permit.lines(receiver))
 }
 
 /// Whether any node has logs for a (possibly removed) component.
@@ -138,7 +138,9 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilt
         since: query.since,
         until: query.until,
         grep: query.grep.clone(),
-        tail: query.tail.unwrap_or(if is_range { TAIL_MAX } else { TAIL }) as usize,
+        tail: query
+            .tail
+            .unwrap_or(if is_range { TAIL_MAX } else { DEFAULT_TAIL }) as usize,
         ..LogFilter::default()
     };
     let grep = query.grep.as_deref().unwrap_or_default();
@@ -183,38 +185,38 @@ pub(super) struct MergedLogs {
 /// Queries the logs of all nodes concurrently and merges the results. Event log results are not
 /// truncated to `tail`, because the caller must deduplicate them first.
 pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: bool) -> MergedLogs {
-    let there = named_peers(&context.cluster);
+    let live_peers = named_peers(&context.cluster);
     let down = context.cluster.names(&context.cluster.down_nodes());
-    let bytes = Some(LogRequest::byte_limit(there.len() + 1));
-    let most = if selection.kind == LogKind::Events {
+    let bytes = Some(LogRequest::byte_limit(live_peers.len() + 1));
+    let max = if selection.kind == LogKind::Events {
         usize::MAX
     } else {
         selection.tail
     };
-    let ask = LogRequest {
+    let request = LogRequest {
         selection: LogFilter { bytes, ..selection },
         follow,
     };
     let transport = &context.cluster.transport;
-    let asked = there
+    let opened = live_peers
         .iter()
-        .map(|(peer, _)| PeerLogStream::open(transport, *peer, &ask));
-    let ((own, follow), asked) = tokio::join!(
-        logs::read_local(&context.logs, &context.name, &ask),
-        futures_util::future::join_all(asked)
+        .map(|(peer, _)| PeerLogStream::open(transport, *peer, &request));
+    let ((own, follow), opened) = tokio::join!(
+        logs::read_local(&context.logs, &context.name, &request),
+        futures_util::future::join_all(opened)
     );
-    let mut following = ClusterLogFollower {
+    let mut follower = ClusterLogFollower {
         cluster: context.cluster.clone(),
         node: context.name.clone(),
-        ask,
+        request,
         active: BTreeSet::new(),
         last: BTreeMap::new(),
     };
     let (mut tails, mut notes, mut peers) = (vec![own], Vec::new(), Vec::new());
-    for ((peer, name), answer) in there.into_iter().zip(asked) {
-        match answer {
+    for ((peer, name), response) in live_peers.into_iter().zip(opened) {
+        match response {
             Ok((tail, lines)) => {
-                following.advance_cursor(peer.node, &tail);
+                follower.advance_cursor(peer.node, &tail);
                 tails.push(tail);
                 peers.push((peer, name, lines));
             }
@@ -236,8 +238,8 @@ pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: b
     MergedLogs {
         seen: seen.into_iter().cloned().collect(),
         notes,
-        lines: logs::merge(tails, most),
-        rest: follow.map(|follow| (following, follow, peers)),
+        lines: logs::merge(tails, max),
+        rest: follow.map(|follow| (follower, follow, peers)),
     }
 }
 
@@ -252,7 +254,7 @@ struct ClusterLogFollower {
     cluster: Cluster,
     /// The local node's name.
     node: NodeName,
-    ask: LogRequest,
+    request: LogRequest,
     /// Nodes with an open or pending stream.
     active: BTreeSet<NodeId>,
     /// Timestamp of each node's last line, for resuming.
@@ -260,10 +262,10 @@ struct ClusterLogFollower {
 }
 
 /// The outcome of a closed peer stream: whether it was established, and its last timestamp.
-struct PeerStreamEnd {
+struct PeerLogStreamOutcome {
     node: NodeId,
     name: String,
-    was_there: bool,
+    was_connected: bool,
     last: Option<Wall>,
 }
 
@@ -284,34 +286,34 @@ impl ClusterLogFollower {
         peers: PeerStreams,
         sender: mpsc::Sender<LogLine>,
     ) {
-        let mut attended = FuturesUnordered::new();
+        let mut peer_tasks = FuturesUnordered::new();
         for (peer, name, lines) in peers {
             self.active.insert(peer.node);
-            attended.push(self.follow_peer(peer, name, Some(lines), &sender));
+            peer_tasks.push(self.follow_peer(peer, name, Some(lines), &sender));
         }
-        let mut look = tokio::time::interval(POLL_INTERVAL);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let line = tokio::select! {
                 () = sender.closed() => return,
-                line = logs::next(&mut follow, self.ask.selection.kind, &self.node) => match line {
+                line = logs::next(&mut follow, self.request.selection.kind, &self.node) => match line {
                     Some(line) => line,
                     None => return,
                 },
-                Some(ended) = attended.next(), if !attended.is_empty() => {
-                    let PeerStreamEnd { node, name, was_there, last } = ended;
+                Some(ended) = peer_tasks.next(), if !peer_tasks.is_empty() => {
+                    let PeerLogStreamOutcome { node, name, was_connected, last } = ended;
                     self.active.remove(&node);
                     self.last.extend(last.map(|last| (node, last)));
-                    if !was_there {
+                    if !was_connected {
                         continue;
                     }
                     let text = format!("node {name} sends no more lines; they continue when it is back");
                     logs::missing(&name, text)
                 }
-                _ = look.tick() => {
+                _ = poll_timer.tick() => {
                     for (peer, name) in named_peers(&self.cluster) {
                         if self.active.insert(peer.node) {
-                            attended.push(self.follow_peer(peer, name, None, &sender));
+                            peer_tasks.push(self.follow_peer(peer, name, None, &sender));
                         }
                     }
                     continue;
@@ -331,23 +333,23 @@ impl ClusterLogFollower {
         name: String,
         lines: Option<PeerLogStream>,
         sender: &mpsc::Sender<LogLine>,
-    ) -> impl Future<Output = PeerStreamEnd> + Send + use<> {
+    ) -> impl Future<Output = PeerLogStreamOutcome> + Send + use<> {
         let (transport, sender) = (self.cluster.transport.clone(), sender.clone());
         let mut last = self.last.get(&peer.node).copied();
-        let mut ask = self.ask.clone();
+        let mut request = self.request.clone();
         let after = last.map(|last| last.after(Duration::from_millis(1)));
-        ask.selection.since = ask.selection.since.max(after);
+        request.selection.since = request.selection.since.max(after);
         let node = peer.node;
         async move {
             let (tail, mut lines) = match lines {
                 Some(lines) => (Vec::new(), lines),
-                None => match PeerLogStream::open(&transport, peer, &ask).await {
-                    Ok(answer) => answer,
+                None => match PeerLogStream::open(&transport, peer, &request).await {
+                    Ok(response) => response,
                     Err(_) => {
-                        return PeerStreamEnd {
+                        return PeerLogStreamOutcome {
                             node,
                             name,
-                            was_there: false,
+                            was_connected: false,
                             last,
                         };
                     }
@@ -360,19 +362,19 @@ impl ClusterLogFollower {
                     None => lines.next().await,
                 };
                 let Some(line) = line else {
-                    return PeerStreamEnd {
+                    return PeerLogStreamOutcome {
                         node,
                         name,
-                        was_there: true,
+                        was_connected: true,
                         last,
                     };
                 };
                 last = written_at(&line).max(last);
                 if sender.send(line).await.is_err() {
-                    return PeerStreamEnd {
+                    return PeerLogStreamOutcome {
                         node,
                         name,
-                        was_there: true,
+                        was_connected: true,
                         last,
                     };
                 }

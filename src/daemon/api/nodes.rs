@@ -81,7 +81,7 @@ pub(super) async fn change_node(
     for (key, value) in &change.labels {
         let text = format!("{key}={}", value.as_deref().unwrap_or("x"));
         crate::daemon::config::label(&text)
-            .map_err(|refusal| ApiError::invalid(format!("labels: {text:.80} {refusal}")))?;
+            .map_err(|rejection| ApiError::invalid(format!("labels: {text:.80} {rejection}")))?;
     }
     context
         .edit(node_labels::change(id(&node)?, node.name.clone(), change))
@@ -147,14 +147,14 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
     let mut nodes = vec![views.remove(&context.node).ok_or_else(stopping)?];
     let mut lags = lags.into_iter();
     for member in members {
-        let said = views.remove(&member.peer.node);
-        nodes.push(peer_view(context, member, said, &view, lags.next()));
+        let reported = views.remove(&member.peer.node);
+        nodes.push(peer_view(context, member, reported, &view, lags.next()));
     }
     // Add placeholders for nodes that were known before this daemon restarted but have not been
     // seen since.
-    let is_met = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
+    let is_member = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
     let known = view.known.others.iter();
-    for node in known.filter(|node| **node != context.node && !is_met(node)) {
+    for node in known.filter(|node| **node != context.node && !is_member(node)) {
         let name = view.names.get(node).cloned();
         nodes.push(NodeView {
             id: node.to_string(),
@@ -249,17 +249,17 @@ fn bound_components(catalog: &Catalog, view: &ClusterView, node: NodeId) -> Vec<
 fn peer_view(
     context: &ApiContext,
     member: &Member,
-    said: Option<NodeView>,
+    reported: Option<NodeView>,
     view: &Members,
     lag: Option<ReplicationLag>,
 ) -> NodeView {
     let Member { peer, state, since } = *member;
     let transport = &context.cluster.transport;
-    let is_there = state.is_live();
+    let is_live = state.is_live();
     let info = view.peers.get(&peer.node);
     let now = context.clock.mono();
-    let answered = said.is_some();
-    let said = said.unwrap_or_else(|| NodeView {
+    let answered = reported.is_some();
+    let reported = reported.unwrap_or_else(|| NodeView {
         version: info
             .map(|info| info.hello.version.clone())
             .unwrap_or_default(),
@@ -276,9 +276,9 @@ fn peer_view(
         since_ms: millis(now.since(since)),
         rtt_ms: transport
             .rtt(peer.node)
-            .filter(|_| is_there)
+            .filter(|_| is_live)
             .map(|rtt| rtt.as_secs_f64() * 1e3),
-        registry_lag_ms: lag.filter(|_| is_there).and_then(|lag| {
+        registry_lag_ms: lag.filter(|_| is_live).and_then(|lag| {
             if lag.differs {
                 lag.equal_at.map(|at| millis(now.since(at)))
             } else {
@@ -289,7 +289,7 @@ fn peer_view(
         answered,
         mode: context.catalog.node_mode(peer.node),
         runtime_lost: is_runtime_lost(&context.view, peer.node),
-        ..said
+        ..reported
     }
 }
 

@@ -44,26 +44,26 @@ pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<Rec
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
 pub(super) async fn get_live(
     State(context): Context,
-    lasting: StreamPermit,
+    permit: StreamPermit,
     _: Query<()>,
 ) -> Response {
     // Backpressure: a slow client gets fewer, larger patches.
     let (sender, receiver) = mpsc::channel(1);
     telemetry::spawn("live overview", async move { send(&context, sender).await });
-    lasting.events(receiver)
+    permit.events(receiver)
 }
 
 async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = watch::Sender::new(Arc::new(context.cluster.gather_all(&request).await));
     // Sample separately, so an unresponsive node delays metrics but not the report that it is down.
-    let ask = async {
+    let sample_loop = async {
         loop {
             tokio::time::sleep(UPDATE_INTERVAL).await;
             samples.send_replace(Arc::new(context.cluster.gather_all(&request).await));
         }
     };
-    let tell = async {
+    let send_loop = async {
         let mut known = Value::Null;
         while let Ok(place) = client.reserve().await {
             let latest = Arc::clone(&samples.borrow());
@@ -75,8 +75,8 @@ async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
         }
     };
     tokio::select! {
-        () = ask => {}
-        () = tell => {}
+        () = sample_loop => {}
+        () = send_loop => {}
     }
 }
 

@@ -4,7 +4,7 @@ use axum::extract::State;
 use tokio::sync::oneshot;
 
 use super::{ApiResult, Context, instances, stopping};
-use crate::admin::api::{PlanNode, PlanView};
+use crate::admin::api::{NodePlacementView, PlacementPlanView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, NodeName};
 use crate::daemon::agent::task::{Message, PlacementPlan};
@@ -14,21 +14,21 @@ use crate::placement::NodeVerdict;
 #[utoipa::path(
     get,
     path = "/v1/components/{name}/plan",
-    responses((status = 200, body = PlanView))
+    responses((status = 200, body = PlacementPlanView))
 )]
 pub(super) async fn get_plan(
     State(context): Context,
     Name(component): Name<ComponentName>,
     _: Query<()>,
-) -> ApiResult<PlanView> {
-    let (reply, answer) = oneshot::channel();
-    let question = Message::Explain {
+) -> ApiResult<PlacementPlanView> {
+    let (reply, response) = oneshot::channel();
+    let query = Message::Explain {
         component: component.clone(),
         reply,
     };
-    let sent = context.messages.send(question).await;
+    let sent = context.messages.send(query).await;
     sent.map_err(|_| stopping())?;
-    let plan = answer.await.map_err(|_| stopping())?;
+    let plan = response.await.map_err(|_| stopping())?;
     let PlacementPlan { explanation, owner } =
         plan.ok_or_else(|| context.unknown_component(&component))?;
     let (instances, counters) = tokio::join!(
@@ -42,7 +42,7 @@ pub(super) async fn get_plan(
         .map(|instance| instance.connections)
         .fold(0, u32::saturating_add);
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
-    let why = if context.catalog.read().overrides.of(&component).is_stopped {
+    let reason = if context.catalog.read().overrides.of(&component).is_stopped {
         format!("it is stopped; `maelctl start {component}` starts it")
     } else {
         explanation.because.to_string()
@@ -55,7 +55,7 @@ pub(super) async fn get_plan(
         let is_shared = names.iter().filter(|name| **name == verdict.name).count() > 1;
         let load = loads.and_then(|loads| loads.get(&verdict.node)).cloned();
         let load = load.unwrap_or_default();
-        PlanNode {
+        NodePlacementView {
             node: if is_shared {
                 format!("{} ({})", verdict.name, verdict.node)
             } else {
@@ -66,14 +66,14 @@ pub(super) async fn get_plan(
             ready: load.ready,
             coming: load.starting,
             events: counters.get(&verdict.node).map_or(0, |one| one.events),
-            refused: verdict.refusal.map(|refusal| refusal.to_string()),
+            refused: verdict.refusal.map(|rejection| rejection.to_string()),
             waits_for: load.waits_for,
         }
     };
-    Ok(Json(PlanView {
+    Ok(Json(PlacementPlanView {
         component: component.to_string(),
         wanted: explanation.wanted,
-        why,
+        why: reason,
         unplaced: explanation.unplaced,
         counted_by,
         connections,

@@ -22,7 +22,7 @@ use crate::model::blob::Artifact;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, Owner};
+use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{Definitions, components, sources};
 
@@ -189,12 +189,12 @@ pub(super) async fn delete_project(
     if project.release.is_open() {
         // Mark the release as failed first, so that the release controller does not recreate the
         // deleted resources.
-        let seen = ObservedRelease {
-            name: Owner::Project(name.clone()),
+        let observed = ObservedRelease {
+            name: ReleaseOwner::Project(name.clone()),
             project: Arc::clone(&project),
         };
         context
-            .edit(seen.enter(Stage::Failed(release_problem("the project was removed"))))
+            .edit(observed.enter(Stage::Failed(release_problem("the project was removed"))))
             .await?;
     }
     let members = &project.members;
@@ -267,13 +267,13 @@ pub(super) fn check_unlocked(
     };
     let (number, began) = (release.number, rfc3339(release.began));
     let (message, hint) = match &owner {
-        Owner::Project(name) => (
+        ReleaseOwner::Project(name) => (
             format!("release {number} of project {name} is under way since {began}"),
             format!(
                 "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
             ),
         ),
-        Owner::Component(name) => {
+        ReleaseOwner::Component(name) => {
             let job = members
                 .components
                 .iter()
@@ -314,14 +314,14 @@ impl ApiContext {
         &self,
         name: ProjectName,
         project: Arc<Project>,
-        why: &str,
+        reason: &str,
     ) -> Result<(), ApiError> {
         if project.release.stage == Stage::Rolling {
-            let seen = ObservedRelease {
-                name: Owner::Project(name),
+            let observed = ObservedRelease {
+                name: ReleaseOwner::Project(name),
                 project,
             };
-            self.edit(seen.enter(Stage::GoingBack(release_problem(why))))
+            self.edit(observed.enter(Stage::GoingBack(release_problem(reason))))
                 .await?;
         }
         Ok(())
@@ -368,14 +368,14 @@ impl ApiContext {
         }
         let seeds = target.seeds.values().copied().map(Artifact::Archive);
         for artifact in BTreeSet::from_iter(target.artifacts().chain(seeds)) {
-            let warning = self.blobs.secure(artifact).await.map_err(|why| {
+            let warning = self.blobs.secure(artifact).await.map_err(|reason| {
                 ApiError::new(
                     ErrorCode::Unavailable,
-                    format!("nothing was changed: {why}"),
+                    format!("nothing was changed: {reason}"),
                 )
             })?;
             let warning =
-                warning.map(|why| format!("only one node has {}: {why}", artifact.digest()));
+                warning.map(|reason| format!("only one node has {}: {reason}", artifact.digest()));
             plan.warnings.extend(warning);
         }
         let restored = project
@@ -398,7 +398,7 @@ impl ApiContext {
         };
         plan.release = Some(format!("{:016x}", release.id));
         let begin = BeginRelease {
-            name: Owner::Project(name),
+            name: ReleaseOwner::Project(name),
             release,
             target,
             base: (project, before),
@@ -466,18 +466,18 @@ impl ApiContext {
         let Some((component, view)) = component.zip(view) else {
             return "removed".to_owned();
         };
-        let (ready, coming, old) = (view.ready, view.coming, view.old);
+        let (ready, starting, old) = (view.ready, view.coming, view.old);
         let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
         match (component.kind, problem) {
             _ if component.overrides.is_stopped => "stopped".to_owned(),
             (Kind::Job, _) if release.ran.contains(name) => "job has run".to_owned(),
-            (Kind::Job, _) if ready + coming > 0 => "job is running".to_owned(),
+            (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),
             (Kind::Job, _) if is_due => "waiting".to_owned(),
             (Kind::Job, _) => "job".to_owned(),
             (_, Some(problem)) if ready == 0 => format!("failing: {problem}"),
-            _ if ready + coming + old == 0 && component.min_instances == 0 => "asleep".to_owned(),
+            _ if ready + starting + old == 0 && component.min_instances == 0 => "asleep".to_owned(),
             _ => {
-                let counts = [(ready, "ready"), (coming, "starting"), (old, "old")].into_iter();
+                let counts = [(ready, "ready"), (starting, "starting"), (old, "old")].into_iter();
                 let counts = counts.filter(|(count, _)| *count > 0);
                 let counts = Vec::from_iter(counts.map(|(count, what)| format!("{count} {what}")));
                 if counts.is_empty() {

@@ -36,26 +36,26 @@ const MAX_LISTED: usize = 200;
 const NAME_MAX: usize = 80;
 
 /// An SQS queue and its dead-letter queue, with the attributes that SQS reports.
-pub(super) struct Queue {
+pub(super) struct InspectedQueue {
     pub(super) client: Client,
     pub(super) found: ResolvedQueue,
-    pub(super) facts: QueueAttributes,
+    pub(super) attributes: QueueAttributes,
     dead: Option<Result<ResolvedQueue, SqsError>>,
     pub(super) dlq_attributes: Option<QueueAttributes>,
     /// Whether an event source sends messages to the dead-letter queue directly.
     pub(super) has_direct_dead_letters: bool,
 }
 
-impl Queue {
+impl InspectedQueue {
     async fn describe(client: &Client, found: ResolvedQueue) -> Result<Self, SqsError> {
-        let facts = inspect::attributes(client, &found).await?;
+        let attributes = inspect::attributes(client, &found).await?;
         let mut dead = None;
         let mut dlq_attributes = None;
-        if let Some(redrive) = &facts.redrive {
+        if let Some(redrive) = &attributes.redrive {
             let mut at = inspect::dead_letters(client, redrive).await;
             if let Ok(queue) = &at {
                 match inspect::attributes(client, queue).await {
-                    Ok(facts) => dlq_attributes = Some(facts),
+                    Ok(attributes) => dlq_attributes = Some(attributes),
                     Err(error) => at = Err(error),
                 }
             }
@@ -64,7 +64,7 @@ impl Queue {
         Ok(Self {
             client: client.clone(),
             found,
-            facts,
+            attributes,
             dead,
             dlq_attributes,
             has_direct_dead_letters: false,
@@ -84,18 +84,18 @@ impl Queue {
     }
 
     fn view(self, base: QueueView) -> QueueView {
-        let redrive = self.facts.redrive.as_ref();
+        let redrive = self.attributes.redrive.as_ref();
         let problem = self.dead.and_then(|dead| dead.err());
         QueueView {
             name: self.found.name,
             url: Some(self.found.url),
-            messages: Some(self.facts.visible),
-            in_flight: Some(self.facts.in_flight),
-            delayed: Some(self.facts.delayed),
+            messages: Some(self.attributes.visible),
+            in_flight: Some(self.attributes.in_flight),
+            delayed: Some(self.attributes.delayed),
             dlq: redrive.map(|redrive| redrive.name().to_owned()),
             dlq_messages: self
                 .dlq_attributes
-                .map(|facts| facts.visible + facts.in_flight),
+                .map(|attributes| attributes.visible + attributes.in_flight),
             max_receives: redrive.map(|redrive| redrive.max_receives),
             problem: problem.as_ref().map(SqsError::with_hint),
             ..base
@@ -132,14 +132,14 @@ pub(super) async fn queues_of(
         problem: Some(error.with_hint()),
         ..base()
     };
-    let look = async {
+    let lookup = async {
         let client = &context.queues.clients(&inspect::location(sqs)).await.calls;
         let found = inspect::find(client, sqs).await?;
-        let looks = found.into_iter().take(MAX_LISTED).map(|found| async move {
-            let looked = Queue::describe(client, found.clone()).await;
-            looked.map_err(|error| (found.name, error))
+        let lookups = found.into_iter().take(MAX_LISTED).map(|found| async move {
+            let result = InspectedQueue::describe(client, found.clone()).await;
+            result.map_err(|error| (found.name, error))
         });
-        let queues = inspect::run_buffered(looks).await.into_iter();
+        let queues = inspect::run_buffered(lookups).await.into_iter();
         let views = queues.map(|queue| match queue {
             Ok(queue) => queue.view(base()),
             Err((name, error)) => failed(&name, &error),
@@ -148,12 +148,12 @@ pub(super) async fn queues_of(
     };
     // SQS does not report message age, so also query the pollers for the age of their in-flight
     // messages.
-    let (looked, (pollers, missing)) = tokio::join!(
-        tokio::time::timeout(INSPECT_TIMEOUT, look),
+    let (result, (pollers, missing)) = tokio::join!(
+        tokio::time::timeout(INSPECT_TIMEOUT, lookup),
         super::pollers::list(context, &source.name)
     );
     let name = last(&sqs.queue);
-    let mut views = looked
+    let mut views = result
         .unwrap_or_else(|_| Err(SqsError::late("GetQueueAttributes", name)))
         .unwrap_or_else(|error| vec![failed(name, &error)]);
     for view in &mut views {
@@ -169,7 +169,7 @@ pub(super) async fn find_queue(
     queues: &SqsClientCache,
     name: String,
     source: Option<SourceName>,
-) -> Result<Queue, ApiError> {
+) -> Result<InspectedQueue, ApiError> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_-.".contains(&b);
     if name.is_empty() || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
         return Err(ApiError::invalid(format!(
@@ -179,23 +179,23 @@ pub(super) async fn find_queue(
     }
     let sources = queue_sources(catalog).into_iter();
     let sources = sources.filter(|one| source.as_ref().is_none_or(|name| *name == one.name));
-    let (mut meant, mut known) = (Vec::new(), Vec::new());
+    let (mut matching, mut known) = (Vec::new(), Vec::new());
     for source in sources {
         let Trigger::Sqs(sqs) = source.trigger else {
             continue;
         };
-        let is_meant = if sqs.prefix {
+        let is_match = if sqs.prefix {
             name.starts_with(&sqs.queue)
         } else {
             last(&sqs.queue) == name
         };
-        if is_meant {
-            meant.push(sqs);
+        if is_match {
+            matching.push(sqs);
         } else if !sqs.prefix {
             known.push(last(&sqs.queue).to_owned());
         }
     }
-    let Some(sqs) = meant.first() else {
+    let Some(sqs) = matching.first() else {
         let mut error = ApiError::not_found("queue", &name, known.iter().map(String::as_str));
         error.message = format!("no event source reads a queue {name}");
         error.hint.get_or_insert_with(|| {
@@ -203,13 +203,16 @@ pub(super) async fn find_queue(
         });
         return Err(error);
     };
-    let place = inspect::location(sqs);
-    if meant.iter().any(|other| inspect::location(other) != place) {
+    let location = inspect::location(sqs);
+    if matching
+        .iter()
+        .any(|other| inspect::location(other) != location)
+    {
         let message = format!("several regions or endpoints have a queue {name}");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint("choose one with --source"));
     }
-    let look = async {
-        let client = queues.clients(&place).await.calls;
+    let lookup = async {
+        let client = queues.clients(&location).await.calls;
         let found = if sqs.queue.contains("://") {
             ResolvedQueue {
                 name,
@@ -218,17 +221,17 @@ pub(super) async fn find_queue(
         } else {
             inspect::by_name(&client, &name, None).await?
         };
-        Queue::describe(&client, found).await
+        InspectedQueue::describe(&client, found).await
     };
-    let looked = tokio::time::timeout(INSPECT_TIMEOUT, look)
+    let result = tokio::time::timeout(INSPECT_TIMEOUT, lookup)
         .await
         .map_err(|_| {
             let message = format!("the queue service did not answer within {INSPECT_TIMEOUT:?}");
             ApiError::new(ErrorCode::Timeout, message).hint("try again in a moment")
         })?;
-    Ok(Queue {
-        has_direct_dead_letters: meant.iter().any(dead_letters_directly),
-        ..looked.map_err(|error| sqs_api_error(&error))?
+    Ok(InspectedQueue {
+        has_direct_dead_letters: matching.iter().any(dead_letters_directly),
+        ..result.map_err(|error| sqs_api_error(&error))?
     })
 }
 
@@ -263,12 +266,16 @@ async fn read_advice(queues: &SqsClientCache, sqs: &Sqs) -> Result<Vec<String>, 
         return Ok(vec![text]);
     }
     found.truncate(MAX_CHECKED);
-    let looks = found
+    let lookups = found
         .into_iter()
         .map(|queue| async move { (inspect::attributes(client, &queue).await, queue) });
     let mut warnings = Vec::new();
-    for (facts, queue) in inspect::run_buffered(looks).await {
-        warnings.extend(advice(&queue.name, &facts?, dead_letters_directly(sqs)));
+    for (attributes, queue) in inspect::run_buffered(lookups).await {
+        warnings.extend(advice(
+            &queue.name,
+            &attributes?,
+            dead_letters_directly(sqs),
+        ));
     }
     Ok(warnings)
 }

@@ -9,8 +9,8 @@ use super::queue_service::sqs_api_error;
 use super::queue_service::{find_queue, queue_sources, queues_of};
 use super::{ApiResult, Context};
 use crate::admin::api::{
-    List, MessageView, PEEK_BODY, PeekQuery, PeekResponse, PurgeQuery, PurgeResponse, QueueView,
-    RedriveQuery, RedriveResponse, rfc3339,
+    List, MessageView, PEEK_BODY_MAX, PeekQuery, PeekResponse, PurgeQuery, PurgeResponse,
+    QueueView, RedriveQuery, RedriveResponse, rfc3339,
 };
 use crate::admin::server::{Json, Name, Query};
 use crate::base::time::Wall;
@@ -19,10 +19,10 @@ use crate::source::sqs::inspect::{self, attribute};
 use crate::source::sqs::maintenance;
 
 /// Default number of messages to peek at, equal to one SQS receive batch.
-const PEEK: u32 = 10;
+const DEFAULT_PEEK_COUNT: u32 = 10;
 
 /// Total timeout for the SQS receive calls of one peek; half the admin API's request deadline.
-const RECEIVE: Duration = Duration::from_secs(15);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Lists the queues that event sources consume.
 #[utoipa::path(get, path = "/v1/queues", responses((status = 200, body = List<QueueView>)))]
@@ -31,8 +31,8 @@ pub(super) async fn list_queues(
     _: Query<()>,
 ) -> ApiResult<List<QueueView>> {
     let (context, sources) = (&context, queue_sources(&context.catalog).into_iter());
-    let looks = sources.map(|source| async move { queues_of(context, &source).await });
-    let results = inspect::run_buffered(looks).await;
+    let lookups = sources.map(|source| async move { queues_of(context, &source).await });
+    let results = inspect::run_buffered(lookups).await;
     let (views, missing): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     let mut views: Vec<QueueView> = views.into_iter().flatten().collect();
     views.sort_by(|a, b| (&a.name, &a.source).cmp(&(&b.name, &b.source)));
@@ -55,10 +55,11 @@ pub(super) async fn peek_queue(
     let (found, redrive) = if dlq {
         (queue.dead()?.clone(), None)
     } else {
-        (queue.found, queue.facts.redrive)
+        (queue.found, queue.attributes.redrive)
     };
-    let limit = limit.unwrap_or(PEEK).max(1) as usize;
-    let messages = tokio::time::timeout(RECEIVE, inspect::peek(&queue.client, &found, limit)).await;
+    let limit = limit.unwrap_or(DEFAULT_PEEK_COUNT).max(1) as usize;
+    let messages =
+        tokio::time::timeout(RECEIVE_TIMEOUT, inspect::peek(&queue.client, &found, limit)).await;
     let messages = messages
         .unwrap_or_else(|_| Err(SqsError::late("ReceiveMessage", &found.name)))
         .map_err(|error| sqs_api_error(&error))?;
@@ -92,11 +93,11 @@ pub(super) async fn redrive_queue(
     Query(RedriveQuery { source, max }): Query<RedriveQuery>,
 ) -> ApiResult<RedriveResponse> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
-    let (client, dead, home) = (&queue.client, queue.dead()?, &queue.found);
+    let (client, dead, source_queue) = (&queue.client, queue.dead()?, &queue.found);
     // Use SQS's native redrive only where it works: it cannot limit the message count, and it fails
     // for messages that the event source dead-lettered directly, which lack a source queue
     // attribute.
-    let started = match &queue.facts.redrive {
+    let started = match &queue.attributes.redrive {
         Some(redrive) if max.is_none() && !queue.has_direct_dead_letters => {
             let started = maintenance::start_move(client, dead, &redrive.target).await;
             started.map_err(|error| sqs_api_error(&error))?
@@ -107,7 +108,8 @@ pub(super) async fn redrive_queue(
         (0, false)
     } else {
         let max = max.unwrap_or(u64::MAX);
-        let moved = maintenance::move_back(client, dead, home, &queue.facts.arn, max).await;
+        let moved =
+            maintenance::move_back(client, dead, source_queue, &queue.attributes.arn, max).await;
         moved.map_err(|(count, error)| {
             let mut error = sqs_api_error(&error);
             if count > 0 {
@@ -117,7 +119,7 @@ pub(super) async fn redrive_queue(
             error
         })?
     };
-    let (queue, dlq) = (home.name.clone(), dead.name.clone());
+    let (queue, dlq) = (source_queue.name.clone(), dead.name.clone());
     tracing::info!(queue, dlq, started, moved, "dead letters were moved back");
     Ok(Json(RedriveResponse {
         queue,
@@ -141,12 +143,12 @@ pub(super) async fn purge_queue(
     Query(PurgeQuery { source, dlq }): Query<PurgeQuery>,
 ) -> ApiResult<PurgeResponse> {
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
-    let (found, facts) = if dlq {
+    let (found, attributes) = if dlq {
         (queue.dead()?, queue.dlq_attributes.as_ref())
     } else {
-        (&queue.found, Some(&queue.facts))
+        (&queue.found, Some(&queue.attributes))
     };
-    let messages = facts.map_or(0, |facts| facts.visible);
+    let messages = attributes.map_or(0, |attributes| attributes.visible);
     let purged = maintenance::purge(&queue.client, found).await;
     purged.map_err(|error| sqs_api_error(&error))?;
     tracing::info!(queue = found.name, messages, "a queue was emptied");
@@ -168,12 +170,12 @@ fn message(message: &Message) -> MessageView {
         };
         let text = value
             .string_value()
-            .map(|text| text[..text.floor_char_boundary(PEEK_BODY)].to_owned());
+            .map(|text| text[..text.floor_char_boundary(PEEK_BODY_MAX)].to_owned());
         (name.clone(), text.or_else(bytes).unwrap_or_default())
     });
     MessageView {
         id: message.message_id().unwrap_or_default().to_owned(),
-        body: body[..body.floor_char_boundary(PEEK_BODY)].to_owned(),
+        body: body[..body.floor_char_boundary(PEEK_BODY_MAX)].to_owned(),
         size: body.len() as u64,
         sent_at: number(Attribute::SentTimestamp).map(|at| rfc3339(Wall(at))),
         receives: number(Attribute::ApproximateReceiveCount),

@@ -67,7 +67,7 @@ async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {
         .filter(|node| node.secret != Some(keyring.newest().id()));
     let settings = definitions.settings.iter().filter(|(name, setting)| {
         let both = SettingRows::key(&name.row_name()).ok().zip(setting.row());
-        both.is_some_and(|(place, row)| key.is_exposed(&place, row))
+        both.is_some_and(|(row_key, row)| key.is_exposed(&row_key, row))
     });
     let own = definitions
         .certificates
@@ -75,7 +75,7 @@ async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {
         .iter()
         .filter(|(name, one)| one.is_own() && certificates::is_exposed(key, name, one));
     let alerts = definitions.alerts.0.iter().filter(|(name, one)| {
-        AlertRows::key(name).is_ok_and(|place| key.is_exposed(&place, &one.value))
+        AlertRows::key(name).is_ok_and(|row_key| key.is_exposed(&row_key, &one.value))
     });
     let logins = definitions
         .components()

@@ -18,11 +18,11 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::runs;
 use crate::source::cron::history::{FinishedAttempt, Run, RunHistory, RunId, RunTrigger, Status};
 use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
-use crate::source::cron::times::ZONE_DATA;
+use crate::source::cron::times::TZDB_VERSION;
 use crate::source::cron::{FireTimes, SchedulePolicy};
 
 /// Number of upcoming times shown with a source; enough to verify its weekday and time zone.
-pub(super) const SHOWN: usize = 5;
+pub(super) const DEFAULT_NEXT_RUNS: usize = 5;
 
 /// Lists the runs of a schedule, newest first.
 #[utoipa::path(get, path = "/v1/sources/{name}/runs", responses((status = 200, body = List<RunView>)))]
@@ -50,17 +50,21 @@ pub(super) async fn next_runs(
     Name(name): Name<SourceName>,
     Query(NextRunsQuery { count }): Query<NextRunsQuery>,
 ) -> ApiResult<NextRunsView> {
-    let (source, cron, ledger) = find_schedule(&context.catalog, &name)?;
-    let (rules, now) = (SchedulePolicy::new(&name, &cron).ok(), Clock::wall());
-    let floor = rules.as_ref().map(|rules| rules.floor(&ledger, now));
-    let count = count.map_or(SHOWN, |count| count as usize);
+    let (source, cron, history) = find_schedule(&context.catalog, &name)?;
+    let (policy, now) = (SchedulePolicy::new(&name, &cron).ok(), Clock::wall());
+    let floor = policy.as_ref().map(|policy| policy.floor(&history, now));
+    let count = count.map_or(DEFAULT_NEXT_RUNS, |count| count as usize);
     Ok(Json(NextRunsView {
         name: name.to_string(),
         schedule: cron.expression.clone(),
         timezone: cron.timezone.clone(),
-        zone_data: ZONE_DATA.to_owned(),
+        zone_data: TZDB_VERSION.to_owned(),
         enabled: source.enabled,
-        jitter_ms: millis(rules.map(|rules| rules.start_delay()).unwrap_or_default()),
+        jitter_ms: millis(
+            policy
+                .map(|policy| policy.start_delay())
+                .unwrap_or_default(),
+        ),
         times: times(&cron, floor.map_or(now, |floor| now.max(floor)), count),
     }))
 }
@@ -100,17 +104,17 @@ pub(super) async fn start_run(
         is_manual: true,
     };
     let run = Run::new(id, RunTrigger::Manual, now);
-    let (told, is_taken) = oneshot::channel();
+    let (accepted_tx, accepted_rx) = oneshot::channel();
     let requested = run.clone();
-    let act = move |ledger: &mut RunHistory| {
-        let may = may_request_run(ledger, now);
-        if may {
-            ledger.set(requested);
+    let update = move |history: &mut RunHistory| {
+        let is_allowed = may_request_run(history, now);
+        if is_allowed {
+            history.set(requested);
         }
-        let _ = told.send(may);
+        let _ = accepted_tx.send(is_allowed);
     };
-    context.edit(runs::change(name.clone(), act)).await?;
-    if !is_taken.await.unwrap_or(false) {
+    context.edit(runs::change(name.clone(), update)).await?;
+    if !accepted_rx.await.unwrap_or(false) {
         let message = format!(
             "too many runs of event source {name} were requested in the last {MANUAL_WAIT:?}"
         );
@@ -137,8 +141,8 @@ pub(super) fn next_times(source: &Source, count: usize) -> Vec<String> {
 }
 
 /// The failure reason of the last finished run, if any.
-pub(super) fn problem(ledger: &RunHistory) -> Option<String> {
-    let last = ledger
+pub(super) fn problem(history: &RunHistory) -> Option<String> {
+    let last = history
         .ended()
         .last()
         .filter(|last| !matches!(last.outcome.status, Status::Ok | Status::Replaced))?;
@@ -150,7 +154,7 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
     if !source.enabled || !matches!(source.trigger, Trigger::Cron(_)) {
         return Vec::new();
     }
-    match next_times(source, SHOWN) {
+    match next_times(source, DEFAULT_NEXT_RUNS) {
         times if times.is_empty() => vec!["the schedule never runs again".to_owned()],
         times => vec![format!("runs next at {}", times.join(", "))],
     }
@@ -170,11 +174,11 @@ fn find_schedule(
         );
         return Err(ApiError::invalid(message).hint("`maelctl cron ls` lists the schedules"));
     };
-    let (cron, ledger) = (
+    let (cron, history) = (
         cron.clone(),
         definitions.run_history(name).unwrap_or_default(),
     );
-    Ok((source, cron, ledger))
+    Ok((source, cron, history))
 }
 
 /// The attempts in a schedule's run history.
@@ -183,9 +187,9 @@ pub(super) fn run_views(
     view: &ClusterView,
     name: &SourceName,
 ) -> Result<Vec<RunView>, ApiError> {
-    let (_, _, ledger) = find_schedule(catalog, name)?;
-    let open = ledger.open().iter().map(|run| open_run(view, name, run));
-    let ended = ledger.ended().iter();
+    let (_, _, history) = find_schedule(catalog, name)?;
+    let open = history.open().iter().map(|run| open_run(view, name, run));
+    let ended = history.ended().iter();
     Ok(open
         .chain(ended.map(|ended| ended_run(view, name, ended)))
         .collect())
@@ -195,12 +199,12 @@ pub(super) fn run_views(
 pub(super) fn last_run(
     view: &ClusterView,
     name: &SourceName,
-    ledger: &RunHistory,
+    history: &RunHistory,
 ) -> Option<RunView> {
-    let mut open = ledger.open().iter();
+    let mut open = history.open().iter();
     let last = match open.rfind(|run| run.held.is_some()) {
         Some(run) => open_run(view, name, run),
-        None => ended_run(view, name, ledger.ended().last()?),
+        None => ended_run(view, name, history.ended().last()?),
     };
     Some(RunView {
         output: None,

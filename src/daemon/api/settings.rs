@@ -5,8 +5,8 @@ use axum::response::IntoResponse;
 
 use super::{ApiContext, ApiResult, Context, change};
 use crate::admin::api::{
-    ApiError, BODY_MAX, CfgView, Change, ComponentQuery, ConflictView, DeleteResponse,
-    DeleteSettingQuery, ErrorCode, List, PutResponse, PutSettingQuery, VersionPrecondition,
+    ApiError, BODY_MAX, ComponentQuery, ConflictView, DeleteResponse, DeleteSettingQuery,
+    ErrorCode, List, PutOutcome, PutResponse, PutSettingQuery, SettingView, VersionPrecondition,
     rfc3339,
 };
 use crate::admin::server::{Json, LimitedBody, Name, Query, etag};
@@ -21,11 +21,11 @@ use crate::registry::secrets;
 const MAX_LISTED_VALUE: usize = 1024;
 
 /// Lists global settings, followed by component-scoped settings.
-#[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<CfgView>)))]
+#[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<SettingView>)))]
 pub(super) async fn list_settings(
     State(context): Context,
     _: Query<()>,
-) -> ApiResult<List<CfgView>> {
+) -> ApiResult<List<SettingView>> {
     let definitions = context.catalog.read();
     let caller = super::access::Caller::current()?;
     let is_visible =
@@ -45,7 +45,7 @@ pub(super) async fn list_settings(
     get,
     path = "/v1/cfg/{name}",
     params(ComponentQuery),
-    responses((status = 200, body = CfgView))
+    responses((status = 200, body = SettingView))
 )]
 pub(super) async fn get_setting(
     State(context): Context,
@@ -56,11 +56,11 @@ pub(super) async fn get_setting(
     let definitions = context.catalog.read();
     let Some(setting) = definitions.settings.get(&key) else {
         let known: Vec<CfgKey> = definitions.settings.iter().map(|(key, _)| key).collect();
-        let alike = known.iter().filter(|one| one.component == key.component);
-        let alike = alike.map(|one| one.name.as_str());
+        let same_scope = known.iter().filter(|one| one.component == key.component);
+        let same_scope = same_scope.map(|one| one.name.as_str());
         return Err(ApiError {
             message: format!("{key} does not exist"),
-            ..ApiError::not_found("setting", key.name.as_str(), alike)
+            ..ApiError::not_found("setting", key.name.as_str(), same_scope)
         });
     };
     let view = setting_view(&context, &definitions, &key, setting, VALUE_MAX);
@@ -83,7 +83,7 @@ pub(super) async fn put_setting(
     State(context): Context,
     Name(name): Name<CfgName>,
     Query(query): Query<PutSettingQuery>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
     LimitedBody(value): LimitedBody<BODY_MAX>,
 ) -> Result<PutResponse, ApiError> {
     let key = CfgKey {
@@ -91,15 +91,15 @@ pub(super) async fn put_setting(
         name,
     };
     let (row, warning) = context.setting_row(&key, &value, query.secret)?;
-    let mut answer = if query.dry_run {
-        check_setting(&context.catalog, &key, &row, &expect)?
+    let mut response = if query.dry_run {
+        check_setting(&context.catalog, &key, &row, &precondition)?
     } else {
-        let (name, expect) = (key.name.clone(), change::expected(expect)?);
-        let edited = context.edit(settings::put(key, row, expect)).await?;
+        let (name, precondition) = (key.name.clone(), change::expected(precondition)?);
+        let edited = context.edit(settings::put(key, row, precondition)).await?;
         change::put_response(name.as_str(), edited)
     };
-    answer.warnings.extend(warning);
-    Ok(answer)
+    response.warnings.extend(warning);
+    Ok(response)
 }
 
 /// Removes a setting.
@@ -113,10 +113,14 @@ pub(super) async fn delete_setting(
     State(context): Context,
     Name(name): Name<CfgName>,
     Query(DeleteSettingQuery { component, force }): Query<DeleteSettingQuery>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
 ) -> ApiResult<DeleteResponse> {
     let settings = vec![name.to_string()];
-    let edit = settings::remove(CfgKey { component, name }, force, change::expected(expect)?);
+    let edit = settings::remove(
+        CfgKey { component, name },
+        force,
+        change::expected(precondition)?,
+    );
     context.edit(edit).await?;
     Ok(Json(DeleteResponse {
         component: None,
@@ -146,8 +150,8 @@ impl ApiContext {
         if !is_secret && !was_secret {
             return Ok((secrets::plain(value), None));
         }
-        let place = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
-        let sealed = self.catalog.cluster_key.encrypt(&place, value);
+        let row_key = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
+        let sealed = self.catalog.cluster_key.encrypt(&row_key, value);
         let row =
             sealed.map_err(|error| ApiError::new(ErrorCode::Internal, format!("{key} {error}")))?;
         let stays = || {
@@ -162,16 +166,16 @@ fn check_setting(
     catalog: &Catalog,
     key: &CfgKey,
     row: &Row,
-    expect: &VersionPrecondition,
+    precondition: &VersionPrecondition,
 ) -> Result<PutResponse, ApiError> {
     let definitions = catalog.read();
     let setting = definitions.settings.get(key);
     let current = setting.map(|setting| setting.version().to_string());
-    expect.check(&key.to_string(), current.as_deref())?;
+    precondition.check(&key.to_string(), current.as_deref())?;
     let changed = match setting {
-        None => Change::Created,
-        Some(setting) if setting.row() == Some(row) => Change::Unchanged,
-        Some(_) => Change::Updated,
+        None => PutOutcome::Created,
+        Some(setting) if setting.row() == Some(row) => PutOutcome::Unchanged,
+        Some(_) => PutOutcome::Updated,
     };
     let absent = key
         .component
@@ -194,7 +198,7 @@ fn setting_view(
     key: &CfgKey,
     setting: &Setting,
     longest: usize,
-) -> CfgView {
+) -> SettingView {
     let value = setting.row().and_then(secrets::plaintext_value);
     let others: Vec<String> = setting
         .others()
@@ -204,7 +208,7 @@ fn setting_view(
         .settings
         .users(key)
         .filter(|user| definitions.component(user).is_some());
-    CfgView {
+    SettingView {
         name: key.name.to_string(),
         component: key.component.as_ref().map(ToString::to_string),
         secret: value.is_none(),

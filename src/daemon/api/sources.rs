@@ -49,7 +49,7 @@ pub(super) async fn get_source(
         let definitions = context.catalog.read();
         let entry = source(&definitions, &name)?;
         SourceView {
-            next: schedules::next_times(&entry.value, schedules::SHOWN),
+            next: schedules::next_times(&entry.value, schedules::DEFAULT_NEXT_RUNS),
             ..source_view(&context, &definitions, entry)
         }
     };
@@ -76,27 +76,29 @@ pub(super) async fn put_source(
     State(context): Context,
     Name(name): Name<SourceName>,
     Query(PutQuery { dry_run, .. }): Query<PutQuery>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
     JsonBody(doc): JsonBody,
 ) -> Result<PutResponse, ApiError> {
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.may_put_source(&new)?;
-    let mut answer = if dry_run {
+    let mut response = if dry_run {
         let definitions = context.catalog.read();
         let old = definitions.sources.get(&name);
-        change::dry_run(name.as_str(), &new, old, &expect)?
+        change::dry_run(name.as_str(), &new, old, &precondition)?
     } else {
-        let expect = change::expected(expect)?;
-        let edited = context.edit(sources::put(new.clone(), expect)).await?;
+        let precondition = change::expected(precondition)?;
+        let edited = context
+            .edit(sources::put(new.clone(), precondition))
+            .await?;
         change::put_response(new.name.as_str(), edited)
     };
-    answer.notes = schedules::notes(&new);
+    response.notes = schedules::notes(&new);
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
-    answer.warnings.extend(warnings);
-    answer.warnings.extend(path_lost(&context.catalog, &new));
-    answer.notes.extend(notes);
-    Ok(answer)
+    response.warnings.extend(warnings);
+    response.warnings.extend(path_lost(&context.catalog, &new));
+    response.notes.extend(notes);
+    Ok(response)
 }
 
 /// Removes an event source.
@@ -110,11 +112,11 @@ pub(super) async fn delete_source(
     State(context): Context,
     Name(name): Name<SourceName>,
     _: Query<()>,
-    expect: VersionPrecondition,
+    precondition: VersionPrecondition,
 ) -> ApiResult<DeleteResponse> {
     let sources = vec![name.to_string()];
-    let expect = change::expected(expect)?;
-    context.edit(sources::remove(name, expect)).await?;
+    let precondition = change::expected(precondition)?;
+    context.edit(sources::remove(name, precondition)).await?;
     Ok(Json(DeleteResponse {
         component: None,
         sources,
@@ -194,7 +196,7 @@ fn source_view(
     entry: &Entry<Source>,
 ) -> SourceView {
     let source = &entry.value;
-    let ledger = definitions
+    let history = definitions
         .run_history(&source.name)
         .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
     let winner = context.catalog.shadowed_by(&source.name);
@@ -224,10 +226,10 @@ fn source_view(
         next: Vec::new(),
         problem: shadowed
             .or(closed)
-            .or_else(|| ledger.as_ref().and_then(schedules::problem)),
-        last_run: ledger
+            .or_else(|| history.as_ref().and_then(schedules::problem)),
+        last_run: history
             .as_ref()
-            .and_then(|ledger| last_run(&context.view, &source.name, ledger)),
+            .and_then(|history| last_run(&context.view, &source.name, history)),
         pollers: Vec::new(),
         missing_nodes: Vec::new(),
     }

@@ -115,8 +115,8 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     check_name(name).map_err(|error| ApiError::invalid(format!("name {name:.80?} {error}")))?;
     let is_pattern =
         |text: &&String| *text == "*" || check_name(text.strip_suffix('*').unwrap_or(text)).is_ok();
-    let problem = if let Some(wrong) = spec.only.iter().find(|text| !is_pattern(text)) {
-        format!("only: {wrong:.80} is not a name, or the beginning of names with a * after it")
+    let problem = if let Some(invalid) = spec.only.iter().find(|text| !is_pattern(text)) {
+        format!("only: {invalid:.80} is not a name, or the beginning of names with a * after it")
     } else if spec.only.len() > PATTERNS_MAX {
         format!(
             "only: has {} patterns; allowed: {PATTERNS_MAX}",

@@ -5,7 +5,7 @@ use axum::extract::State;
 
 use super::nodes::find_node;
 use super::{ApiResult, Context};
-use crate::admin::api::{ApiError, ErrorCode, MoveQuery, MoveView};
+use crate::admin::api::{ApiError, ErrorCode, MoveQuery, VolumeMoveView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
 use crate::daemon::cluster::binding_resolver::BindingResolver;
@@ -19,13 +19,13 @@ use crate::registry::catalog::Catalog;
     post,
     path = "/v1/volumes/{name}/move",
     params(MoveQuery),
-    responses((status = 200, body = MoveView))
+    responses((status = 200, body = VolumeMoveView))
 )]
 pub(super) async fn move_volume(
     State(context): Context,
     Name(name): Name<String>,
     Query(query): Query<MoveQuery>,
-) -> ApiResult<MoveView> {
+) -> ApiResult<VolumeMoveView> {
     let node = query.node.parse();
     let node = node.map_err(|error| ApiError::invalid(format!("node: {error}")))?;
     let (target, _) = find_node(&context, &node).await?;
@@ -48,12 +48,12 @@ pub(super) async fn move_volume(
 }
 
 /// Returns the status of a volume's latest move.
-#[utoipa::path(get, path = "/v1/volumes/{name}/move", responses((status = 200, body = MoveView)))]
+#[utoipa::path(get, path = "/v1/volumes/{name}/move", responses((status = 200, body = VolumeMoveView)))]
 pub(super) async fn get_move(
     State(context): Context,
     Name(name): Name<String>,
     _: Query<()>,
-) -> ApiResult<MoveView> {
+) -> ApiResult<VolumeMoveView> {
     let last = context.catalog.read().volume_moves.get(&name).cloned();
     // Query the move's source node, since only that node tracks transfer progress.
     if let Some(last) = last
@@ -81,8 +81,8 @@ fn unanswered(
     node: NodeId,
     is_alive: bool,
 ) -> ApiError {
-    let home = catalog.read().node_bindings.having(volume).next();
-    let name = home.map(|(_, home)| node_bindings.with(|places| places.name_of(&home)));
+    let binding = catalog.read().node_bindings.having(volume).next();
+    let name = binding.map(|(_, binding)| node_bindings.with(|places| places.name_of(&binding)));
     let name = name.unwrap_or_else(|| node.to_string());
     let (code, what, hint) = if node_bindings.removed.borrow().contains(&node) {
         let hint = "let its machine join again, or restore the volume on another node and run \

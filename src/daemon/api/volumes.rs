@@ -108,9 +108,9 @@ pub(super) async fn remove_volume(
     };
     if let Some(node) = missing_nodes.into_iter().find(has_counterpart) {
         let node = context.cluster.name(node);
-        let why = format!("node {node} does not answer, so the state of its copy is unknown");
+        let reason = format!("node {node} does not answer, so the state of its copy is unknown");
         let hint = format!("start it again, or `maelctl node rm {node}` if it is gone for good");
-        return Err(not_removed(&volume, &why).hint(hint));
+        return Err(not_removed(&volume, &reason).hint(hint));
     }
     until_unused(&context, &volume).await?;
     // Spawned so that the removal completes even if the request is cancelled.
@@ -160,14 +160,14 @@ async fn gather(cluster: &Cluster) -> (Vec<VolumeView>, BTreeSet<NodeId>) {
     (all, missing)
 }
 
-fn not_removed(volume: &VolumeView, why: &str) -> ApiError {
-    let message = format!("volume {} was not removed: {why}", volume.name);
+fn not_removed(volume: &VolumeView, reason: &str) -> ApiError {
+    let message = format!("volume {} was not removed: {reason}", volume.name);
     ApiError::new(ErrorCode::Conflict, message)
 }
 
 fn removal_failed(volume: &VolumeView, error: &RpcError) -> ApiError {
-    if let RpcError::Remote(why) = error {
-        not_removed(volume, why)
+    if let RpcError::Remote(reason) = error {
+        not_removed(volume, reason)
     } else {
         not_removed(volume, &format!("node {} does not answer", volume.node))
     }
@@ -190,7 +190,7 @@ impl ApiContext {
             return Vec::new();
         }
         let nodes: BTreeSet<NodeId> = match &component.home {
-            Some(home) => [home.node].into(),
+            Some(binding) => [binding.node].into(),
             None => self.cluster.live_nodes(),
         };
         let component = component.name.clone();

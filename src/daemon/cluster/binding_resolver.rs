@@ -24,7 +24,7 @@ pub(crate) struct BindingResolver {
 impl BindingResolver {
     /// The name of a node, or its ID if the name is unknown.
     pub(crate) fn name(&self, node: NodeId) -> String {
-        let name = self.with(|places| places.name(node));
+        let name = self.with(|directory| directory.name(node));
         name.unwrap_or_else(|| node.to_string())
     }
 
@@ -51,25 +51,25 @@ impl BindingResolver {
             )
         };
         let placement = self.view.placement();
-        let (shared, first, named) = self.with(|places| {
-            let named = new.named_node().map(|name| places.named(name));
-            let shared = places.shared_binding(&new, &sharers, &placement);
+        let (shared, first, named) = self.with(|directory| {
+            let named = new.named_node().map(|name| directory.named(name));
+            let shared = directory.shared_binding(&new, &sharers, &placement);
             (
                 shared,
-                places.initial_binding(&new),
+                directory.initial_binding(&new),
                 named.unwrap_or_default(),
             )
         });
-        let home = match shared {
+        let binding = match shared {
             Err(VolumeNodeConflict(nodes)) if is_new_volume => {
                 let names = nodes.into_iter().map(|node| self.name(node));
                 return Err(BindError::VolumeNodeConflict(names.collect()));
             }
-            Ok(Some(home)) => Some(home),
+            Ok(Some(binding)) => Some(binding),
             Ok(None) | Err(_) => first,
         };
-        if let Some(home) = &home {
-            new.home = Some(Arc::new(home.clone()));
+        if let Some(binding) = &binding {
+            new.home = Some(Arc::new(binding.clone()));
         } else if is_new_name && new.home.is_none() && named.len() > 1 {
             let name = new.named_node().unwrap_or_default().to_owned();
             return Err(BindError::AmbiguousNode {
@@ -77,7 +77,7 @@ impl BindingResolver {
                 nodes: Vec::from_iter(named),
             });
         }
-        Ok((new, home))
+        Ok((new, binding))
     }
 
     /// Calls `find` with a snapshot of the known nodes.

@@ -39,23 +39,23 @@ pub(crate) struct Discovery {
     /// Identifies the seed nodes for bootstrap. Polled only until this node is a cluster member.
     pub(crate) probe: SeedProbe,
     /// The user-configured seed addresses. A failure to dial one is logged as a warning.
-    given: Vec<(String, Seed)>,
+    given: Vec<(String, SeedDialState)>,
     /// The addresses at which nodes of the cluster were last seen, in this run or the one before.
-    addresses: BTreeMap<SocketAddr, Seed>,
+    addresses: BTreeMap<SocketAddr, SeedDialState>,
     me: SocketAddr,
     rng: Rng,
     fatal: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug)]
-struct Seed {
+struct SeedDialState {
     next: Mono,
     backoff: Duration,
     /// ID of the node last reached through this seed, or 0.
     found: Arc<AtomicU64>,
 }
 
-impl Default for Seed {
+impl Default for SeedDialState {
     fn default() -> Self {
         Self {
             next: Mono(0),
@@ -78,14 +78,14 @@ impl Discovery {
         let probe = SeedProbe::new(&given);
         let given = given
             .into_iter()
-            .map(|text| (text, Seed::default()))
+            .map(|text| (text, SeedDialState::default()))
             .collect();
         Self {
             probe,
             given,
             addresses: last
                 .into_iter()
-                .map(|place| (place, Seed::default()))
+                .map(|addr| (addr, SeedDialState::default()))
                 .collect(),
             me,
             rng,
@@ -119,15 +119,15 @@ impl Discovery {
             .map(|member| (member.peer.address, member.state))
             .collect();
         if !is_missing && !is_alone {
-            self.addresses.retain(|place, _| states.contains_key(place));
+            self.addresses.retain(|addr, _| states.contains_key(addr));
         }
-        for place in states.keys() {
+        for addr in states.keys() {
             if self.addresses.len() < PEERS_MAX {
-                self.addresses.entry(*place).or_default();
+                self.addresses.entry(*addr).or_default();
             }
         }
         let (me, rng) = (self.me, &mut self.rng);
-        let is_alive = |at: Option<SocketAddr>, seed: &Seed| {
+        let is_alive = |at: Option<SocketAddr>, seed: &SeedDialState| {
             let is_known = at.is_some_and(|at| at == me || states.get(&at) == Some(&State::Alive));
             is_known
                 || membership.state(NodeId(seed.found.load(Ordering::Relaxed)))
@@ -205,7 +205,7 @@ async fn dial(
             // The peer reports that this node was removed from the cluster. Exit, because
             // continuing would run the cluster's jobs twice.
             Err(DialError::BannedLocally) => {
-                fatal.send_replace(Some(super::REMOVED.to_owned()));
+                fatal.send_replace(Some(super::NODE_REMOVED_MESSAGE.to_owned()));
                 return None;
             }
             // Dialing ourselves is expected when all hosts share one seed list.

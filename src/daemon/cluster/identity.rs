@@ -11,18 +11,18 @@ use crate::base::clock::Clock;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::wire;
 use crate::crdt::Kind;
-use crate::pki::keyring::{Generation, Keyring};
+use crate::pki::keyring::{Keyring, SecretGeneration};
 use crate::registry::store::{LoadedState, Store, StoreError};
 use crate::transport::join::JoinError;
 use crate::transport::token::{Secret, Token};
 use crate::transport::trust::{TlsIdentity, TrustError};
 
 /// Metadata key for the cluster secret.
-pub(crate) const SECRET: &str = "secret";
+pub(crate) const SECRET_METADATA_KEY: &str = "secret";
 
 /// Hint for a failed join. A node still waiting for the secret cannot respond, so other new nodes
 /// see it as down.
-pub(super) const NEEDS_MEMBER: &str = "A join token needs a running member of its cluster: start one, and \
+pub(super) const JOIN_FAILURE_HINT: &str = "A join token needs a running member of its cluster: start one, and \
     open its UDP port. If no host has the data of that cluster any more, run `maelstromd restore` on one, \
     or create a new cluster: run `maelstromd token --new` once, put its output into the token file of \
     every host, and restart them with all hosts in --join";
@@ -40,7 +40,7 @@ pub enum IdentityError {
     #[error("cannot join the cluster: {0}")]
     Join(#[from] JoinError),
     /// No seed responded to the join request.
-    #[error("cannot join the cluster: {0}. {NEEDS_MEMBER}")]
+    #[error("cannot join the cluster: {0}. {JOIN_FAILURE_HINT}")]
     NoMember(String),
     /// Seeds were given without a token at the first start.
     #[error(
@@ -76,7 +76,7 @@ pub(crate) fn stored(store: &mut Store) -> Result<Option<Secret>, IdentityError>
         let damaged = |bytes: Vec<u8>| IdentityError::Damaged(format!("{} bytes", bytes.len()));
         bytes.try_into().map(Secret::from_bytes).map_err(damaged)
     };
-    store.metadata(SECRET)?.map(parse).transpose()
+    store.metadata(SECRET_METADATA_KEY)?.map(parse).transpose()
 }
 
 /// Derives a node's TLS certificates from the keyring.
@@ -88,8 +88,9 @@ pub(crate) fn trust(
     keyring: &Keyring,
     node: NodeId,
 ) -> Result<TlsIdentity, TrustError> {
-    let secrets =
-        |all: &[Generation]| Vec::from_iter(all.iter().map(|one| Secret::from_bytes(one.secret)));
+    let secrets = |all: &[SecretGeneration]| {
+        Vec::from_iter(all.iter().map(|one| Secret::from_bytes(one.secret)))
+    };
     let mut live = secrets(keyring.live());
     live.pop();
     let newest = Secret::from_bytes(keyring.newest().secret);
@@ -104,7 +105,7 @@ pub(crate) fn is_unused(store: &mut Store, loaded: &LoadedState) -> Result<bool,
         .registers
         .iter()
         .all(|(key, _)| key.kind() == Kind::TLS_KEY);
-    Ok(is_empty && read::<Vec<SocketAddr>>(store, super::PEERS)?.is_empty())
+    Ok(is_empty && read::<Vec<SocketAddr>>(store, super::PEERS_KEY)?.is_empty())
 }
 
 /// Resolves the cluster secret. Adopts the token's cluster if the data directory is unused.
@@ -146,7 +147,7 @@ pub(crate) fn resolve_secret(
             Secret::generate().map_err(|error| IdentityError::Random(error.to_string()))?
         }
     };
-    store.set_metadata(SECRET, Some(secret.as_bytes()))?;
+    store.set_metadata(SECRET_METADATA_KEY, Some(secret.as_bytes()))?;
     Ok(secret)
 }
 

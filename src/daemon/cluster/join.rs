@@ -11,8 +11,8 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
-use super::identity::{IdentityError, NEEDS_MEMBER};
-use super::join_token::{self, TOKEN};
+use super::identity::{IdentityError, JOIN_FAILURE_HINT};
+use super::join_token::{self, TOKEN_FILE};
 use crate::base::id::ClusterId;
 use crate::base::time::Backoff;
 use crate::daemon::DaemonError;
@@ -21,7 +21,7 @@ use crate::transport::join::{AnyToken, JoinError, JoinToken};
 use crate::transport::token::{Secret, Token};
 
 /// File in the data directory written by `maelstromd join`.
-const JOINED: &str = "joined";
+const JOINED_FILE: &str = "joined";
 
 /// Total time to retry the seeds. The node then exits with a visible error, and the service manager
 /// restarts it.
@@ -36,7 +36,7 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
     let seeds = Vec::from_iter(more.iter().chain(&token.seeds).cloned());
     let mut problem = "the token has no address; add --join HOST:PORT".to_owned();
-    let ask = async {
+    let attempts = async {
         let mut failures = 0;
         loop {
             for seed in &seeds {
@@ -52,19 +52,19 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
                             );
                             problem = format!("{seed}: {why}");
                         }
-                        answer => return answer,
+                        response => return response,
                     }
                 }
             }
             if failures == 0 {
-                tracing::warn!("no seed has answered. {NEEDS_MEMBER}");
+                tracing::warn!("no seed has answered. {JOIN_FAILURE_HINT}");
             }
             failures += 1;
             tokio::time::sleep(RETRY_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
     };
-    let answer = tokio::time::timeout(JOIN_TIMEOUT, ask).await;
-    let secret = answer.map_err(|_| IdentityError::NoMember(problem))??;
+    let response = tokio::time::timeout(JOIN_TIMEOUT, attempts).await;
+    let secret = response.map_err(|_| IdentityError::NoMember(problem))??;
     Ok(Token {
         cluster: token.cluster,
         secret,
@@ -74,7 +74,7 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
 
 /// Reads the token written by `maelstromd join`, if any.
 pub(super) fn joined(data_dir: &Path) -> Option<Token> {
-    join_token::read(data_dir, JOINED).ok()
+    join_token::read(data_dir, JOINED_FILE).ok()
 }
 
 /// Deletes the token file written by `maelstromd join` once its secret has been stored or rejected.
@@ -82,7 +82,7 @@ pub(super) fn joined(data_dir: &Path) -> Option<Token> {
 /// next reload applies it.
 pub(super) fn forget_joined(data_dir: &Path, cluster: ClusterId, taken: &Secret) {
     if joined(data_dir).is_none_or(|token| token.cluster != cluster || token.secret == *taken) {
-        let _ = std::fs::remove_file(data_dir.join(JOINED));
+        let _ = std::fs::remove_file(data_dir.join(JOINED_FILE));
     }
 }
 
@@ -112,7 +112,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
                 ..token.clone()
             },
         };
-        join_token::write(data_dir, JOINED, &token).map_err(&io)?;
+        join_token::write(data_dir, JOINED_FILE, &token).map_err(&io)?;
         let Some(daemon) =
             Store::holder(data_dir).and_then(|id| Pid::from_raw(id.try_into().ok()?))
         else {
@@ -130,15 +130,15 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
                 tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
             }
         };
-        let late = |_| {
+        let timed_out = |_| {
             not_reloaded(io::Error::other(
                 "its log says why; it joins at its next start",
             ))
         };
         tokio::time::timeout(RELOAD_TIMEOUT, taken)
             .await
-            .map_err(late)?;
-        match join_token::read(data_dir, TOKEN)?.cluster {
+            .map_err(timed_out)?;
+        match join_token::read(data_dir, TOKEN_FILE)?.cluster {
             own if own == token.cluster => Ok(true),
             own => Err(IdentityError::OtherCluster {
                 own,

@@ -12,29 +12,30 @@ use crate::transport::join::{JoinTicket, JoinToken};
 use crate::transport::token::{Secret, Token};
 
 /// The file in the data directory that holds the newest secret. Only its owner can read it.
-pub(super) const TOKEN: &str = "token";
+pub(super) const TOKEN_FILE: &str = "token";
 
 /// File in the data directory that lists peer addresses, one per line.
-const PEERS: &str = "peers";
+const PEERS_FILE: &str = "peers";
 
-/// Issues a join token, valid for `life`, from the data directory's secret. Works while the daemon
+/// Issues a join token, valid for `lifetime`, from the data directory's secret. Works while the daemon
 /// is running.
 ///
 /// # Errors
 /// The directory is uninitialized, or the file cannot be read.
 pub fn token(
     data_dir: &Path,
-    life: Duration,
+    lifetime: Duration,
     is_single_use: bool,
 ) -> Result<JoinToken, DaemonError> {
     let io = DaemonError::io("make a join token");
     let ticket = JoinTicket::new(
         clock::seed().map_err(&io)?,
         clock::Clock::wall(),
-        life,
+        lifetime,
         is_single_use,
     );
-    JoinToken::new(read(data_dir, TOKEN)?, ticket).map_err(|error| io(std::io::Error::other(error)))
+    JoinToken::new(read(data_dir, TOKEN_FILE)?, ticket)
+        .map_err(|error| io(std::io::Error::other(error)))
 }
 
 pub(super) fn read(data_dir: &Path, name: &str) -> Result<Token, DaemonError> {
@@ -64,7 +65,7 @@ pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
 
 /// Writes the secret next to the store, so that `maelstromd token` does not need the lock that the daemon holds.
 pub(crate) fn write_token(data_dir: &Path, token: &Token) -> std::io::Result<()> {
-    write(data_dir, TOKEN, token)
+    write(data_dir, TOKEN_FILE, token)
 }
 
 /// Updates the token file with the newest secret.
@@ -76,7 +77,7 @@ pub(crate) fn replace_secret(
     let _writing = WRITING.lock();
     let token = Token {
         secret: newest(),
-        ..read(data_dir, TOKEN)?
+        ..read(data_dir, TOKEN_FILE)?
     };
     write_token(data_dir, &token)
         .map_err(DaemonError::io(format!("write to {}", data_dir.display())))
@@ -95,16 +96,22 @@ pub(super) fn write(data_dir: &Path, name: &str, token: &Token) -> std::io::Resu
 /// Returns the token of the node's previous cluster, with its peers as seeds. `None` if it had no
 /// peers.
 pub(crate) fn last_cluster(data_dir: &Path) -> Option<Token> {
-    let peers = std::fs::read_to_string(data_dir.join(PEERS)).ok()?;
+    let peers = std::fs::read_to_string(data_dir.join(PEERS_FILE)).ok()?;
     let seeds: Vec<String> = peers.lines().map(str::to_owned).collect();
-    let token = read(data_dir, TOKEN).ok().filter(|_| !seeds.is_empty())?;
+    let token = read(data_dir, TOKEN_FILE)
+        .ok()
+        .filter(|_| !seeds.is_empty())?;
     Some(Token { seeds, ..token })
 }
 
 /// Writes the addresses of the other nodes next to the join token.
 pub(crate) fn write_peers(data_dir: &Path, peers: &[SocketAddr]) -> std::io::Result<()> {
     let text = String::from_iter(peers.iter().map(|peer| format!("{peer}\n")));
-    atomic_file::write(&data_dir.join(PEERS), text.as_bytes(), Durability::Buffered)
+    atomic_file::write(
+        &data_dir.join(PEERS_FILE),
+        text.as_bytes(),
+        Durability::Buffered,
+    )
 }
 
 #[cfg(test)]
@@ -119,9 +126,9 @@ mod tests {
         let mut write = |seed: &str| {
             new.seeds = vec![seed.to_owned()];
             write_token(dir.path(), &new).expect("room");
-            let read = read(dir.path(), TOKEN).expect("a token");
+            let read = read(dir.path(), TOKEN_FILE).expect("a token");
             assert_eq!(read.seeds, [seed]);
-            std::fs::metadata(dir.path().join(TOKEN))
+            std::fs::metadata(dir.path().join(TOKEN_FILE))
                 .expect("a file")
                 .ino()
         };

@@ -24,7 +24,7 @@ const INITIAL_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Handles to this node's running registry replica: its catalog, writer and disk health.
 #[derive(Debug)]
-pub(crate) struct Registry {
+pub(crate) struct RegistryHandle {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) writer: RegistryWriter,
     /// Disk health: the last write succeeded and no write is stalled.
@@ -33,7 +33,12 @@ pub(crate) struct Registry {
 }
 
 /// Reads the definitions and starts the registry writer.
-pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng) -> Registry {
+pub(crate) fn start(
+    saved: SavedState,
+    cluster: &Cluster,
+    clock: Clock,
+    rng: Rng,
+) -> RegistryHandle {
     let key = ClusterKey::new(saved.cluster, &saved.secret);
     let catalog = Arc::new(Catalog::new(Definitions::of(&saved.registry), key));
     let (options, now) = (Options::default(), clock.now());
@@ -47,7 +52,7 @@ pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng
     let push = Box::new(move |to, frame| cluster.push(to, frame));
     let (writer, thread) =
         RegistryWriter::start(replica, store, Arc::clone(&catalog), clock, push, works);
-    Registry {
+    RegistryHandle {
         catalog,
         writer,
         disk,
@@ -55,7 +60,7 @@ pub(crate) fn start(saved: SavedState, cluster: &Cluster, clock: Clock, rng: Rng
     }
 }
 
-impl Registry {
+impl RegistryHandle {
     /// Waits for the initial sync from a peer. Without the event sources, this node would respond
     /// with 404.
     pub(crate) async fn wait_for_initial_sync(&self, cluster: &Cluster) {

@@ -12,13 +12,14 @@ use crate::crdt::replica::SyncState;
 use crate::daemon::DaemonError;
 use crate::daemon::cluster::identity::IdentityError;
 use crate::daemon::cluster::{
-    ADDRESS, KNOWN, NAMES, PEERS, clone_marker, identity, join, join_token,
+    ADDRESS_KEY, KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, clone_marker, identity, join,
+    join_token,
 };
 use crate::daemon::config::Config;
 use crate::node::KnownNodes;
 use crate::pki::keyring::{self, Keyring};
 use crate::registry::rows::keyring::generations;
-use crate::registry::store::{SYNCED, Store, StoreError};
+use crate::registry::store::{SYNC_WATERMARK_KEY, Store, StoreError};
 use crate::runtime::ballast::BallastFile;
 use crate::transport::join::AnyToken;
 use crate::transport::token::{Secret, Token};
@@ -121,7 +122,7 @@ impl SavedState {
                  is room"
             );
         }
-        let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS)?;
+        let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS_KEY)?;
         let is_unused = identity::is_unused(&mut store, &loaded)?;
         let last_cluster = join_token::last_cluster(&config.data_dir).filter(|_| is_unused);
         if let Some(last) = last_cluster.as_ref().filter(|_| config.token().is_none()) {
@@ -137,7 +138,7 @@ impl SavedState {
         let mut seeds = config.join.clone();
         seeds.extend(token.iter().flat_map(|token| token.seeds.iter().cloned()));
         let secret = identity::resolve_secret(&mut store, &mut loaded, token, !seeds.is_empty())?;
-        let synced = match store.metadata(SYNCED)? {
+        let synced = match store.metadata(SYNC_WATERMARK_KEY)? {
             Some(bytes) => SyncState::decode(&bytes).map_err(|error| StoreError::Damaged {
                 path: config.data_dir.clone(),
                 why: error.to_string(),
@@ -152,9 +153,9 @@ impl SavedState {
             secret,
             synced,
             seeds,
-            known: identity::read(&mut store, KNOWN)?,
-            names: identity::read(&mut store, NAMES)?,
-            last_own: identity::read(&mut store, ADDRESS)?,
+            known: identity::read(&mut store, KNOWN_NODES_KEY)?,
+            names: identity::read(&mut store, NODE_NAMES_KEY)?,
+            last_own: identity::read(&mut store, ADDRESS_KEY)?,
             is_newcomer: token.is_some() && is_unused,
             last_peers,
             store,
@@ -176,7 +177,7 @@ async fn token(
     let is_free = is_unused || stored.is_none();
     match join::joined(&config.data_dir) {
         Some(token) if token.cluster == own || is_free => {
-            store.set_metadata(identity::SECRET, Some(token.secret.as_bytes()))?;
+            store.set_metadata(identity::SECRET_METADATA_KEY, Some(token.secret.as_bytes()))?;
             return Ok(Some(token));
         }
         // The token is for another cluster and the data directory is in use, so log an error and

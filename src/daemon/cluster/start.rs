@@ -10,13 +10,13 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 
 use super::saved_state::SavedState;
-use super::{ADDRESS, Cluster, Discovery, Members, clone_marker, identity, join, join_token};
+use super::{ADDRESS_KEY, Cluster, Discovery, Members, clone_marker, identity, join, join_token};
 use crate::base::clock::Clock;
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
 use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
-use crate::daemon::rpc::server::{RequestQueue, Requests};
+use crate::daemon::rpc::server::{RequestQueue, RequestReceiver};
 use crate::gossip::Peer;
 use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};
@@ -56,7 +56,7 @@ pub(crate) async fn start(
     http: SocketAddr,
     socket: UdpSocket,
     rng: Rng,
-) -> Result<(Cluster, JoinContext, Requests), DaemonError> {
+) -> Result<(Cluster, JoinContext, RequestReceiver), DaemonError> {
     let (transport, incoming, me) = start_transport(config, saved, http, socket)?;
     check_with_peers(config, saved, &transport, me.address).await?;
     // Keep a host name unresolved, because its address can change.
@@ -133,7 +133,7 @@ async fn check_with_peers(
         // Persist this node's address, so that a clone of a single-node cluster can detect the
         // original there.
         let bytes = crate::base::wire::encode(&Some(address)).unwrap_or_default();
-        saved.store.set_metadata(ADDRESS, Some(&bytes))?;
+        saved.store.set_metadata(ADDRESS_KEY, Some(&bytes))?;
     }
     Ok(())
 }
@@ -150,19 +150,19 @@ async fn find_rejection(
 ) -> Option<(SocketAddr, DialError)> {
     let peers = &peers[..peers.len().min(QUERIED_PEERS_MAX)];
     let places = peers.iter().map(|peer| (*peer, true));
-    let mut asked: FuturesUnordered<_> = places
-        .chain(last_own.map(|place| (place, false)))
-        .map(async |(place, is_peer)| {
-            let answer = transport.introduce(place, RESPONSE_TIMEOUT).await;
-            (place, is_peer, answer)
+    let mut requests: FuturesUnordered<_> = places
+        .chain(last_own.map(|addr| (addr, false)))
+        .map(async |(addr, is_peer)| {
+            let response = transport.introduce(addr, RESPONSE_TIMEOUT).await;
+            (addr, is_peer, response)
         })
         .collect();
-    let (mut refusal, mut may_accept) = (None, peers.len());
-    while let Some((place, is_peer, answer)) = asked.next().await {
-        match answer {
-            Err(why @ DialError::DuplicateNodeId) => return Some((place, why)),
+    let (mut rejection, mut may_accept) = (None, peers.len());
+    while let Some((addr, is_peer, response)) = requests.next().await {
+        match response {
+            Err(why @ DialError::DuplicateNodeId) => return Some((addr, why)),
             Err(why @ DialError::SecretExpired) if is_peer => {
-                (refusal, may_accept) = (Some((place, why)), may_accept - 1);
+                (rejection, may_accept) = (Some((addr, why)), may_accept - 1);
                 // Stop waiting once so many peers have rejected the secret that the remaining
                 // responses cannot change the outcome.
                 if keyring::must_stop(may_accept, peers.len()) {
@@ -175,7 +175,7 @@ async fn find_rejection(
             Ok(()) | Err(_) => {}
         }
     }
-    refusal
+    rejection
 }
 
 fn start_transport(

@@ -16,7 +16,7 @@ use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::node::ClusterView;
 use crate::node::status::NodeInfo;
-use crate::pki::certificates::{self, AcmeAction, OrderErrorKind, Outcome, TICKET_PERIOD};
+use crate::pki::certificates::{self, AcmeAction, AcmeOutcome, OrderErrorKind, TICKET_PERIOD};
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
 use crate::registry::catalog::Catalog;
@@ -148,13 +148,13 @@ async fn reconcile(
         match &step {
             AcmeAction::Order => client::order(context, authority, &name).await,
             AcmeAction::Complete(order) => client::complete(context, authority, &name, order).await,
-            AcmeAction::Abandon => Ok(Outcome::Abandoned),
+            AcmeAction::Abandon => Ok(AcmeOutcome::Abandoned),
         }
     };
     let outcome = match tokio::time::timeout(STEP_TIMEOUT, work).await {
         Ok(Ok(outcome)) => outcome,
-        Ok(Err(failed)) => Outcome::Failed(failed.fault, failed.reason),
-        Err(_) => Outcome::Failed(
+        Ok(Err(failed)) => AcmeOutcome::Failed(failed.fault, failed.reason),
+        Err(_) => AcmeOutcome::Failed(
             OrderErrorKind::Transient,
             format!("the CA did not finish within {STEP_TIMEOUT:?}"),
         ),

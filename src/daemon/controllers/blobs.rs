@@ -68,9 +68,9 @@ impl Controller for BlobController {
         }
         let needed = self.blobs.needed().await?;
         let mut result = Ok(());
-        for (artifact, shortage) in self.blobs.replication_deficits(&needed).await {
-            if shortage.asker == Some(self.node)
-                && let Some(problem) = self.blobs.copy(artifact, shortage).await
+        for (artifact, deficit) in self.blobs.replication_deficits(&needed).await {
+            if deficit.asker == Some(self.node)
+                && let Some(problem) = self.blobs.copy(artifact, deficit).await
             {
                 result = Err(format!("cannot replicate {}: {problem}", artifact.digest()).into());
             }

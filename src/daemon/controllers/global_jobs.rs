@@ -15,7 +15,7 @@ use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Backoff;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::config::Config;
 use crate::model::Component;
 use crate::node::ClusterView;
@@ -110,7 +110,7 @@ impl GlobalJobController {
         if let Some(Err(error)) = written.await {
             tracing::warn!(%error, "global jobs will run again after a restart of this daemon");
         }
-        let change = InfoChange(Box::new(move |info| info.ran = results));
+        let change = NodeInfoUpdate(Box::new(move |info| info.ran = results));
         // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
     }

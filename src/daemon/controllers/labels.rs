@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, watch};
 use crate::admin::api::NodeChange;
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::registry::catalog::Catalog;
 
@@ -45,7 +45,7 @@ impl Controller for LabelController {
         let change = self.catalog.read().node_labels.0.get(&self.node).cloned();
         if let Some(change) = change.filter(|change| self.applied.as_ref() != Some(change)) {
             self.applied = Some(change.clone());
-            let apply = InfoChange(Box::new(move |info| {
+            let apply = NodeInfoUpdate(Box::new(move |info| {
                 change.apply(&mut info.name, &mut info.labels)
             }));
             let _ = self.messages.send(Message::UpdateInfo(apply)).await;

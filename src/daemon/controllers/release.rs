@@ -33,7 +33,7 @@ use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rollout_view;
-use crate::registry::rows::projects::{ObservedRelease, Owner};
+use crate::registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
 use crate::registry::rows::{components, revisions, sources};
 use crate::runtime::delivery::TerminationSignal;
@@ -71,7 +71,7 @@ pub(super) struct ReleaseProgress {
 /// state.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReleaseKey {
-    owner: Owner,
+    owner: ReleaseOwner,
     id: u64,
 }
 
@@ -139,15 +139,15 @@ impl Controller for ReleaseController {
         key: &ReleaseKey,
         driver: &mut ReleaseProgress,
     ) -> Result<(), BoxError> {
-        let seen = ObservedRelease {
+        let observed = ObservedRelease {
             name: key.owner.clone(),
             project: Arc::clone(&self.open[key]),
         };
         let me = self.view.me();
-        let result = if seen.project.release.driver == me {
-            driver.advance(self, &seen).await
+        let result = if observed.project.release.driver == me {
+            driver.advance(self, &observed).await
         } else {
-            let take_over = seen.with(None, move |_, project| project.release.driver = me);
+            let take_over = observed.with(None, move |_, project| project.release.driver = me);
             self.writer.edit(take_over).await.map(drop)
         };
         match result {
@@ -169,16 +169,16 @@ impl ReleaseProgress {
     async fn advance(
         &mut self,
         context: &ReleaseController,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
     ) -> Result<(), EditError> {
-        let (release, now) = (&seen.project.release, context.clock.mono());
+        let (release, now) = (&observed.project.release, context.clock.mono());
         let waited = now.since(*self.first_seen.get_or_insert(now));
         let content = |side| {
             context
                 .catalog
                 .read()
                 .releases
-                .get(&seen.name, release.id, side)
+                .get(&observed.name, release.id, side)
                 .cloned()
         };
         let Some((target, before)) =
@@ -190,53 +190,57 @@ impl ReleaseProgress {
                     component: None,
                     text,
                 };
-                context.writer.edit(seen.enter(Stage::Failed(lost))).await?;
+                context
+                    .writer
+                    .edit(observed.enter(Stage::Failed(lost)))
+                    .await?;
             }
             return Ok(());
         };
         if waited.is_zero() {
             return Ok(());
         }
-        let parts = self.parts(context, seen, &target);
+        let parts = self.parts(context, observed, &target);
         for step in release.next(&parts, &mut self.ready_since, now) {
             let (component, done) = match step {
-                ReleaseAction::Lock => return context.lock(seen, waited).await,
-                ReleaseAction::Put(name) if matches!(seen.name, Owner::Component(_)) => {
-                    let done = component::commit(context, seen, &name, &before, &target).await;
+                ReleaseAction::Lock => return context.lock(observed, waited).await,
+                ReleaseAction::Put(name) if matches!(observed.name, ReleaseOwner::Component(_)) => {
+                    let done = component::commit(context, observed, &name, &before, &target).await;
                     (Some(name), done)
                 }
                 ReleaseAction::Put(name) => (
                     Some(name.clone()),
-                    context.put_member(seen, &target, name).await,
+                    context.put_member(observed, &target, name).await,
                 ),
                 ReleaseAction::Run(name) => {
-                    self.run_job(context, seen, &target, name);
+                    self.run_job(context, observed, &target, name);
                     continue;
                 }
                 ReleaseAction::Ran(name) => {
-                    let edit = seen.with(None, |_, project| _ = project.release.ran.insert(name));
+                    let edit =
+                        observed.with(None, |_, project| _ = project.release.ran.insert(name));
                     (None, context.writer.edit(edit).await.map(drop))
                 }
-                ReleaseAction::Finish => (None, context.finish(seen, &target).await),
+                ReleaseAction::Finish => (None, context.finish(observed, &target).await),
                 ReleaseAction::Abort(problem) => {
                     return context
                         .writer
-                        .edit(seen.enter(Stage::GoingBack(problem)))
+                        .edit(observed.enter(Stage::GoingBack(problem)))
                         .await
                         .map(drop);
                 }
                 ReleaseAction::Restore(names, problem) => {
-                    if !self.terminate_jobs(context, seen, &target).await {
+                    if !self.terminate_jobs(context, observed, &target).await {
                         return Ok(());
                     }
                     return context
-                        .restore(seen, &before, &target, names, problem)
+                        .restore(observed, &before, &target, names, problem)
                         .await;
                 }
             };
             if let Some(text) = permanent_failure(done)? {
                 let stage = Stage::GoingBack(ReleaseFailure { component, text });
-                return context.writer.edit(seen.enter(stage)).await.map(drop);
+                return context.writer.edit(observed.enter(stage)).await.map(drop);
             }
         }
         Ok(())
@@ -245,26 +249,25 @@ impl ReleaseProgress {
     fn parts(
         &mut self,
         context: &ReleaseController,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         target: &ProjectSnapshot,
     ) -> BTreeMap<ComponentName, ReleaseComponent> {
         let mut parts = BTreeMap::new();
         for name in target.components.keys().chain(target.external_jobs()) {
-            let (wanted, members) = (target.components.get(name), &seen.project.members);
+            let (wanted, members) = (target.components.get(name), &observed.project.members);
             let differs = wanted.is_some_and(|wanted| {
                 // A single-component release ends when its definition is written, so the write is
                 // still pending while the release is open.
-                matches!(seen.name, Owner::Component(_))
+                matches!(observed.name, ReleaseOwner::Component(_))
                     || context.catalog.read().differs(name, wanted, members)
             });
             let runs = target.jobs.contains(name);
             let health = match self.jobs.get(name) {
                 Some((health, _)) => health.borrow().clone(),
                 None if runs && (differs || !is_global(context, target, name)) => Health::Pending,
-                None if runs || seen.project.release.put.contains(name) => {
-                    self.observer
-                        .health(context, &seen.project.release, name, differs)
-                }
+                None if runs || observed.project.release.put.contains(name) => self
+                    .observer
+                    .health(context, &observed.project.release, name, differs),
                 None => Health::Ready,
             };
             let after = wanted.into_iter().flat_map(|wanted| &wanted.after);
@@ -287,11 +290,11 @@ impl ReleaseProgress {
     async fn terminate_jobs(
         &mut self,
         context: &ReleaseController,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         target: &ProjectSnapshot,
     ) -> bool {
         self.jobs.clear();
-        let (release, now) = (&seen.project.release, context.clock.mono());
+        let (release, now) = (&observed.project.release, context.clock.mono());
         let mut is_running = false;
         for job in target.jobs.difference(&release.ran) {
             let request = FindJob {
@@ -312,7 +315,7 @@ impl ReleaseProgress {
     fn run_job(
         &mut self,
         context: &ReleaseController,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         target: &ProjectSnapshot,
         name: ComponentName,
     ) {
@@ -326,7 +329,7 @@ impl ReleaseProgress {
             .insert(name.clone(), (health, dropped.clone().drop_guard()));
         let (sender, delivery) = (
             context.event_sender.clone(),
-            seen.project.release.delivery(&name),
+            observed.project.release.delivery(&name),
         );
         telemetry::spawn("job of a release", async move {
             let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
@@ -368,7 +371,7 @@ fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, Edit
 impl ReleaseController {
     /// Marks the release as locked once the live nodes confirm that it holds the lock on its
     /// components.
-    async fn lock(&self, seen: &ObservedRelease, waited: Duration) -> Result<(), EditError> {
+    async fn lock(&self, observed: &ObservedRelease, waited: Duration) -> Result<(), EditError> {
         let mut nodes = self.cluster.live_nodes();
         // Skip nodes with a full disk, which can neither replicate this release nor start a
         // competing one.
@@ -379,25 +382,25 @@ impl ReleaseController {
                 .get(node)
                 .is_none_or(|info| !info.lacks_disk)
         });
-        let request = GetLockHolder(seen.project.members.components.clone());
+        let request = GetLockHolder(observed.project.members.components.clone());
         let holders = self.cluster.broadcast(nodes, &request).await;
         let is_confirmed = holders.values().all(|holder| match holder {
-            Ok(Some(id)) => *id == seen.project.release.id,
+            Ok(Some(id)) => *id == observed.project.release.id,
             // After the timeout, treat a node that has not confirmed as partitioned, so that it
             // cannot block all deploys.
             Ok(None) | Err(_) => waited >= ROW_TIMEOUT,
         });
         if is_confirmed {
-            let lock = seen.with(None, |_, project| project.release.is_locked = true);
+            let lock = observed.with(None, |_, project| project.release.is_locked = true);
             self.writer.edit(lock).await?;
         }
         Ok(())
     }
 
     /// Applies an edit only if the release is still in the observed state.
-    async fn edit_in(&self, seen: &ObservedRelease, edit: Edit) -> Result<(), EditError> {
+    async fn edit_in(&self, observed: &ObservedRelease, edit: Edit) -> Result<(), EditError> {
         self.writer
-            .edit(seen.with(Some(edit), |_, _| {}))
+            .edit(observed.with(Some(edit), |_, _| {}))
             .await
             .map(drop)
     }
@@ -405,18 +408,18 @@ impl ReleaseController {
     /// Reconciles a component to its state in `content`.
     async fn put_member(
         &self,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         content: &ProjectSnapshot,
         name: ComponentName,
     ) -> Result<(), EditError> {
         let Some(wanted) = content.components.get(&name) else {
             let remove = components::remove(name.clone(), WritePrecondition::Any);
-            let edit = seen.with(Some(remove), |_, project| {
+            let edit = observed.with(Some(remove), |_, project| {
                 _ = project.release.put.insert(name)
             });
             return self.writer.edit(edit).await.map(drop);
         };
-        let (new, coming) = {
+        let (new, co_deployed) = {
             let definitions = self.catalog.read();
             let others = content
                 .components
@@ -432,43 +435,43 @@ impl ReleaseController {
         let new = new.map_err(EditError::Invalid)?;
         if new.kind == Kind::Worker {
             for source in self
-                .member_sources(seen)
+                .member_sources(observed)
                 .iter()
                 .filter(|one| one.component == name)
             {
                 self.edit_in(
-                    seen,
+                    observed,
                     sources::remove(source.name.clone(), WritePrecondition::Any),
                 )
                 .await?;
             }
         }
-        let (component, home) = self
+        let (component, binding) = self
             .node_bindings
-            .bind(&self.catalog, new, &coming)
+            .bind(&self.catalog, new, &co_deployed)
             .map_err(|error| EditError::Rejected(error.to_string()))?;
         // Record a rollback's write as an undo, so that neither an automatic rollback nor a later
         // undo restores the bad revision.
         let restored = revisions::matching(&self.catalog.read(), &component)
-            .filter(|_| seen.project.release.stage != Stage::Rolling);
+            .filter(|_| observed.project.release.stage != Stage::Rolling);
         let put = components::PutComponent {
             why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
             component,
             has_explicit_kind: true,
             expect: WritePrecondition::Any,
             ends: false,
-            home,
+            home: binding,
             serves: rollout_view::serves(&self.catalog, &self.view, &name),
         };
         self.writer
-            .edit(seen.put(name, wanted.clone(), put.into()))
+            .edit(observed.put(name, wanted.clone(), put.into()))
             .await
             .map(drop)
     }
 
-    fn member_sources(&self, seen: &ObservedRelease) -> Vec<Source> {
+    fn member_sources(&self, observed: &ObservedRelease) -> Vec<Source> {
         let definitions = self.catalog.read();
-        let names = seen.project.members.sources.iter();
+        let names = observed.project.members.sources.iter();
         let found = names.filter_map(|name| definitions.sources.get(name));
         found.map(|entry| Source::clone(&entry.value)).collect()
     }
@@ -476,26 +479,34 @@ impl ReleaseController {
     /// Reconciles the project's event sources to `content`.
     async fn put_sources(
         &self,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         content: &ProjectSnapshot,
     ) -> Result<(), EditError> {
-        for source in Vec::from_iter(dropped_sources(self.member_sources(seen).iter(), content)) {
+        for source in Vec::from_iter(dropped_sources(
+            self.member_sources(observed).iter(),
+            content,
+        )) {
             self.edit_in(
-                seen,
+                observed,
                 sources::remove(source.name.clone(), WritePrecondition::Any),
             )
             .await?;
         }
         for (name, doc) in &content.sources {
             let source = Source::parse(name, doc).map_err(EditError::Invalid)?;
-            let put = || self.edit_in(seen, sources::put(source.clone(), WritePrecondition::Any));
+            let put = || {
+                self.edit_in(
+                    observed,
+                    sources::put(source.clone(), WritePrecondition::Any),
+                )
+            };
             match put().await {
                 // Two event sources are swapping hosts. Remove the source that holds the route; it
                 // is recreated later in this loop.
                 Err(EditError::RouteInUse { other })
                     if other > *name && content.sources.contains_key(&other) =>
                 {
-                    self.edit_in(seen, sources::remove(other, WritePrecondition::Any))
+                    self.edit_in(observed, sources::remove(other, WritePrecondition::Any))
                         .await?;
                     put().await?;
                 }
@@ -507,30 +518,33 @@ impl ReleaseController {
 
     async fn finish(
         &self,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         target: &ProjectSnapshot,
     ) -> Result<(), EditError> {
-        self.put_sources(seen, target).await?;
-        let members = seen.project.members.components.iter();
+        self.put_sources(observed, target).await?;
+        let members = observed.project.members.components.iter();
         let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
         let pruned = self.catalog.read().removal_order(pruned);
         for name in pruned {
             // Failing to prune a component that is already gone or still needed does not fail the
             // release.
-            permanent_failure(self.put_member(seen, target, name).await)?;
+            permanent_failure(self.put_member(observed, target, name).await)?;
         }
-        self.writer.edit(seen.enter(Stage::Done)).await.map(drop)
+        self.writer
+            .edit(observed.enter(Stage::Done))
+            .await
+            .map(drop)
     }
 
     async fn restore(
         &self,
-        seen: &ObservedRelease,
+        observed: &ObservedRelease,
         before: &ProjectSnapshot,
         target: &ProjectSnapshot,
         names: BTreeSet<ComponentName>,
         mut problem: ReleaseFailure,
     ) -> Result<(), EditError> {
-        let mut refusals = Vec::new();
+        let mut rollback_errors = Vec::new();
         let names = self.catalog.read().removal_order(&names);
         for name in names {
             let current = self.catalog.read().component(&name).cloned();
@@ -542,24 +556,26 @@ impl ReleaseController {
             });
             if let Some(current) = &current
                 && let Some(reason) =
-                    seen.project
+                    observed
+                        .project
                         .release
                         .keeps(&current.value, old.as_ref(), new.as_ref())
             {
-                let keep = seen.with(None, move |_, project| {
+                let keep = observed.with(None, move |_, project| {
                     _ = project.release.kept.insert(name, reason)
                 });
                 self.writer.edit(keep).await?;
             } else if current.is_some() || before.components.contains_key(&name) {
-                let why = permanent_failure(self.put_member(seen, before, name.clone()).await)?;
-                refusals.extend(why.map(|why| format!("; {name} could not go back: {why}")));
+                let why = permanent_failure(self.put_member(observed, before, name.clone()).await)?;
+                rollback_errors.extend(why.map(|why| format!("; {name} could not go back: {why}")));
             }
         }
-        let why = permanent_failure(self.put_sources(seen, before).await)?;
-        refusals.extend(why.map(|why| format!("; an event source could not go back: {why}")));
-        problem.text.extend(refusals);
+        let why = permanent_failure(self.put_sources(observed, before).await)?;
+        rollback_errors
+            .extend(why.map(|why| format!("; an event source could not go back: {why}")));
+        problem.text.extend(rollback_errors);
         self.writer
-            .edit(seen.enter(Stage::Failed(problem)))
+            .edit(observed.enter(Stage::Failed(problem)))
             .await
             .map(drop)
     }

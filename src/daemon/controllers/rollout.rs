@@ -13,7 +13,7 @@ use crate::crdt::Version;
 use crate::daemon::agent::Services;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
-use crate::deploy::{CHECK_INTERVAL, Decision, Revision, RolloutTracker, decide};
+use crate::deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
 use crate::model::bake::BAKE_TIME_MAX;
 use crate::node::ClusterView;
 use crate::placement::controller::Scope;
@@ -27,7 +27,7 @@ struct SettledRevision {
     versions: (Version, Option<Version>, Option<String>),
     /// The revision's fingerprint during its bake time, while error responses can still trigger a
     /// rollback.
-    on_trial: Option<String>,
+    baking_fingerprint: Option<String>,
 }
 
 pub(super) struct RolloutController {
@@ -36,7 +36,7 @@ pub(super) struct RolloutController {
     writer: AuditedWriter,
     clock: Clock,
     settled: BTreeMap<ComponentName, SettledRevision>,
-    trials: RolloutTracker,
+    tracker: RolloutTracker,
 }
 
 impl RolloutController {
@@ -47,7 +47,7 @@ impl RolloutController {
             writer: services.audited_writer(),
             clock: services.clock,
             settled: BTreeMap::new(),
-            trials: RolloutTracker::default(),
+            tracker: RolloutTracker::default(),
         }
     }
 
@@ -62,7 +62,8 @@ impl RolloutController {
         let is_decisive =
             |fingerprint: &String| self.view.status().evidence(name, fingerprint).is_decisive();
         if self.settled.get(name).is_some_and(|settled| {
-            settled.versions == versions && !settled.on_trial.as_ref().is_some_and(is_decisive)
+            settled.versions == versions
+                && !settled.baking_fingerprint.as_ref().is_some_and(is_decisive)
         }) {
             return Some(false);
         }
@@ -70,12 +71,17 @@ impl RolloutController {
         let revision = revisions::current_revision(&definitions, name)?;
         self.settled.remove(name);
         if revision.is_healthy() || revision.has_errors() {
-            self.trials.retain(|open| open != name);
+            self.tracker.retain(|open| open != name);
             let age = now.wall.since(revision.at());
             let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
-            let on_trial = is_baking.then_some(revision.fingerprint);
-            self.settled
-                .insert(name.clone(), SettledRevision { versions, on_trial });
+            let baking_fingerprint = is_baking.then_some(revision.fingerprint);
+            self.settled.insert(
+                name.clone(),
+                SettledRevision {
+                    versions,
+                    baking_fingerprint,
+                },
+            );
         }
         Some(true)
     }
@@ -94,17 +100,18 @@ impl RolloutController {
         let status = self.view.status();
         let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
         let observed = self
-            .trials
+            .tracker
             .observe(name, fingerprint, instances, failures, now.mono);
         let evidence = status.evidence(name, fingerprint);
         drop(status);
-        let is_other =
-            |good: &Revision| revisions::is_other(&self.catalog.read(), name, good, fingerprint);
+        let is_other = |good: &Revision| {
+            revisions::has_different_definition(&self.catalog.read(), name, good, fingerprint)
+        };
         // Disable automatic rollback after the bake time: a start failure then indicates an outage,
         // which an older definition would not fix.
         let mut rollout = component.rollout;
         rollout.rollback &= age < BAKE_TIME_MAX;
-        let Decision { outcome, back_to } = evidence
+        let RolloutDecision { outcome, back_to } = evidence
             .decide(&all, (number, age), rollout, is_other)
             .or_else(|| decide(&all, number, &observed?, rollout, is_other))?;
         if let Some(problem) = outcome.problem() {
@@ -126,12 +133,12 @@ impl Controller for RolloutController {
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
         let now = self.clock.now();
-        if self.trials.are_outdated(self.view.current_since(now)) {
+        if self.tracker.are_outdated(self.view.current_since(now)) {
             return BTreeSet::new();
         }
         let mut names = BTreeSet::from_iter(self.view.status().loads.keys().cloned());
         self.settled.retain(|name, _| names.contains(name));
-        self.trials.retain(|name| names.contains(name));
+        self.tracker.retain(|name| names.contains(name));
         names.retain(|name| self.is_open(name, now) == Some(true));
         names
     }

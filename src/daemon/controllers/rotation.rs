@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use crate::base::disk::on_disk;
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::cluster::{Cluster, identity, join_token};
 use crate::daemon::config::Config;
 use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
@@ -88,7 +88,7 @@ impl Controller for KeyringController {
         };
         crate::base::telemetry::spawn("token file", on_disk(write));
         let newest = keyring.newest().id();
-        let change = InfoChange(Box::new(move |info| info.secret_id = Some(newest)));
+        let change = NodeInfoUpdate(Box::new(move |info| info.secret_id = Some(newest)));
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
         Ok(())
     }

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::agent::volume_guard::VolumeGuard;
 use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
@@ -76,7 +76,7 @@ impl Controller for VolumeController {
         let former =
             former_nodes(&*self.runtime, &self.catalog, &self.node_bindings, &volumes).await;
         let report = (volumes.clone(), former);
-        let change = InfoChange(Box::new(move |info| (info.volumes, info.formerly) = report));
+        let change = NodeInfoUpdate(Box::new(move |info| (info.volumes, info.formerly) = report));
         // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
         self.guard.reconcile(&volumes, &self.registry).await;
@@ -106,7 +106,7 @@ async fn former_nodes(
     let found = {
         let definitions = catalog.read();
         infer_former_ids(
-            definitions.node_bindings.iter().map(|(_, home)| home),
+            definitions.node_bindings.iter().map(|(_, binding)| binding),
             &node_bindings.removed.borrow(),
             &met,
             volumes,

@@ -12,14 +12,14 @@ use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::crdt::{Registry, Write};
 use crate::daemon::DaemonError;
-use crate::daemon::cluster::identity::SECRET;
+use crate::daemon::cluster::identity::SECRET_METADATA_KEY;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rows::{Definitions, node_bindings, overrides, runs};
-use crate::registry::store::{LoadedState, SYNCED, Snapshot, Store, StoreError};
+use crate::registry::store::{LoadedState, SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
 
 /// Metadata keys that are cluster-wide rather than node-specific.
-const CLUSTER_METADATA_KEYS: [&str; 2] = [SYNCED, SECRET];
+const CLUSTER_METADATA_KEYS: [&str; 2] = [SYNC_WATERMARK_KEY, SECRET_METADATA_KEY];
 
 /// Counts of the resources in a restored backup.
 #[derive(Debug, Clone, Copy, Default)]

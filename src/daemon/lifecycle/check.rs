@@ -14,7 +14,7 @@ use crate::runtime::docker::DockerRuntime;
 
 /// Bytes that must be free in the data directory: the registry writes new pages before it frees old
 /// ones.
-const FREE_SPACE: usize = 1 << 20;
+const MIN_FREE_SPACE: usize = 1 << 20;
 
 /// Checks all startup prerequisites. A port in use is accepted if the running node may own it; see
 /// `listeners::check`.
@@ -38,8 +38,8 @@ pub fn check(config: &Config) -> Result<(), ServeError> {
         })?;
         listeners::check(config).await?;
         if config.runtime == RuntimeChoice::Docker {
-            let answer = DockerRuntime::ping(config.docker_host.as_deref()).await;
-            answer.map_err(|source| DaemonError::Runtime {
+            let response = DockerRuntime::ping(config.docker_host.as_deref()).await;
+            response.map_err(|source| DaemonError::Runtime {
                 name: "docker",
                 source,
             })?;
@@ -52,7 +52,7 @@ fn check_free_space(dir: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let path = dir.join(format!("check.{}", std::process::id()));
     let written = std::fs::File::create(&path).and_then(|mut file| {
-        file.write_all(&vec![0; FREE_SPACE])?;
+        file.write_all(&vec![0; MIN_FREE_SPACE])?;
         file.sync_all()
     });
     let removed = std::fs::remove_file(&path);

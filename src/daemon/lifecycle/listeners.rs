@@ -30,7 +30,7 @@ mod tests;
 pub(crate) const BACKLOG: i32 = 4096;
 
 /// Pseudo-flag that identifies the sockets of TCP event sources.
-const SOURCE: &str = "--tcp";
+const TCP_SOURCE_FLAG: &str = "--tcp";
 
 /// Timeout and retry interval for binding a changed address that conflicts with a socket of the old
 /// process, which closes it promptly.
@@ -39,7 +39,7 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A configured listen address.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub(crate) struct ListenerConfig {
     /// The flag that sets the address. Inherited sockets are matched by flag and address.
     flag: &'static str,
     /// Purpose of the listener, for error messages.
@@ -55,67 +55,67 @@ enum Address {
 }
 
 /// The HTTP ingress listener.
-pub(crate) fn http(config: &Config) -> Listener {
-    Listener {
+pub(crate) fn http(config: &Config) -> ListenerConfig {
+    ListenerConfig {
         flag: "--http",
         what: "requests",
         address: Address::Tcp(config.http),
     }
 }
 
-pub(crate) fn https(config: &Config) -> Option<Listener> {
-    config.https.map(|address| Listener {
+pub(crate) fn https(config: &Config) -> Option<ListenerConfig> {
+    config.https.map(|address| ListenerConfig {
         flag: "--https",
         what: "requests with TLS",
         address: Address::Tcp(address),
     })
 }
 
-pub(crate) fn redirect(config: &Config) -> Option<Listener> {
+pub(crate) fn redirect(config: &Config) -> Option<ListenerConfig> {
     let address = config
         .redirect()
         .filter(|address| address.port() != config.http.port());
-    address.map(|address| Listener {
+    address.map(|address| ListenerConfig {
         flag: "--redirect-port",
         what: "redirects to https",
         address: Address::Tcp(address),
     })
 }
 
-pub(crate) fn invoke_api(config: &Config) -> Option<Listener> {
-    config.lambda_api.map(|address| Listener {
+pub(crate) fn invoke_api(config: &Config) -> Option<ListenerConfig> {
+    config.lambda_api.map(|address| ListenerConfig {
         flag: "--lambda-api",
         what: "AWS Lambda's Invoke API",
         address: Address::Tcp(address),
     })
 }
 
-pub(crate) fn metrics(config: &Config) -> Option<Listener> {
-    config.metrics.map(|address| Listener {
+pub(crate) fn metrics(config: &Config) -> Option<ListenerConfig> {
+    config.metrics.map(|address| ListenerConfig {
         flag: "--metrics",
         what: "Prometheus",
         address: Address::Tcp(address),
     })
 }
 
-pub(crate) fn admin_api(config: &Config) -> Option<Listener> {
-    config.api.map(|address| Listener {
+pub(crate) fn admin_api(config: &Config) -> Option<ListenerConfig> {
+    config.api.map(|address| ListenerConfig {
         flag: "--api",
         what: "the admin API",
         address: Address::Tcp(address),
     })
 }
 
-pub(crate) fn admin_socket(config: &Config) -> Listener {
-    Listener {
+pub(crate) fn admin_socket(config: &Config) -> ListenerConfig {
+    ListenerConfig {
         flag: "--socket",
         what: "the admin API",
         address: Address::Unix(config.socket()),
     }
 }
 
-pub(crate) fn peers(config: &Config) -> Listener {
-    Listener {
+pub(crate) fn peers(config: &Config) -> ListenerConfig {
+    ListenerConfig {
         flag: "--peer",
         what: "other nodes",
         address: Address::Udp(config.peer),
@@ -123,21 +123,21 @@ pub(crate) fn peers(config: &Config) -> Listener {
 }
 
 /// The optional ports for clients: all but `--http` and the admin API.
-fn for_other_clients(config: &Config) -> impl Iterator<Item = Listener> {
+fn for_other_clients(config: &Config) -> impl Iterator<Item = ListenerConfig> {
     let optional = [https, redirect, invoke_api, metrics];
     optional.into_iter().filter_map(|listener| listener(config))
 }
 
-fn all(config: &Config) -> Vec<Listener> {
+fn all(config: &Config) -> Vec<ListenerConfig> {
     let always = [http(config), admin_socket(config), peers(config)];
     let optional = for_other_clients(config).chain(admin_api(config));
     always.into_iter().chain(optional).collect()
 }
 
 /// Fails if two flags name the same TCP port. The kernel notices that only when the second socket listens.
-fn check_distinct(listeners: &[Listener]) -> Result<(), DaemonError> {
+fn check_distinct(listeners: &[ListenerConfig]) -> Result<(), DaemonError> {
     for (index, listener) in listeners.iter().enumerate() {
-        let overlaps = |other: &&Listener| other.address.overlaps(&listener.address);
+        let overlaps = |other: &&ListenerConfig| other.address.overlaps(&listener.address);
         if let Some(other) = listeners[..index].iter().find(overlaps) {
             let text = format!("{} has the same port", other.flag);
             return Err(listener.failed(io::Error::new(ErrorKind::AddrInUse, text)));
@@ -146,7 +146,7 @@ fn check_distinct(listeners: &[Listener]) -> Result<(), DaemonError> {
     Ok(())
 }
 
-impl Listener {
+impl ListenerConfig {
     fn failed(&self, source: io::Error) -> DaemonError {
         DaemonError::Listen {
             what: self.what,
@@ -207,7 +207,7 @@ struct BoundSocket {
 }
 
 impl BoundSocket {
-    fn is_for(&self, listener: &Listener) -> bool {
+    fn is_for(&self, listener: &ListenerConfig) -> bool {
         self.flag == listener.flag && self.address == listener.address
     }
 
@@ -250,7 +250,7 @@ impl SourcePorts {
         let socket = bind_tcp(address)?;
         let listener = listen(socket.try_clone()?)?;
         all.push(BoundSocket {
-            flag: SOURCE.to_owned(),
+            flag: TCP_SOURCE_FLAG.to_owned(),
             address: Address::Tcp(address),
             socket,
         });
@@ -270,7 +270,9 @@ impl Sockets {
     pub(crate) fn inherited(config: &Config) -> io::Result<Self> {
         let mut open = take_inherited()?;
         let has_predecessor = !open.is_empty();
-        let sources = open.extract_if(.., |open| open.flag == SOURCE).collect();
+        let sources = open
+            .extract_if(.., |open| open.flag == TCP_SOURCE_FLAG)
+            .collect();
         let mut sockets = Self {
             sources: SourcePorts {
                 ip: config.http.ip(),
@@ -303,7 +305,10 @@ impl Sockets {
         Ok(http.local_addr().unwrap_or(config.http))
     }
 
-    pub(crate) async fn tcp(&mut self, listener: Listener) -> Result<TcpListener, DaemonError> {
+    pub(crate) async fn tcp(
+        &mut self,
+        listener: ListenerConfig,
+    ) -> Result<TcpListener, DaemonError> {
         let socket = self.open(&listener).await?;
         listen(socket).map_err(|source| listener.failed(source))
     }
@@ -311,7 +316,7 @@ impl Sockets {
     /// Like `tcp`, for an optional listener.
     pub(crate) async fn tcp_if_set(
         &mut self,
-        listener: Option<Listener>,
+        listener: Option<ListenerConfig>,
     ) -> Result<Option<TcpListener>, DaemonError> {
         match listener {
             Some(listener) => self.tcp(listener).await.map(Some),
@@ -319,14 +324,14 @@ impl Sockets {
         }
     }
 
-    pub(crate) async fn udp(&mut self, listener: Listener) -> Result<UdpSocket, DaemonError> {
+    pub(crate) async fn udp(&mut self, listener: ListenerConfig) -> Result<UdpSocket, DaemonError> {
         self.open(&listener).await.map(UdpSocket::from)
     }
 
     /// Opens a Unix socket restricted to its owner and, optionally, a group.
     pub(crate) async fn unix(
         &mut self,
-        listener: Listener,
+        listener: ListenerConfig,
         group: Option<u32>,
     ) -> Result<UnixListener, DaemonError> {
         let socket = self.open(&listener).await?;
@@ -336,7 +341,7 @@ impl Sockets {
         UnixListener::from_std(socket.into()).map_err(|source| listener.failed(source))
     }
 
-    async fn open(&mut self, listener: &Listener) -> Result<OwnedFd, DaemonError> {
+    async fn open(&mut self, listener: &ListenerConfig) -> Result<OwnedFd, DaemonError> {
         let known = self.open.iter().find(|open| open.is_for(listener));
         if let Some(known) = known {
             let copy = known.socket.try_clone();
@@ -408,7 +413,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     let given =
         take_inherited().map_err(DaemonError::io("take over the sockets of the running node"))?;
     // If at most the HTTP socket was inherited, the running node's other ports are unknown.
-    let knows_all = given.len() > 1;
+    let has_all_sockets = given.len() > 1;
     for listener in all(config) {
         let is_given = given.iter().any(|open| open.is_for(&listener));
         if is_given || matches!(listener.address, Address::Unix(_)) {
@@ -416,7 +421,7 @@ pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
         }
         let is_ours = |open: &BoundSocket| open.address.may_exclude(&listener.address);
         if let Err(error) = listener.address.bind().await {
-            let may_be_ours = !knows_all || given.iter().any(is_ours);
+            let may_be_ours = !has_all_sockets || given.iter().any(is_ours);
             if error.kind() != ErrorKind::AddrInUse || !may_be_ours {
                 return Err(listener.failed(error));
             }

@@ -15,15 +15,15 @@ const SUBDIRECTORY: &str = "alone";
 
 /// Makes a fresh copy of the registry and returns the standalone node's configuration.
 pub(crate) fn prepare(config: Config) -> Result<Config, DaemonError> {
-    let (data_dir, folder) = (&config.data_dir, config.data_dir.join(SUBDIRECTORY));
+    let (data_dir, dir) = (&config.data_dir, config.data_dir.join(SUBDIRECTORY));
     let _lock = Store::lock(data_dir)?;
-    Store::remove(&folder)?;
+    Store::remove(&dir)?;
     // Derive the node ID deterministically, so that the standalone node can adopt its instances
     // after a crash. The ID must differ from that of the original node, whose instances may run on
     // this host.
     let node = |original: NodeId| NodeId(hash64(&original.0.to_be_bytes()));
-    backup::restore_as(node, true, &Store::database(data_dir), &folder)?;
-    Ok(config.cut_off(folder))
+    backup::restore_as(node, true, &Store::database(data_dir), &dir)?;
+    Ok(config.cut_off(dir))
 }
 
 /// Fails if the original node runs on this machine, because both would write to the same volumes.

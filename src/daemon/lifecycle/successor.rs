@@ -24,7 +24,7 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const FINAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Time for the draining state to propagate to peers, which normally takes milliseconds.
-const ANNOUNCE_TIME: Duration = Duration::from_millis(200);
+const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
 /// A daemon that has released its resources and only drains in-flight requests.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Daemon {
         if has_peers {
             // Let peers learn of the drain and finish their requests first, because leaving the
             // cluster closes peer connections and aborts in-flight requests.
-            tokio::time::sleep(ANNOUNCE_TIME).await;
+            tokio::time::sleep(DRAIN_PROPAGATION_DELAY).await;
             self.finish_peer_requests().await;
             let ended = async {
                 tokio::join!(
@@ -130,12 +130,12 @@ impl Daemon {
 
     /// Waits up to `limit` for the admission queues to empty.
     async fn wait_for_queued_requests(&self, limit: Duration) {
-        let nobody = async {
+        let queues_empty = async {
             while self.registry.catalog.endpoint_sets.waiting() > 0 {
                 tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(limit, nobody).await.is_err() {
+        if tokio::time::timeout(limit, queues_empty).await.is_err() {
             tracing::warn!(
                 waiting = self.registry.catalog.endpoint_sets.waiting(),
                 "requests are still waiting for an instance"

@@ -18,8 +18,8 @@ pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
     };
     telemetry::spawn_critical("watchdog", async move {
         loop {
-            let (reply, answer) = oneshot::channel();
-            if node.send(Message::Total { reply }).await.is_err() || answer.await.is_err() {
+            let (reply, response) = oneshot::channel();
+            if node.send(Message::Total { reply }).await.is_err() || response.await.is_err() {
                 return;
             }
             let _ = tokio::task::spawn_blocking(|| notify_systemd(NotifyState::Watchdog)).await;

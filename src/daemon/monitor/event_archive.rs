@@ -14,18 +14,18 @@ use crate::runtime::logs::{LogFilter, LogKind, LogStore};
 
 /// Persists local and replicated event log entries.
 #[derive(Debug)]
-pub(crate) struct Archive {
+pub(crate) struct EventArchive {
     pub(crate) logs: Arc<LogStore>,
     pub(crate) me: NodeId,
     /// Daemon start time. Earlier entries that peers resend are already stored.
     pub(crate) started: Wall,
 }
 
-impl Archive {
+impl EventArchive {
     /// Persists a record without blocking.
     pub(crate) fn store(&self, record: &EventRecord) {
         let log = log_of(record.entry.what);
-        if record.node != self.me && (log == INSTANCES || record.entry.at < self.started) {
+        if record.node != self.me && (log == INSTANCE_LOG || record.entry.at < self.started) {
             return;
         }
         if let (Ok(name), Ok(text)) = (log.parse::<ComponentName>(), serde_json::to_string(record))
@@ -36,7 +36,7 @@ impl Archive {
     }
 }
 
-const INSTANCES: &str = "instances";
+const INSTANCE_LOG: &str = "instances";
 
 /// Selects the log for an event kind. Each log has its own size limit, so instance churn or a crash
 /// loop cannot evict release events.
@@ -46,7 +46,7 @@ fn log_of(kind: EventKind) -> &'static str {
         kind,
         Starting | Ready | Adopted | Draining | Moved | Kept | Stopped
     ) {
-        INSTANCES
+        INSTANCE_LOG
     } else if matches!(kind, Crashed | Failed) {
         "failures"
     } else {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast};
 
-use super::event_archive::Archive;
+use super::event_archive::EventArchive;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::telemetry;
@@ -24,7 +24,7 @@ use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::FORMAT;
 use crate::observe::events::{
-    Block, Entry, EventRecord, EventRing, Filter, MergedEventLog, Subject,
+    Entry, EventBlock, EventRecord, EventRing, Filter, MergedEventLog, Subject,
 };
 use crate::placement::rendezvous;
 use crate::runtime::logs::LogStore;
@@ -40,7 +40,7 @@ const FOLLOW_LAG: usize = 1024;
 
 /// Window after a node loss in which new instances of its components are reported as failovers.
 /// Replanning takes a few hundred milliseconds, and may wait a few seconds for free memory.
-const TAKEOVER_TIME: Duration = Duration::from_secs(10);
+const FAILOVER_WINDOW: Duration = Duration::from_secs(10);
 
 /// Number of peers queried after startup for departed nodes' entries. More than one, in case a peer
 /// has just started too.
@@ -104,12 +104,12 @@ struct EventLogState {
 pub(crate) struct EventLog {
     me: NodeId,
     contents: Mutex<EventLogState>,
-    archive: Archive,
+    archive: EventArchive,
     new_records: broadcast::Sender<Arc<EventRecord>>,
     /// Rows pending publication; at most one per ring block.
     rows: Mutex<BTreeMap<Key, Row>>,
     has_rows: Notify,
-    peers_asked: AtomicU32,
+    peers_queried: AtomicU32,
 }
 
 impl EventLog {
@@ -122,7 +122,7 @@ impl EventLog {
         };
         Self {
             me: me.node,
-            archive: Archive {
+            archive: EventArchive {
                 logs: Arc::clone(logs),
                 me: me.node,
                 started: Clock::wall(),
@@ -131,7 +131,7 @@ impl EventLog {
             new_records: broadcast::Sender::new(FOLLOW_LAG),
             rows: Mutex::default(),
             has_rows: Notify::new(),
-            peers_asked: AtomicU32::new(0),
+            peers_queried: AtomicU32::new(0),
         }
     }
 
@@ -186,7 +186,9 @@ impl EventLog {
             return;
         }
         let rows = rows.iter().filter(|row| row.format == FORMAT);
-        let mut blocks: Vec<Block> = rows.filter_map(|row| Block::parse(&row.bytes)).collect();
+        let mut blocks: Vec<EventBlock> = rows
+            .filter_map(|row| EventBlock::parse(&row.bytes))
+            .collect();
         // Rows are reused as a ring buffer, so row order differs from block order.
         blocks.sort_by_key(|block| (block.incarnation, block.first));
         let mut contents = self.contents.lock();
@@ -201,7 +203,7 @@ impl EventLog {
         let (now, mut contents) = (Clock::wall(), self.contents.lock());
         contents.timeline.mark_gone(node);
         let is_late = |lost: &LostInstances| {
-            now.0.saturating_sub(lost.at.0) > TAKEOVER_TIME.as_millis() as u64
+            now.0.saturating_sub(lost.at.0) > FAILOVER_WINDOW.as_millis() as u64
         };
         contents.lost.retain(|_, lost| !is_late(lost));
         let lost = instances
@@ -224,7 +226,7 @@ impl EventLog {
     fn takes_over(&self, component: &ComponentName, now: Wall) -> Option<String> {
         let mut contents = self.contents.lock();
         let lost = contents.lost.get_mut(component)?;
-        let is_late = now.0.saturating_sub(lost.at.0) > TAKEOVER_TIME.as_millis() as u64;
+        let is_late = now.0.saturating_sub(lost.at.0) > FAILOVER_WINDOW.as_millis() as u64;
         let is_open = !is_late && lost.instances > 0;
         lost.instances = lost.instances.saturating_sub(1);
         is_open.then(|| lost.node.clone())
@@ -245,8 +247,8 @@ impl EventLog {
     }
 
     /// Builds the response to [`GetPastEvents`].
-    pub(crate) fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
-        let blocks = self.contents.lock().timeline.past(asker);
+    pub(crate) fn past(&self, requester: NodeId) -> Vec<(NodeId, EventBlock)> {
+        let blocks = self.contents.lock().timeline.past(requester);
         let mut bytes = 0;
         let fit = blocks.into_iter().take_while(|(_, block)| {
             bytes += block.encode().len() + 16;
@@ -313,7 +315,7 @@ impl EventLog {
     /// Fetches departed nodes' entries from a peer, unless enough peers have been queried since
     /// startup.
     pub(crate) fn fetch_history(self: &Arc<Self>, cluster: &Cluster, peer: Peer) {
-        if self.peers_asked.fetch_add(1, Ordering::Relaxed) >= QUERIED_PEERS_MAX {
+        if self.peers_queried.fetch_add(1, Ordering::Relaxed) >= QUERIED_PEERS_MAX {
             return;
         }
         let (log, cluster) = (Arc::clone(self), cluster.clone());

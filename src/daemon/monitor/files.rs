@@ -12,21 +12,21 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-use crate::admin::api::{ProblemView, Usage};
+use crate::admin::api::{ByteUsage, ProblemView};
 use crate::base::atomic_file::{self, Durability};
 use crate::base::time::Wall;
-use crate::observe::metrics::blocks::{Block, FORMAT, HOUR_MS, MetricsRange, StepMetrics};
+use crate::observe::metrics::blocks::{FORMAT, HOUR_MS, MetricsBlock, MetricsRange, StepMetrics};
 
 /// Hours retained at minute resolution: two days plus a partial hour at each end.
-pub(crate) const HOURS_BY_MINUTES: usize = 50;
+pub(crate) const MINUTE_RESOLUTION_HOURS: usize = 50;
 
 /// Number of older hours for which metrics are retained at one-hour resolution.
-const HOURS: usize = 31 * 24;
+const DOWNSAMPLED_HOURS: usize = 31 * 24;
 
 /// Maximum total file size per resolution, in bytes.
 const BYTES_MAX: u64 = 32 << 20;
 
-const PROBLEMS: &str = "problems.json";
+const PROBLEMS_FILE: &str = "problems.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Resolution {
@@ -81,17 +81,17 @@ impl MetricsStore {
     }
 
     /// Calls `each` for every complete block in a file, and returns their total length in bytes.
-    fn read(&self, hour: u64, kind: Resolution, mut each: impl FnMut(Block)) -> u64 {
+    fn read(&self, hour: u64, kind: Resolution, mut each: impl FnMut(MetricsBlock)) -> u64 {
         let bytes = fs::read(self.path(hour, kind)).unwrap_or_default();
         let mut rest = bytes.as_slice();
-        while let Some(block) = Block::take(&mut rest) {
+        while let Some(block) = MetricsBlock::take(&mut rest) {
             each(block);
         }
         (bytes.len() - rest.len()) as u64
     }
 
     /// Appends a block. Unless `is_whole`, first truncates any torn trailing block.
-    fn write(&self, block: &Block, kind: Resolution, is_whole: bool) -> io::Result<()> {
+    fn write(&self, block: &MetricsBlock, kind: Resolution, is_whole: bool) -> io::Result<()> {
         let hour = block.at.0 / HOUR_MS;
         let mut file = OpenOptions::new()
             .create(true)
@@ -104,7 +104,7 @@ impl MetricsStore {
     }
 
     /// Appends a per-minute block, applying retention when a new hour starts.
-    pub(super) fn append(&self, minute: &Block) -> io::Result<()> {
+    pub(super) fn append(&self, minute: &MetricsBlock) -> io::Result<()> {
         if minute.records.is_empty() {
             return Ok(());
         }
@@ -122,16 +122,16 @@ impl MetricsStore {
     /// Downsamples or deletes files over the retention limits, keeping those closest to the hour
     /// `now`.
     fn apply_retention(&self, now: u64) -> io::Result<()> {
-        for (kind, most) in [
-            (Resolution::Minutes, HOURS_BY_MINUTES),
-            (Resolution::Hour, HOURS),
+        for (kind, limit) in [
+            (Resolution::Minutes, MINUTE_RESOLUTION_HOURS),
+            (Resolution::Hour, DOWNSAMPLED_HOURS),
         ] {
             let mut files = Vec::from_iter(self.list(kind));
             files.sort_by_key(|(hour, _)| hour.abs_diff(now));
             let mut bytes = 0;
             for (index, (hour, size)) in files.into_iter().enumerate() {
                 bytes += size;
-                if index < most && bytes <= BYTES_MAX {
+                if index < limit && bytes <= BYTES_MAX {
                     continue;
                 }
                 let mut minutes = Vec::new();
@@ -143,7 +143,7 @@ impl MetricsStore {
                 if !minutes.is_empty() {
                     let at = Wall(hour.saturating_mul(HOUR_MS));
                     self.write(
-                        &Block::hour(at, minutes.into_iter()),
+                        &MetricsBlock::hour(at, minutes.into_iter()),
                         Resolution::Hour,
                         false,
                     )?;
@@ -173,25 +173,25 @@ impl MetricsStore {
     }
 
     pub(super) fn problems(&self) -> Vec<ProblemView> {
-        let bytes = fs::read(self.dir.join(PROBLEMS)).unwrap_or_default();
+        let bytes = fs::read(self.dir.join(PROBLEMS_FILE)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
     pub(super) fn save_problems(&self, problems: &[ProblemView]) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let bytes = serde_json::to_vec(problems)?;
-        atomic_file::write(&self.dir.join(PROBLEMS), &bytes, Durability::Buffered)
+        atomic_file::write(&self.dir.join(PROBLEMS_FILE), &bytes, Durability::Buffered)
     }
 
     /// File system usage as `df` reports it, excluding root-reserved blocks.
-    pub(super) fn usage(&self) -> Option<Usage> {
+    pub(super) fn usage(&self) -> Option<ByteUsage> {
         let disk = rustix::fs::statvfs(self.dir.parent()?).ok()?;
         let used = disk
             .f_blocks
             .saturating_sub(disk.f_bfree)
             .saturating_mul(disk.f_frsize);
         let total = used.saturating_add(disk.f_bavail.saturating_mul(disk.f_frsize));
-        Some(Usage { used, total })
+        Some(ByteUsage { used, total })
     }
 }
 
@@ -199,20 +199,22 @@ impl MetricsStore {
 mod tests {
     use super::*;
     use crate::observe::metrics::MetricCounters;
-    use crate::observe::metrics::blocks::{MINUTE_MS, Record};
+    use crate::observe::metrics::blocks::{MINUTE_MS, RevisionMetrics};
 
     fn append(files: &MetricsStore, hour: u64, minute: u64) {
-        let sums = MetricCounters {
+        let counters = MetricCounters {
             classes: [1, 0, 0, 0, 0],
             ..MetricCounters::default()
         };
-        let records = vec![Record {
+        let records = vec![RevisionMetrics {
             component: "shop".to_owned(),
             revision: 1,
-            sums,
+            sums: counters,
         }];
         let at = Wall(hour * HOUR_MS + minute * MINUTE_MS);
-        files.append(&Block { at, records }).expect("written");
+        files
+            .append(&MetricsBlock { at, records })
+            .expect("written");
     }
 
     fn requests(files: &MetricsStore, hours: std::ops::Range<u64>, step_ms: u64) -> u64 {
@@ -237,7 +239,7 @@ mod tests {
         assert_eq!(requests(&files, 852..900, MINUTE_MS), 96);
         assert_eq!(
             requests(&files, 0..900, HOUR_MS),
-            2 * (HOURS + HOURS_BY_MINUTES + 1) as u64
+            2 * (DOWNSAMPLED_HOURS + MINUTE_RESOLUTION_HOURS + 1) as u64
         );
         append(&files, 90_000, 0);
         append(&files, 900, 0);

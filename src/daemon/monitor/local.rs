@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Monitor;
-use crate::admin::api::{QueueSummary, Usage};
+use crate::admin::api::{ByteUsage, QueueSummary};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
-use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::rpc::monitor::GetTime;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
@@ -28,9 +28,9 @@ const PROBLEMS_MAX: usize = 64;
 const MIN_FREE_BYTES: u64 = 10 << 30;
 
 /// A queue is backing up if it has at least this many messages and has not shrunk for
-/// [`FILL_TIME`].
-const BACKLOG: u64 = 100;
-const FILL_TIME: Duration = Duration::from_secs(35);
+/// [`BACKLOG_WINDOW`].
+const BACKLOG_THRESHOLD: u64 = 100;
+const BACKLOG_WINDOW: Duration = Duration::from_secs(35);
 
 /// How long a dead-letter problem stays open after the last message was dead-lettered.
 const DEAD_LETTER_TIME: Duration = Duration::from_secs(300);
@@ -43,7 +43,7 @@ const CLOCK_TOLERANCE_MS: i64 = 2_000;
 #[derive(Debug, Default)]
 pub(super) struct LocalProblems {
     /// Monitoring state per queue, keyed by source name and queue name.
-    queues: BTreeMap<(String, String), QueueWatch>,
+    queues: BTreeMap<(String, String), QueueHealthTracker>,
     /// Median clock offset from peers, if it exceeds the tolerance. Positive if ahead.
     clock_ms: Option<i64>,
     /// The problems currently published in the node status.
@@ -51,7 +51,7 @@ pub(super) struct LocalProblems {
 }
 
 #[derive(Debug, Default)]
-struct QueueWatch {
+struct QueueHealthTracker {
     /// A baseline time and backlog size. The backlog has not fallen below that size since that
     /// time.
     backlog: Option<(Mono, u64)>,
@@ -60,7 +60,7 @@ struct QueueWatch {
     last_dead: Option<Mono>,
 }
 
-impl QueueWatch {
+impl QueueHealthTracker {
     fn observe(
         &mut self,
         name: &str,
@@ -69,11 +69,11 @@ impl QueueWatch {
     ) -> Vec<(ProblemKind, String)> {
         let waiting = queue.waiting;
         let (since, before) = *self.backlog.get_or_insert((now, waiting));
-        if waiting < BACKLOG || waiting < before {
-            self.backlog = (waiting >= BACKLOG).then_some((now, waiting));
+        if waiting < BACKLOG_THRESHOLD || waiting < before {
+            self.backlog = (waiting >= BACKLOG_THRESHOLD).then_some((now, waiting));
         }
-        self.is_filling = waiting >= BACKLOG
-            && (self.is_filling || (waiting >= before && now.since(since) >= FILL_TIME));
+        self.is_filling = waiting >= BACKLOG_THRESHOLD
+            && (self.is_filling || (waiting >= before && now.since(since) >= BACKLOG_WINDOW));
         if std::mem::replace(&mut self.dead, queue.dead) < queue.dead {
             self.last_dead = Some(now);
         }
@@ -107,7 +107,7 @@ impl LocalProblems {
         &mut self,
         node: &str,
         queues: Vec<(String, QueueSummary)>,
-        disk: Option<Usage>,
+        disk: Option<ByteUsage>,
         now: Now,
     ) -> Vec<LocalProblem> {
         let problem = |kind, subject: &str, text| LocalProblem {
@@ -130,14 +130,14 @@ impl LocalProblems {
             found.extend(problems.map(|(kind, text)| problem(kind, &key.0, text)));
             self.queues.insert(key, watch);
         }
-        if let Some(Usage { used, total }) = disk
+        if let Some(ByteUsage { used, total }) = disk
             && total - used < MIN_FREE_BYTES.min(total / 10)
         {
-            let (room, total) = (round_bytes(total - used), round_bytes(total));
+            let (free, total) = (round_bytes(total - used), round_bytes(total));
             found.push(problem(
                 ProblemKind::Disk,
                 node,
-                format!("Its data directory has {room} of {total} left."),
+                format!("Its data directory has {free} of {total} left."),
             ));
         }
         if let Some(offset) = self.clock_ms {
@@ -158,39 +158,39 @@ impl LocalProblems {
 impl Monitor {
     /// Publishes this node's problems if any has opened or resolved.
     pub(super) fn report_local_problems(&self) {
-        let wave = |(name, wave): (&ComponentName, &Spike)| LocalProblem {
-            kind: wave.kind,
+        let spike = |(name, spike): (&ComponentName, &Spike)| LocalProblem {
+            kind: spike.kind,
             subject: name.to_string(),
-            since: wave.since,
-            text: wave.text.clone(),
+            since: spike.since,
+            text: spike.text.clone(),
         };
-        let waves: Vec<LocalProblem> = self.recorder.lock().spikes().map(wave).collect();
+        let spikes: Vec<LocalProblem> = self.recorder.lock().spikes().map(spike).collect();
         let (queues, disk) = (self.own_queues(), self.disk());
         let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disk, self.clock.now());
-        found.extend(waves);
+        found.extend(spikes);
         found.truncate(PROBLEMS_MAX);
-        let mut begun = Vec::new();
+        let mut opened = Vec::new();
         for problem in &mut found {
             let is_same = |known: &&LocalProblem| {
                 (known.kind, &known.subject) == (problem.kind, &problem.subject)
             };
             match local.reported.iter().find(is_same) {
                 Some(known) => problem.clone_from(known),
-                None => begun.push(problem.clone()),
+                None => opened.push(problem.clone()),
             }
         }
         if found == local.reported {
             return;
         }
         let problems = found.clone();
-        let change = InfoChange(Box::new(move |info: &mut NodeInfo| {
+        let change = NodeInfoUpdate(Box::new(move |info: &mut NodeInfo| {
             info.problems = problems
         }));
         // If the node task is too busy, the next call tries again.
         if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
             local.reported = found;
-            begun.iter().for_each(|problem| self.log_spike(problem));
+            opened.iter().for_each(|problem| self.log_spike(problem));
         }
     }
 
@@ -215,34 +215,40 @@ impl Monitor {
 
     /// Measures this node's clock offset from a peer, in milliseconds. Positive if ahead.
     async fn clock_offset(&self, node: NodeId) -> Option<i64> {
-        let asked = Clock::wall().0;
+        let sent_at = Clock::wall().0;
         let theirs = i64::try_from(self.cluster.call(node, &GetTime).await.ok()?.0).ok()?;
         // Discard round trips of a second or more: this process may have stalled, which would
         // distort the offset.
         let took = Clock::wall()
             .0
-            .checked_sub(asked)
+            .checked_sub(sent_at)
             .filter(|took| *took < 1000)?;
-        Some(i64::try_from(asked + took / 2).ok()?.saturating_sub(theirs))
+        Some(
+            i64::try_from(sent_at + took / 2)
+                .ok()?
+                .saturating_sub(theirs),
+        )
     }
 }
 
 /// Periodically measures clock skew against a few peers. In a two-node cluster, both nodes report
 /// the skew.
 pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) {
-    let mut pause = CLOCK_INTERVAL / 6;
+    let mut delay = CLOCK_INTERVAL / 6;
     while stop
-        .run_until_cancelled(tokio::time::sleep(pause))
+        .run_until_cancelled(tokio::time::sleep(delay))
         .await
         .is_some()
     {
-        pause = CLOCK_INTERVAL;
+        delay = CLOCK_INTERVAL;
         let members = monitor.cluster.members.load_full();
         let live = members.all.iter().filter(|member| member.state.is_live());
-        let met = live
+        let seen = live
             .map(|member| member.peer.node)
             .filter(|node| members.peers.contains_key(node));
-        let offsets = met.take(CLOCK_PEERS).map(|node| monitor.clock_offset(node));
+        let offsets = seen
+            .take(CLOCK_PEERS)
+            .map(|node| monitor.clock_offset(node));
         let offsets = futures_util::future::join_all(offsets).await;
         let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
         offsets.sort_by_key(|offset| offset.unsigned_abs());
@@ -258,7 +264,7 @@ mod tests {
 
     #[test]
     fn backlog_problem_opens_when_not_shrinking_and_resolves_when_nearly_empty() {
-        let mut watch = QueueWatch::default();
+        let mut watch = QueueHealthTracker::default();
         let mut fills = |second, waiting| {
             let queue = QueueSummary {
                 waiting,
@@ -283,7 +289,7 @@ mod tests {
     #[test]
     fn a_disk_is_nearly_full_below_a_tenth_and_ten_gibibytes() {
         let is_full = |used: u64, total: u64| {
-            let disk = Usage {
+            let disk = ByteUsage {
                 used: used << 30,
                 total: total << 30,
             };

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Monitor, Sample};
+use super::{Monitor, NodeSample};
 use crate::admin::api::{
-    ComponentSummary, EventSummary, InstanceSummary, NodeSummary, Overview, ProblemView, Rates,
+    ComponentSummary, EventSummary, InstanceSummary, NodeSummary, Overview, ProblemView,
+    RequestRates,
 };
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
@@ -17,18 +18,18 @@ use crate::observe::events::{EventRecord, Filter};
 use crate::observe::metrics::{MetricCounters, MetricsWindow};
 
 /// Number of recent events in the overview.
-const EVENTS: usize = 200;
+const RECENT_EVENTS_MAX: usize = 200;
 
 pub(crate) fn recent_rates(
-    samples: &BTreeMap<NodeId, Sample>,
+    samples: &BTreeMap<NodeId, NodeSample>,
     span: MetricsWindow,
-) -> BTreeMap<String, Rates> {
+) -> BTreeMap<String, RequestRates> {
     let mut all: BTreeMap<&ComponentName, MetricCounters> = BTreeMap::new();
-    for (name, sums) in samples.values().flat_map(|sample| &sample.recent) {
-        all.entry(name).or_default().add(sums);
+    for (name, counters) in samples.values().flat_map(|sample| &sample.recent) {
+        all.entry(name).or_default().add(counters);
     }
     all.into_iter()
-        .map(|(name, sums)| (name.to_string(), rates(&sums, span.length())))
+        .map(|(name, counters)| (name.to_string(), rates(&counters, span.length())))
         .collect()
 }
 
@@ -46,7 +47,7 @@ pub(super) fn event_summary(record: &EventRecord) -> EventSummary {
 }
 
 impl Monitor {
-    pub(crate) fn overview(&self, samples: &BTreeMap<NodeId, Sample>) -> Overview {
+    pub(crate) fn overview(&self, samples: &BTreeMap<NodeId, NodeSample>) -> Overview {
         self.update_problems();
         let now = Clock::wall();
         let problem = |one: &ProblemView| match one.until {
@@ -54,7 +55,7 @@ impl Monitor {
             Some(_) => (format!("{}@{}", one.key, one.since), one.clone()),
         };
         let events = self.event_log.read(&Filter::default());
-        let events = events[events.len().saturating_sub(EVENTS)..]
+        let events = events[events.len().saturating_sub(RECENT_EVENTS_MAX)..]
             .iter()
             .map(|record| {
                 let key = format!(
@@ -103,7 +104,7 @@ impl Monitor {
 
     fn node_summaries(
         &self,
-        samples: &BTreeMap<NodeId, Sample>,
+        samples: &BTreeMap<NodeId, NodeSample>,
         now: Wall,
     ) -> BTreeMap<String, NodeSummary> {
         let members = self.cluster.members.load();
@@ -113,12 +114,12 @@ impl Monitor {
             .others
             .iter()
             .map(|node| (*node, (MemberState::Down, self.started)));
-        let met = members
+        let seen = members
             .all
             .iter()
             .map(|one| (one.peer.node, (one.state, self.wall_of(one.since, now))));
         let me = (self.cluster.me, (MemberState::Alive, self.started));
-        let mut nodes = Vec::from_iter(BTreeMap::from_iter(known.chain(met).chain([me])));
+        let mut nodes = Vec::from_iter(BTreeMap::from_iter(known.chain(seen).chain([me])));
         // Sort live nodes last, so they win if two nodes share a name.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
@@ -146,7 +147,7 @@ impl Monitor {
     fn add_components(
         &self,
         overview: &mut Overview,
-        samples: &BTreeMap<NodeId, Sample>,
+        samples: &BTreeMap<NodeId, NodeSample>,
         now: Wall,
     ) {
         let (loads, names) = {
@@ -236,15 +237,15 @@ pub(crate) fn short(number: f64) -> f64 {
     (number * 1e4).round() / 1e4
 }
 
-pub(crate) fn rates(sums: &MetricCounters, length: Duration) -> Rates {
-    let quantile_ms = |share| short(sums.times.quantile(share).as_secs_f64() * 1e3);
-    Rates {
-        requests: sums.requests() as f64 / length.as_secs_f64(),
-        errors: sums.errors() as f64 / length.as_secs_f64(),
+pub(crate) fn rates(counters: &MetricCounters, length: Duration) -> RequestRates {
+    let quantile_ms = |quantile| short(counters.times.quantile(quantile).as_secs_f64() * 1e3);
+    RequestRates {
+        requests: counters.requests() as f64 / length.as_secs_f64(),
+        errors: counters.errors() as f64 / length.as_secs_f64(),
         p50_ms: quantile_ms(0.5),
         p95_ms: quantile_ms(0.95),
-        cold_starts: sums.cold_starts,
-        in_flight: sums.peak.in_flight,
-        waiting: sums.peak.waiting,
+        cold_starts: counters.cold_starts,
+        in_flight: counters.peak.in_flight,
+        waiting: counters.peak.waiting,
     }
 }

@@ -24,12 +24,12 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// Lookback window for a change that may have caused a problem.
 const CHANGE_LOOKBACK: Duration = Duration::from_secs(3600);
 
-/// Maximum number of resolved problems retained. `PAST_TIME` limits their age.
-const PAST_MAX: usize = 200;
-const PAST_TIME: Duration = Duration::from_secs(31 * 24 * 3600);
+/// Maximum number of resolved problems retained. `RESOLVED_RETENTION` limits their age.
+const RESOLVED_MAX: usize = 200;
+const RESOLVED_RETENTION: Duration = Duration::from_secs(31 * 24 * 3600);
 
 /// Grace period after startup for receiving the peers' status.
-const START_TIME: Duration = Duration::from_secs(5);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
@@ -50,7 +50,7 @@ impl Monitor {
         found.extend(self.recent_failures(now));
         found.extend(self.schedule_problems(now));
         found.extend(self.certificate_problems(now));
-        let is_informed = now.since(self.started) >= START_TIME || now < self.started;
+        let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
         // The first problem with a given key wins.
         let mut open: BTreeMap<String, LocalProblem> = BTreeMap::new();
@@ -71,14 +71,14 @@ impl Monitor {
                 .map(|(key, new)| self.problem_view(key, new)),
         );
         all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
-        let lasting = all.iter().filter(|one| one.until.is_none()).count();
-        all.truncate(lasting + PAST_MAX);
+        let open_count = all.iter().filter(|one| one.until.is_none()).count();
+        all.truncate(open_count + RESOLVED_MAX);
         // Expire resolved problems relative to the latest resolution time instead of the current
         // time, because the clock may be wrong.
         let newest = all.iter().find_map(|one| one.until).unwrap_or_default();
         all.retain(|one| {
             one.until
-                .is_none_or(|until| Wall(newest).since(Wall(until)) < PAST_TIME)
+                .is_none_or(|until| Wall(newest).since(Wall(until)) < RESOLVED_RETENTION)
         });
         if **self.problems.borrow() != all {
             self.problems.send_replace(Arc::new(all));
@@ -167,8 +167,8 @@ impl Monitor {
         let schedules = summaries.schedules(&self.catalog.read(), now).iter();
         let problems = schedules.filter_map(|(name, schedule)| {
             let (kind, since, text) = schedule.problem.as_ref()?;
-            let has_begun = *since <= now || *kind == ProblemKind::FailedRun;
-            has_begun.then(|| problem(*kind, name.as_str(), *since, text.clone()))
+            let has_started = *since <= now || *kind == ProblemKind::FailedRun;
+            has_started.then(|| problem(*kind, name.as_str(), *since, text.clone()))
         });
         problems.collect()
     }

@@ -18,7 +18,7 @@ use crate::model::alert::ProblemKind;
 use crate::observe::metrics::{Gauges, MetricCounters, StatusClass};
 
 /// Histogram bucket bounds in microseconds. Each aligns with a bound of the internal histogram.
-const LIMITS: [u64; 15] = [
+const BUCKET_BOUNDS: [u64; 15] = [
     1_000,
     2_500,
     5_000,
@@ -78,8 +78,8 @@ impl Monitor {
     /// Writes per-component metrics accumulated since this node started.
     fn write_components(&self, text: &mut TextEncoder) {
         type Value = fn(&MetricCounters, Gauges) -> f64;
-        let own = |(name, sums, levels): (&ComponentName, &MetricCounters, Gauges)| {
-            (format!("component=\"{name}\""), sums.clone(), levels)
+        let own = |(name, counters, gauges): (&ComponentName, &MetricCounters, Gauges)| {
+            (format!("component=\"{name}\""), counters.clone(), gauges)
         };
         let all: Vec<(String, MetricCounters, Gauges)> =
             self.recorder.lock().totals().map(own).collect();
@@ -87,8 +87,8 @@ impl Monitor {
             "maelstrom_http_requests_total",
             "Requests, scheduled runs and queue deliveries, by `component` and `code` (2xx to 5xx, or none).",
         );
-        for (label, sums, _) in &all {
-            for (code, count) in StatusClass::NAMES.iter().zip(sums.classes) {
+        for (label, counters, _) in &all {
+            for (code, count) in StatusClass::NAMES.iter().zip(counters.classes) {
                 text.sample(format_args!("{{{label},code=\"{code}\"}}"), count);
             }
         }
@@ -96,9 +96,9 @@ impl Monitor {
             "maelstrom_http_request_duration_seconds",
             "Latency until the response headers arrive, by `component`.",
         );
-        for (label, sums, _) in &all {
-            for limit in LIMITS {
-                let count = sums.times.count_up_to(Duration::from_micros(limit));
+        for (label, counters, _) in &all {
+            for limit in BUCKET_BOUNDS {
+                let count = counters.times.count_up_to(Duration::from_micros(limit));
                 // Format whole-number bucket bounds as `1.0` instead of `1`, as Prometheus 3
                 // normalizes them.
                 text.sample(
@@ -108,17 +108,17 @@ impl Monitor {
             }
             text.sample(
                 format_args!("_bucket{{{label},le=\"+Inf\"}}"),
-                sums.times.count(),
+                counters.times.count(),
             );
-            text.sample(format_args!("_sum{{{label}}}"), seconds(sums.micros));
-            text.sample(format_args!("_count{{{label}}}"), sums.times.count());
+            text.sample(format_args!("_sum{{{label}}}"), seconds(counters.micros));
+            text.sample(format_args!("_count{{{label}}}"), counters.times.count());
         }
         text.metric(
             "maelstrom_cold_start_seconds_total",
             "Time spent in cold starts, by `component` and `phase` (pull, start or ready).",
         );
-        for (label, sums, _) in &all {
-            for (phase, micros) in ["pull", "start", "ready"].iter().zip(sums.cold_micros) {
+        for (label, counters, _) in &all {
+            for (phase, micros) in ["pull", "start", "ready"].iter().zip(counters.cold_micros) {
                 text.sample(
                     format_args!("{{{label},phase=\"{phase}\"}}"),
                     seconds(micros),
@@ -129,12 +129,12 @@ impl Monitor {
             (
                 "maelstrom_cold_starts_total",
                 "Instances started while requests were waiting, by `component`.",
-                |sums, _| sums.cold_starts as f64,
+                |counters, _| counters.cold_starts as f64,
             ),
             (
                 "maelstrom_cpu_seconds_total",
                 "CPU time used by instances, by `component`.",
-                |sums, _| seconds(sums.processor_micros),
+                |counters, _| seconds(counters.processor_micros),
             ),
             (
                 "maelstrom_memory_bytes",
@@ -159,8 +159,8 @@ impl Monitor {
         ];
         for (name, help, value) in plain {
             text.metric(name, help);
-            for (label, sums, levels) in &all {
-                text.sample(format_args!("{{{label}}}"), value(sums, *levels));
+            for (label, counters, gauges) in &all {
+                text.sample(format_args!("{{{label}}}"), value(counters, *gauges));
             }
         }
     }

@@ -22,7 +22,7 @@ const GRACE: Duration = Duration::from_secs(300);
 #[derive(Debug, Default)]
 pub(super) struct SummaryCache {
     revisions: BTreeMap<ComponentName, RevisionNumbers>,
-    schedules: BTreeMap<SourceName, Schedule>,
+    schedules: BTreeMap<SourceName, CachedSchedule>,
 }
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl RevisionNumbers {
 }
 
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(super) struct CachedSchedule {
     /// Cache key: the source version, the run history version and whether the schedule is
     /// suspended.
     key: (Version, Option<Version>, bool),
@@ -86,7 +86,7 @@ impl SummaryCache {
         &mut self,
         definitions: &Definitions,
         now: Wall,
-    ) -> &BTreeMap<SourceName, Schedule> {
+    ) -> &BTreeMap<SourceName, CachedSchedule> {
         let mut before = std::mem::take(&mut self.schedules);
         for entry in definitions.sources.values() {
             let Source {
@@ -98,18 +98,20 @@ impl SummaryCache {
             else {
                 continue;
             };
-            let rests = !enabled || definitions.overrides.of(component).is_stopped;
-            let key = (entry.version, definitions.runs.version(name), rests);
+            let is_suspended = !enabled || definitions.overrides.of(component).is_stopped;
+            let key = (entry.version, definitions.runs.version(name), is_suspended);
             let known = before.remove(name);
             // Runs that fell due while the schedule was suspended do not count as missed.
-            let has_woken = known.as_ref().is_some_and(|known| known.key.2 && !rests);
-            let is_valid = |known: &Schedule| {
+            let has_resumed = known
+                .as_ref()
+                .is_some_and(|known| known.key.2 && !is_suspended);
+            let is_valid = |known: &CachedSchedule| {
                 known.key == key && known.summary.next.is_none_or(|next| next > now.0)
             };
             let schedule = known.filter(is_valid).unwrap_or_else(|| {
-                let mut ledger = definitions.run_history(name).unwrap_or_default();
-                ledger.since = ledger.since.max(if has_woken { now } else { Wall(0) });
-                Schedule::of(entry, cron, &ledger, key, now)
+                let mut history = definitions.run_history(name).unwrap_or_default();
+                history.since = history.since.max(if has_resumed { now } else { Wall(0) });
+                CachedSchedule::of(entry, cron, &history, key, now)
             });
             self.schedules.insert(name.clone(), schedule);
         }
@@ -122,26 +124,26 @@ impl SummaryCache {
     }
 }
 
-impl Schedule {
+impl CachedSchedule {
     fn of(
         entry: &Entry<Source>,
         cron: &Cron,
-        ledger: &RunHistory,
+        history: &RunHistory,
         key: (Version, Option<Version>, bool),
         now: Wall,
     ) -> Self {
         let times = FireTimes::new(cron).ok().filter(|_| !key.2);
-        let ended = ledger.ended().iter().map(|run| RunSummary {
+        let ended = history.ended().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: millis(took(run)),
             status: run.outcome.status(),
         });
-        let open = ledger.open().iter().map(|run| RunSummary {
+        let open = history.open().iter().map(|run| RunSummary {
             planned: run.id().planned.0,
             took_ms: 0,
             status: run.state(),
         });
-        let last_ok = ledger
+        let last_ok = history
             .ended()
             .iter()
             .rfind(|run| run.outcome.status == Status::Ok);
@@ -154,10 +156,10 @@ impl Schedule {
                 .and_then(|times| times.after(now))
                 .map(|next| next.0),
             last_ok: last_ok.map(|run| run.id().planned.0),
-            problem: failed(ledger).map(|run| run.outcome.describe(run.id(), run.attempt)),
+            problem: failed(history).map(|run| run.outcome.describe(run.id(), run.attempt)),
             runs: ended.chain(open).collect(),
         };
-        let problem = times.and_then(|times| problem(&times, cron, ledger));
+        let problem = times.and_then(|times| problem(&times, cron, history));
         Self {
             key,
             summary,
@@ -172,9 +174,10 @@ fn took(run: &FinishedAttempt) -> Duration {
 }
 
 /// The last executed run, if it failed with no retries left.
-fn failed(ledger: &RunHistory) -> Option<&FinishedAttempt> {
-    let is_retried = |run: &FinishedAttempt| ledger.open().iter().any(|open| open.id() == run.id());
-    let mut runs = ledger.ended().iter().filter(|run| !is_retried(run));
+fn failed(history: &RunHistory) -> Option<&FinishedAttempt> {
+    let is_retried =
+        |run: &FinishedAttempt| history.open().iter().any(|open| open.id() == run.id());
+    let mut runs = history.ended().iter().filter(|run| !is_retried(run));
     let last = runs.rfind(|run| {
         matches!(
             run.outcome.status,
@@ -187,9 +190,9 @@ fn failed(ledger: &RunHistory) -> Option<&FinishedAttempt> {
 fn problem(
     times: &FireTimes,
     cron: &Cron,
-    ledger: &RunHistory,
+    history: &RunHistory,
 ) -> Option<(ProblemKind, Wall, String)> {
-    if let Some(run) = failed(ledger) {
+    if let Some(run) = failed(history) {
         let reason = run
             .outcome
             .problem
@@ -203,20 +206,20 @@ fn problem(
     }
     let is_done =
         |run: &&FinishedAttempt| run.outcome.status == Status::Ok || run.outcome.is_stopped;
-    let usual = ledger.ended().iter().filter(is_done).map(took).max();
-    if usual.is_none() && ledger.open().iter().any(|run| run.held.is_some()) {
+    let usual = history.ended().iter().filter(is_done).map(took).max();
+    if usual.is_none() && history.open().iter().any(|run| run.held.is_some()) {
         // Do not report the first run as missed while it is running, because its usual duration is
         // not known yet.
         return None;
     }
     // Runs skipped during a long run do not count as missed.
-    let last = ledger
+    let last = history
         .ended()
         .iter()
         .filter(is_done)
         .map(|run| run.at)
         .max();
-    let from = last.unwrap_or_default().max(ledger.since);
+    let from = last.unwrap_or_default().max(history.since);
     let planned = times.after(Some(from).filter(|from| from.0 > 0)?)?;
     let due = planned.after(GRACE + cron.jitter + usual.unwrap_or_default() * 2);
     Some((
@@ -249,9 +252,9 @@ mod tests {
         };
         let (open, ended): (Vec<_>, Vec<_>) =
             runs.iter().map(run).partition(|run| run["status"] == "");
-        let ledger = serde_json::from_value(json!({"since": 1, "open": open, "ended": ended}))
+        let history = serde_json::from_value(json!({"since": 1, "open": open, "ended": ended}))
             .expect("a ledger");
-        let (kind, since, _) = problem(&FireTimes::new(cron).expect("times"), cron, &ledger)?;
+        let (kind, since, _) = problem(&FireTimes::new(cron).expect("times"), cron, &history)?;
         Some((kind, since.0 / MINUTE_MS))
     }
 

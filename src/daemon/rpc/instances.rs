@@ -14,7 +14,7 @@ use crate::daemon::agent::Services;
 use crate::daemon::agent::deliveries::{JobLocation, JobSearch};
 use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::node::ClusterView;
-use crate::node::status::Counters;
+use crate::node::status::ComponentCounters;
 use crate::proxy::AssetCache;
 use crate::runtime::delivery::TerminationSignal;
 
@@ -34,24 +34,29 @@ impl Rpc for ListInstances {
         let node = services.view.status().node_name(services.me.node);
         let instances = statuses.iter().flat_map(|status| {
             let component = &status.component;
-            status.instances.iter().map(move |shown| (component, shown))
+            status
+                .instances
+                .iter()
+                .map(move |instance| (component, instance))
         });
-        let view = |(component, shown): (&ComponentName, &activation::InstanceView)| InstanceView {
-            id: shown.id.to_string(),
-            component: component.to_string(),
-            version: shown.fingerprint.clone(),
-            state: shown.state,
-            node: node.clone(),
-            address: shown.address.map(|address| address.to_string()),
-            handle: (!shown.handle.is_empty()).then(|| shown.handle.clone()),
-            runtime: services.runtime.name().to_owned(),
-            started_at: rfc3339(shown.started_at),
-            in_flight: shown.in_flight,
-            connections: shown.connections,
-            memory: Some(shown.memory).filter(|bytes| *bytes > 0),
-            served: shown.served,
-            last_used_ms_ago: (shown.served > 0).then(|| millis(now.since(shown.last_used))),
-        };
+        let view =
+            |(component, instance): (&ComponentName, &activation::InstanceView)| InstanceView {
+                id: instance.id.to_string(),
+                component: component.to_string(),
+                version: instance.fingerprint.clone(),
+                state: instance.state,
+                node: node.clone(),
+                address: instance.address.map(|address| address.to_string()),
+                handle: (!instance.handle.is_empty()).then(|| instance.handle.clone()),
+                runtime: services.runtime.name().to_owned(),
+                started_at: rfc3339(instance.started_at),
+                in_flight: instance.in_flight,
+                connections: instance.connections,
+                memory: Some(instance.memory).filter(|bytes| *bytes > 0),
+                served: instance.served,
+                last_used_ms_ago: (instance.served > 0)
+                    .then(|| millis(now.since(instance.last_used))),
+            };
         Ok(instances.map(view).collect())
     }
 }
@@ -100,7 +105,7 @@ pub(crate) struct GetCounters(pub(crate) ComponentName);
 
 impl Rpc for GetCounters {
     const METHOD: &'static str = "get_counters";
-    type Response = Counters;
+    type Response = ComponentCounters;
     type State = ClusterView;
 
     async fn handle(self, view: Arc<ClusterView>) -> RpcResult<Self> {

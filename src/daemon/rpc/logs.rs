@@ -31,7 +31,7 @@ use crate::transport::{DataReader, Transport};
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Search time limit per node. A plain-text search scans a gigabyte in seconds.
-const SEARCH_MAX: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keep-alive interval during a search.
 const SEARCH_KEEP_ALIVE: Duration = Duration::from_millis(500);
@@ -57,7 +57,7 @@ const TAILS_MAX: usize = 64 << 20;
 const TAIL_MIN: usize = 1 << 20;
 
 /// Write buffer size in bytes.
-const CHUNK: usize = 16 * 1024;
+const WRITE_BUFFER_SIZE: usize = 16 * 1024;
 
 /// Maximum encoded line length in bytes. Fits 16 KiB of text, expanded up to sixfold by JSON
 /// escaping, plus metadata.
@@ -103,12 +103,12 @@ pub(crate) async fn read_local(
     let (logs, name, follow) = (Arc::clone(logs), node.clone(), request.follow);
     let read = on_disk(move || {
         let clock = Clock::new();
-        let go_on = || clock.mono().since(Mono(0)) < SEARCH_MAX;
+        let should_continue = || clock.mono().since(Mono(0)) < SEARCH_TIMEOUT;
         let (found, follow) = if follow {
-            let (found, follow) = logs.search_and_follow(&search, go_on);
+            let (found, follow) = logs.search_and_follow(&search, should_continue);
             (found, Some(follow))
         } else {
-            (logs.search(&search, go_on), None)
+            (logs.search(&search, should_continue), None)
         };
         let mut lines = search_warnings(&found, kind, name.as_str());
         lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));
@@ -126,7 +126,7 @@ pub(crate) async fn read_local(
 
 /// Builds warnings that explain why search results are incomplete.
 fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLine> {
-    let mut notes = Vec::new();
+    let mut warnings = Vec::new();
     if let Some((at, name)) = &found.begins {
         let what = match kind {
             LogKind::Output => format!("the log of {name} begins"),
@@ -134,7 +134,7 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
             LogKind::Events => format!("the events about {name} begin"),
         };
         let text = format!("on node {node} {what} at {at}; what is older was removed");
-        notes.push(LogLine {
+        warnings.push(LogLine {
             at: rfc3339(*at),
             ..diagnostic_line(node, text)
         });
@@ -144,20 +144,20 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
             "node {node} has too many lines for one answer; those before {} are left out",
             first.at
         );
-        notes.push(LogLine {
+        warnings.push(LogLine {
             at: rfc3339(first.at),
             ..missing(node, text)
         });
     }
     if found.is_stopped {
         let text = format!(
-            "node {node} stopped its search after {SEARCH_MAX:?}; ask for a shorter time or fewer components"
+            "node {node} stopped its search after {SEARCH_TIMEOUT:?}; ask for a shorter time or fewer components"
         );
-        notes.push(missing(node, text));
+        warnings.push(missing(node, text));
     }
     let damaged = found.damaged.iter();
-    notes.extend(damaged.map(|file| missing(node, format!("node {node} cannot read {file}"))));
-    notes
+    warnings.extend(damaged.map(|file| missing(node, format!("node {node} cannot read {file}"))));
+    warnings
 }
 
 /// The next local log line, or `None` at the end of the stream.
@@ -270,7 +270,7 @@ async fn write(
     request: &LogRequest,
     send: Box<dyn AsyncWrite + Send + Unpin>,
 ) -> std::io::Result<()> {
-    let mut send = BufWriter::with_capacity(CHUNK, send);
+    let mut send = BufWriter::with_capacity(WRITE_BUFFER_SIZE, send);
     let mut searching = std::pin::pin!(read_local(logs, node, request));
     let (lines, follow) = loop {
         if let Ok(found) = tokio::time::timeout(SEARCH_KEEP_ALIVE, &mut searching).await {
@@ -335,10 +335,10 @@ impl PeerLogStream {
         peer: Peer,
         request: &LogRequest,
     ) -> Result<(Vec<LogLine>, Self), TailError> {
-        let late = |_| TailError::TimedOut;
-        let asking = async {
-            let question = StreamRequest::Logs(request.clone());
-            let PeerStream { mut send, receive } = question.send(transport, peer).await?;
+        let timed_out = |_| TailError::TimedOut;
+        let exchange = async {
+            let stream_request = StreamRequest::Logs(request.clone());
+            let PeerStream { mut send, receive } = stream_request.send(transport, peer).await?;
             send.shutdown().await?;
             let mut peer = Self {
                 lines: FramedRead::new(receive, LinesCodec::new_with_max_length(LINE_MAX)),
@@ -346,9 +346,9 @@ impl PeerLogStream {
             let tail = peer.tail(request).await?;
             Ok((tail, peer))
         };
-        tokio::time::timeout(TAIL_TIMEOUT, asking)
+        tokio::time::timeout(TAIL_TIMEOUT, exchange)
             .await
-            .map_err(late)?
+            .map_err(timed_out)?
     }
 
     async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, TailError> {

@@ -10,8 +10,8 @@ use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::daemon::monitor::event_log::EventLog;
-use crate::daemon::monitor::{Monitor, Sample};
-use crate::observe::events::Block;
+use crate::daemon::monitor::{Monitor, NodeSample};
+use crate::observe::events::EventBlock;
 use crate::observe::metrics::MetricsWindow;
 use crate::observe::metrics::blocks::{MetricsRange, StepMetrics};
 
@@ -21,7 +21,7 @@ pub(crate) struct GetSample(pub(crate) MetricsWindow);
 
 impl Rpc for GetSample {
     const METHOD: &'static str = "get_sample";
-    type Response = Sample;
+    type Response = NodeSample;
     type State = Monitor;
 
     async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {
@@ -68,7 +68,7 @@ impl Rpc for GetPastEvents {
     const METHOD: &'static str = "get_past_events";
     /// The timeout allows for the many round trips needed to transfer a few hundred kilobytes.
     const TIMEOUT: Duration = Duration::from_secs(2);
-    type Response = Vec<(NodeId, Block)>;
+    type Response = Vec<(NodeId, EventBlock)>;
     type State = EventLog;
 
     async fn handle(self, log: Arc<EventLog>) -> RpcResult<Self> {

@@ -58,16 +58,16 @@ impl Rpc for DescribeNode {
 
     async fn handle(self, node: Arc<LocalNode>) -> RpcResult<Self> {
         let services = &node.services;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         services
             .messages
             .send(Message::Total { reply })
             .await
             .map_err(|_| RpcError::Stopping)?;
-        let totals = answer.await.map_err(|_| RpcError::Stopping)?;
+        let totals = response.await.map_err(|_| RpcError::Stopping)?;
         let components = services.catalog.read().names().len();
         let age_ms = Clock::wall().0.saturating_sub(node.monitor.started.0);
-        let (bound, leaving) = left(services).await?;
+        let (bound, leaving) = drain_progress(services).await?;
         let info = services.view.status().nodes.get(&services.me.node).cloned();
         Ok(NodeView {
             id: services.me.node.to_string(),
@@ -104,7 +104,7 @@ impl Rpc for DescribeNode {
 
 /// If this node is draining, returns the components that stay on it and the number of instances
 /// that have yet to leave.
-async fn left(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcError> {
+async fn drain_progress(services: &Services) -> Result<(Vec<String>, Option<u32>), RpcError> {
     let is_drained = {
         let status = services.view.status();
         let info = status.nodes.get(&services.me.node);

@@ -35,10 +35,10 @@ impl Responder {
 #[derive(Debug, Clone)]
 pub(crate) struct RequestQueue(mpsc::Sender<(Request, Responder)>);
 
-pub(crate) type Requests = mpsc::Receiver<(Request, Responder)>;
+pub(crate) type RequestReceiver = mpsc::Receiver<(Request, Responder)>;
 
 impl RequestQueue {
-    pub(crate) fn new() -> (Self, Requests) {
+    pub(crate) fn new() -> (Self, RequestReceiver) {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         (Self(sender), receiver)
     }
@@ -84,7 +84,7 @@ impl Router {
     }
 
     /// Spawns a task per request. The transport's stream limit bounds their number per peer.
-    pub(crate) async fn serve(self, mut requests: Requests) {
+    pub(crate) async fn serve(self, mut requests: RequestReceiver) {
         while let Some((Request { method, body }, responder)) = requests.recv().await {
             let Some(handler) = self.0.get(method.as_str()) else {
                 responder.send(codec::encode_error(RpcError::UnknownMethod(method)));

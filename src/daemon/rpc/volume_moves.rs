@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcResult};
-use crate::admin::api::{ApiError, ErrorCode, MoveState, MoveView};
+use crate::admin::api::{ApiError, ErrorCode, MoveState, VolumeMoveView};
 use crate::base::id::{ComponentName, NodeId};
 use crate::daemon::agent::Services;
 use crate::daemon::agent::moves::source;
@@ -28,7 +28,7 @@ impl Rpc for StartMove {
     const METHOD: &'static str = "start_move";
     /// The timeout allows the handler to wait for a lock and for disk I/O.
     const TIMEOUT: Duration = Duration::from_secs(8);
-    type Response = Result<MoveView, ApiError>;
+    type Response = Result<VolumeMoveView, ApiError>;
     type State = Services;
 
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
@@ -42,7 +42,7 @@ pub(crate) struct GetMove(pub(crate) String);
 
 impl Rpc for GetMove {
     const METHOD: &'static str = "get_move";
-    type Response = Option<MoveView>;
+    type Response = Option<VolumeMoveView>;
     type State = Services;
 
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
@@ -55,11 +55,11 @@ async fn begin_move(
     services: &Arc<Services>,
     name: &str,
     to: NodeId,
-) -> Result<MoveView, ApiError> {
-    let refused = |why: String| {
+) -> Result<VolumeMoveView, ApiError> {
+    let refused = |reason: String| {
         ApiError::new(
             ErrorCode::Conflict,
-            format!("volume {name} was not moved: {why}"),
+            format!("volume {name} was not moved: {reason}"),
         )
     };
     let (group, from) = movable(services, name)?;
@@ -84,15 +84,15 @@ async fn begin_move(
                 check_fit(services, component, to, &target)
                     .map_err(|error| refused(error.to_string()))?;
             }
-            let begun = source::begin(services, group, peer).await;
-            begun.map_err(|error| refused(error.to_string()))?;
+            let started = source::begin(services, group, peer).await;
+            started.map_err(|error| refused(error.to_string()))?;
         }
     }
     move_view(services, name).ok_or_else(|| refused("the move was not recorded".to_owned()))
 }
 
 /// Returns the most recent move of a volume, according to the local registry replica.
-pub(crate) fn move_view(services: &Services, name: &str) -> Option<MoveView> {
+pub(crate) fn move_view(services: &Services, name: &str) -> Option<VolumeMoveView> {
     let (last, group) = {
         let definitions = services.catalog.read();
         let last = definitions.volume_moves.get(name)?.clone();
@@ -109,7 +109,7 @@ pub(crate) fn move_view(services: &Services, name: &str) -> Option<MoveView> {
         Stage::Failed => MoveState::Failed,
         Stage::Done => MoveState::Done,
     };
-    Some(MoveView {
+    Some(VolumeMoveView {
         bytes: bytes.filter(|bytes| *bytes > 0),
         problem: last.problem,
         ..view_of(services, &group, last.number, (last.from, last.to), state)
@@ -122,8 +122,8 @@ fn view_of(
     number: u64,
     (from, to): (NodeId, NodeId),
     state: MoveState,
-) -> MoveView {
-    MoveView {
+) -> VolumeMoveView {
+    VolumeMoveView {
         number,
         state,
         from: services.node_bindings.name(from),
@@ -193,15 +193,15 @@ fn check_fit(
         named: None,
         volumes: [].into(),
     }));
-    let why = services
+    let reason = services
         .view
         .placement()
         .ineligibility_reason(node, &scheduler::needs(&moved));
-    why.map_or(Ok(()), |why| {
+    reason.map_or(Ok(()), |reason| {
         Err(FitError::Ineligible {
             component: component.name.clone(),
             node: name.to_owned(),
-            reason: why,
+            reason,
         })
     })
 }

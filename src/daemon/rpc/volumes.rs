@@ -124,8 +124,8 @@ pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
     for (name, volume) in definitions.image_volumes.iter() {
         add(&volume.source, name.as_str());
     }
-    for (name, home) in definitions.node_bindings.iter() {
-        for volume in &home.volumes {
+    for (name, binding) in definitions.node_bindings.iter() {
+        for volume in &binding.volumes {
             add(volume, node_bindings::component_of(name));
         }
     }

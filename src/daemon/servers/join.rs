@@ -30,7 +30,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
     {
         let secret =
             Secret::from_bytes(writer.catalog.cluster_key.keyring.borrow().newest().secret);
-        let answer = if ticket.is_signed(&secret) {
+        let response = if ticket.is_signed(&secret) {
             writer
                 .edit(used_tickets::redeem(ticket))
                 .await
@@ -38,7 +38,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
         } else {
             Err(EditError::Rejected(OUTDATED.to_owned()))
         };
-        let answer = match answer {
+        let response = match response {
             Ok(secret) => {
                 let text = format!(
                     "the machine at {} has got the secret for a join token",
@@ -52,10 +52,10 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
                 );
                 Ok(secret)
             }
-            Err(EditError::Rejected(why)) => Err(JoinError::Rejected(why)),
+            Err(EditError::Rejected(reason)) => Err(JoinError::Rejected(reason)),
             // Send no reply on other errors. The joining node retries, possibly with another peer.
             Err(_) => continue,
         };
-        let _ = reply.send(answer);
+        let _ = reply.send(response);
     }
 }

@@ -57,7 +57,7 @@ struct InvokeApi {
     registry_writer: RegistryWriter,
 }
 
-type Context = State<Arc<InvokeApi>>;
+type InvokeApiState = State<Arc<InvokeApi>>;
 
 pub(super) fn router(services: &Services) -> Router {
     let context = Arc::new(InvokeApi {
@@ -157,7 +157,7 @@ impl From<ApiError> for LambdaError {
 }
 
 async fn invoke(
-    State(context): Context,
+    State(context): InvokeApiState,
     Path(name): Path<String>,
     headers: HeaderMap,
     content: Result<LimitedBody<INVOKE_BODY_MAX>, ApiError>,
@@ -200,7 +200,7 @@ async fn invoke(
 }
 
 async fn get_function(
-    State(context): Context,
+    State(context): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
     let function = context.function(&name)?;
@@ -210,13 +210,13 @@ async fn get_function(
 }
 
 async fn get_configuration(
-    State(context): Context,
+    State(context): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
     Ok(Json(configuration(&*context.function(&name)?)))
 }
 
-async fn list_functions(State(context): Context) -> Json<Value> {
+async fn list_functions(State(context): InvokeApiState) -> Json<Value> {
     let definitions = context.catalog.read();
     let functions = definitions
         .components()
@@ -226,7 +226,7 @@ async fn list_functions(State(context): Context) -> Json<Value> {
 }
 
 /// Handles Lambda's `GetAccountSettings` action, which functions use as a connectivity check.
-async fn get_account_settings(State(context): Context) -> Json<Value> {
+async fn get_account_settings(State(context): InvokeApiState) -> Json<Value> {
     let definitions = context.catalog.read();
     let functions = definitions
         .components()
@@ -315,7 +315,7 @@ impl InvokeApi {
             Ok(response) => result(response),
             Err(failure) => {
                 let wants_log = headers.get(LOG_TYPE).is_some_and(|kind| kind == "Tail");
-                not_called(&failure, wants_log)
+                failure_response(&failure, wants_log)
             }
         }
     }
@@ -381,14 +381,17 @@ fn result(response: http::Response<proxy::Body>) -> Result<Response, LambdaError
 }
 
 /// Converts a dispatch failure to an Invoke response or error.
-fn not_called(failure: &Failure, wants_log: bool) -> Result<Response, LambdaError> {
+fn failure_response(failure: &Failure, wants_log: bool) -> Result<Response, LambdaError> {
     let mut text = failure.to_string();
     let mut log_tail = None;
     let kind = match failure {
         Failure::NotStarted { log, .. } => {
             log_tail = wants_log.then(|| BASE64_STANDARD.encode(log.join("\n")));
-            let mut told = log.iter().filter_map(|line| line.split_once(NOT_STARTED));
-            match told.next_back().and_then(|(_, told)| told.split_once(": ")) {
+            let mut reported = log.iter().filter_map(|line| line.split_once(NOT_STARTED));
+            match reported
+                .next_back()
+                .and_then(|(_, reported)| reported.split_once(": "))
+            {
                 Some((kind, message)) => {
                     text = message.to_owned();
                     kind

@@ -41,7 +41,7 @@ use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
 const CONNECTIONS_MAX: usize = 30_000;
 
 /// Retry interval after an instance's thread fails to spawn.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The service mesh server. Outlives the client-facing servers, because draining requests still
 /// need their callees.
@@ -69,7 +69,7 @@ struct MeshState {
 
 /// The destination of a mesh socket.
 #[derive(Debug, Clone)]
-enum Target {
+enum MeshDestination {
     Component(ComponentName),
     InvokeApi,
 }
@@ -145,11 +145,11 @@ impl MeshState {
         let mut known: BTreeMap<InstanceId, JoinHandle<()>> = BTreeMap::new();
         loop {
             known.retain(|_, thread| !thread.is_finished());
-            for (id, folder) in files.callers() {
+            for (id, dir) in files.callers() {
                 if !known.contains_key(&id)
-                    && let Some(names) = MeshNames::read(&folder)
+                    && let Some(names) = MeshNames::read(&dir)
                 {
-                    let serve = caller::serve(Arc::clone(self), id.clone(), folder, names);
+                    let serve = caller::serve(Arc::clone(self), id.clone(), dir, names);
                     match spawn_thread(serve) {
                         Ok(thread) => drop(known.insert(id, thread)),
                         Err(error) => {
@@ -158,7 +158,7 @@ impl MeshState {
                     }
                 }
             }
-            let _ = tokio::time::timeout(RETRY, files.new_caller()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, files.new_caller()).await;
         }
     }
 
@@ -168,7 +168,7 @@ impl MeshState {
         self: Arc<Self>,
         socket: TcpListener,
         caller: InstanceId,
-        target: Target,
+        target: MeshDestination,
         is_redirected: bool,
     ) {
         let serve = |stream: TcpStream, client, permit| {
@@ -185,12 +185,12 @@ impl MeshState {
                 return;
             };
             let scheme = Scheme::Http;
-            let ends = ConnectionInfo {
+            let connection_info = ConnectionInfo {
                 client,
                 local,
                 scheme,
             };
-            self.serve(stream, ends, &caller, &target, permit);
+            self.serve(stream, connection_info, &caller, &target, permit);
         };
         accept(&socket, &self.connection_limit, serve).await;
     }
@@ -198,13 +198,13 @@ impl MeshState {
     fn serve(
         self: &Arc<Self>,
         stream: TcpStream,
-        ends: ConnectionInfo,
+        connection_info: ConnectionInfo,
         caller: &InstanceId,
-        target: &Target,
+        target: &MeshDestination,
         permit: OwnedSemaphorePermit,
     ) {
         let (this, requests) = (Arc::clone(self), Arc::clone(&self.requests));
-        let Target::Component(callee) = target else {
+        let MeshDestination::Component(callee) = target else {
             return self.requests.serve(async move {
                 admin::serve_public(stream, this.invoke_api.clone(), requests).await;
                 drop(permit);
@@ -212,10 +212,10 @@ impl MeshState {
         };
         let Some(live) = self.services.catalog.live(callee) else {
             let failure = format!("component {callee} does not exist");
-            return self.failed(&stream, ends.local, caller, &failure);
+            return self.failed(&stream, connection_info.local, caller, &failure);
         };
-        let asked = Some(ends.local.port()).filter(|port| *port != CALL_PORT);
-        let port = asked.and_then(|port| live.0.port_for_caller(port));
+        let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
+        let port = requested_port.and_then(|port| live.0.port_for_caller(port));
         if port.is_none() && live.0.speaks_http() {
             let call = MeshRoute {
                 caller: caller.component(),
@@ -224,25 +224,37 @@ impl MeshState {
             };
             return self.requests.serve(async move {
                 let forwarder = Arc::clone(&this.services.forwarder);
-                (call.serve(stream, ends, forwarder, this.options.clone(), requests)).await;
+                (call.serve(
+                    stream,
+                    connection_info,
+                    forwarder,
+                    this.options.clone(),
+                    requests,
+                ))
+                .await;
                 drop(permit);
             });
         }
         let (caller, mut stream) = (caller.clone(), stream);
         telemetry::spawn("call", async move {
-            let passed =
+            let result =
                 super::proxy_connection(&this.services.forwarder, &mut stream, live, port).await;
-            if let Err(failure) = passed {
-                this.failed(&stream, ends.local, &caller, &Failure::to_string(&failure));
+            if let Err(failure) = result {
+                this.failed(
+                    &stream,
+                    connection_info.local,
+                    &caller,
+                    &Failure::to_string(&failure),
+                );
             }
             drop(permit);
         });
     }
 
     /// Resets the connection and writes the reason to the caller's log.
-    fn failed(&self, stream: &TcpStream, at: SocketAddr, caller: &InstanceId, why: &str) {
+    fn failed(&self, stream: &TcpStream, at: SocketAddr, caller: &InstanceId, reason: &str) {
         tcp::set_reset(stream, true);
-        self.note(caller, format!("a connection to {at} was reset: {why}"));
+        self.note(caller, format!("a connection to {at} was reset: {reason}"));
     }
 
     fn note(&self, caller: &InstanceId, text: String) {

@@ -27,7 +27,7 @@ use crate::runtime::mesh_names;
 const CONNECTIONS_MAX: usize = 10_000;
 
 /// Retry interval for ports that failed to bind.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reconciles listeners with the configured TCP sources until `stop` is cancelled.
 pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: CancellationToken) {
@@ -44,12 +44,12 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
             }
             match ports.open(port) {
                 Ok(socket) => {
-                    let ends = stop.child_token();
-                    serving.insert(port, (Arc::clone(&source), ends.clone().drop_guard()));
+                    let cancel = stop.child_token();
+                    serving.insert(port, (Arc::clone(&source), cancel.clone().drop_guard()));
                     let listen = listen(Arc::clone(&services), socket, source);
                     telemetry::spawn_supervised(
                         "tcp source",
-                        ends.run_until_cancelled_owned(listen),
+                        cancel.run_until_cancelled_owned(listen),
                     );
                 }
                 Err(error) => {
@@ -76,7 +76,7 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
             () = stop.cancelled() => return,
             // `changed` cannot fail: the watch sender lives as long as the catalog.
             _ = changes.changed() => {}
-            () = tokio::time::sleep(RETRY), if has_problems => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if has_problems => {}
         }
     }
 }
@@ -99,16 +99,16 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         let (services, component) = (Arc::clone(&services), source.component.clone());
         let (name, has_logged) = (source.name.clone(), Arc::clone(&has_logged));
         telemetry::spawn("tcp connection", async move {
-            let passed = match services.catalog.live(&component) {
+            let result = match services.catalog.live(&component) {
                 Some(live) => proxy_connection(&services.forwarder, &mut stream, live, port).await,
                 None => Err(Failure::NoComponent(component)),
             };
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood
             // the event log.
-            let is_news = !has_logged.swap(passed.is_err(), Ordering::Relaxed);
-            if let Err(failure) = passed {
+            let should_log = !has_logged.swap(result.is_err(), Ordering::Relaxed);
+            if let Err(failure) = result {
                 tcp::set_reset(&stream, true);
-                if is_news {
+                if should_log {
                     let text = format!("a connection was reset: {failure}");
                     let subject = Subject::Source(name.to_string());
                     (services.event_log).note(EventKind::Failed, subject, None, &text);

@@ -142,8 +142,8 @@ fn capability(text: &str) -> Result<String, ValueError> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
     let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
-    let refusal = || ValueError::new("is not a capability", "a name such as NET_ADMIN, or ALL");
-    is_name.then(|| name.to_owned()).ok_or_else(refusal)
+    let error = || ValueError::new("is not a capability", "a name such as NET_ADMIN, or ALL");
+    is_name.then(|| name.to_owned()).ok_or_else(error)
 }
 
 fn resource(text: &str) -> Result<String, ValueError> {

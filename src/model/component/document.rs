@@ -53,8 +53,11 @@ impl Component {
     ) -> Result<Self, ValidationErrors> {
         reader::read(doc, |top, e| {
             let mut component = Self::checked(name, image_volumes, top, e);
-            let usual = component.kind.default_grace();
-            component.stop.grace.take_if(|grace| *grace == usual);
+            let default_grace = component.kind.default_grace();
+            component
+                .stop
+                .grace
+                .take_if(|grace| *grace == default_grace);
             check_size(&component.to_doc(), e);
             Some(component)
         })
@@ -256,7 +259,7 @@ impl Component {
             all
         };
         let (before, after) = (flat(self), flat(new));
-        let gone = before
+        let removed = before
             .keys()
             .filter(|path| !after.contains_key(*path))
             .cloned()
@@ -264,7 +267,7 @@ impl Component {
         let changed = after
             .iter()
             .filter(|(path, value)| before.get(*path) != Some(*value));
-        (gone, changed.map(|(path, _)| path.clone()).collect())
+        (removed, changed.map(|(path, _)| path.clone()).collect())
     }
 }
 
@@ -391,9 +394,9 @@ mod tests {
             &json!({"image": "nginx:1", "env": {"A": "1", "B": "2"}, "memory": {"limit": "1GiB"}}),
         );
         let after = good(&json!({"image": "nginx:2", "env": {"B": "2", "C": "3"}}));
-        let (gone, changed) = before.differences(&after);
+        let (removed, changed) = before.differences(&after);
         assert_eq!(
-            (gone, changed),
+            (removed, changed),
             (
                 vec!["env.A".to_owned(), "memory.limit".to_owned()],
                 vec!["env.C".to_owned(), "image".to_owned()]

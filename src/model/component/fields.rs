@@ -13,8 +13,9 @@ use serde_json::json;
 use crate::base::id::ComponentName;
 use crate::model::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
-    Health, Image, Kind, LogOptions, PullPolicy, RestartOrder, Rollout, RolloutOrder, Singleton,
-    StopConfig, User, Volume, VolumeKind, Workload, mesh, settings, values, volumes,
+    HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartOrder, RolloutOrder,
+    RolloutStrategy, Singleton, StopConfig, User, Volume, VolumeKind, Workload, mesh, settings,
+    values, volumes,
 };
 use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::model::{address, source};
@@ -28,12 +29,12 @@ pub const PORT_VARIABLE: &str = "PORT";
 
 /// Allowed range of timeouts. Shorter values would be dominated by timer and network jitter, and no
 /// startup takes longer than a day.
-const TIMEOUTS: RangeInclusive<Duration> =
+const TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
 
 /// Allowed range of idle times. With shorter values, an instance would freeze and thaw within one
 /// page load. For more than a year, use `instances.min`.
-const IDLE: RangeInclusive<Duration> =
+const IDLE_TIME_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 24 * 3600);
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -42,14 +43,14 @@ const HOUR: Duration = Duration::from_secs(3600);
 const MEMORY_MAX: u64 = 64 << 40;
 
 /// Default memory reservation: the minimum and default size in Lambda and the original Maelstrom.
-const MEMORY: u64 = 128 << 20;
+const DEFAULT_MEMORY_RESERVE: u64 = 128 << 20;
 
 /// Maximum instance count: 100 on each of 1,000 nodes, the largest simulated cluster.
-pub(super) const INSTANCES: u32 = 100_000;
+pub(super) const INSTANCES_MAX: u32 = 100_000;
 
 /// Idle timeout of job instances that never received an event. Short, because starting a new one is
 /// just as fast.
-const JOB_IDLE: Duration = Duration::from_secs(10);
+const JOB_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Default stop signal, unless the image specifies another.
 pub const STOP_SIGNAL: &str = "SIGTERM";
@@ -64,7 +65,7 @@ pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Allowed range of request timeouts. The maximum is the default for jobs, which may run
 /// arbitrarily long.
 pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
-    *TIMEOUTS.start()..=Duration::from_secs(365 * 24 * 3600);
+    *TIMEOUT_RANGE.start()..=Duration::from_secs(365 * 24 * 3600);
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)
     [overrides, home, moves, is_max_set, is_restart_set] {
@@ -78,7 +79,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     handler: "handler" parsed(values::handler),
     /// Timeout for one function invocation [default: 30s]
     #[flag(Functions, 3, "DURATION")]
-    event_timeout: "event_timeout" duration(TIMEOUTS) = EVENT_TIMEOUT,
+    event_timeout: "event_timeout" duration(TIMEOUT_RANGE) = EVENT_TIMEOUT,
     /// Payload format of HTTP events: API Gateway `2.0` or `1.0`, or `alb` [default: 2.0]
     #[flag(Functions, 2, "FORMAT")]
     events: "events" choice() = EventFormat::V2,
@@ -121,7 +122,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// lower]
     #[flag(Resources, 1, "SIZE", long = "memory")]
     memory_reserve: "memory.reserve" bytes(0..=MEMORY_MAX)
-        = memory_limit.map_or(MEMORY, |limit| limit.min(MEMORY)),
+        = memory_limit.map_or(DEFAULT_MEMORY_RESERVE, |limit| limit.min(DEFAULT_MEMORY_RESERVE)),
     /// CPU limit in cores, such as 0.5 or 500m [default: unlimited]
     #[flag(Resources, 3, "CORES")]
     cpu: "cpu" parsed(values::cpu)
@@ -172,14 +173,14 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Minimum number of instances, where 0 enables scale to zero [default: 0; 1 for workers]
     #[flag(Scaling, 1, "N", long = "min")]
     // Scale to zero by default. Workers need one instance, because no event starts them.
-    min_instances: live "instances.min" whole(0..=INSTANCES)
+    min_instances: live "instances.min" whole(0..=INSTANCES_MAX)
         = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
     /// Maximum number of instances in the cluster [default: 10; 1 for workers, singletons and
     /// components with a writable volume]
     #[flag(Scaling, 2, "N", long = "max")]
-    max_instances: live "instances.max" whole(1..=INSTANCES)
+    max_instances: live "instances.max" whole(1..=INSTANCES_MAX)
         = at_least_one(if is_global {
-            INSTANCES
+            INSTANCES_MAX
         } else {
             default_max_instances(kind, singleton, writes_to(&volumes, &image_volumes))
                 .max(min_instances)
@@ -187,7 +188,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Maximum number of instances per node [default: the cluster-wide maximum; 1 with a fixed host
     /// port]
     #[flag(Scaling, 8, "N", long = "per-node")]
-    max_per_node: live "instances.per_node" whole(1..=INSTANCES)
+    max_per_node: live "instances.per_node" whole(1..=INSTANCES_MAX)
         = match fixed_port(&workload, named_port(kind, port, &env), &network) {
             None if !is_global => max_instances,
             None | Some(_) => NonZeroU32::MIN,
@@ -204,13 +205,13 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Scaling, 5, "DURATION", long = "idle")]
     // The default matches the original Maelstrom. Cloud Run keeps idle instances for up to 15
     // minutes.
-    idle_timeout: live "idle.stop" duration(IDLE)
-        = if kind == Kind::Job { JOB_IDLE } else { Duration::from_secs(300) },
+    idle_timeout: live "idle.stop" duration(IDLE_TIME_RANGE)
+        = if kind == Kind::Job { JOB_IDLE_TIMEOUT } else { Duration::from_secs(300) },
     /// Maximum time for a new instance to become ready [default: 5m]
     #[flag(Health, 8, "DURATION")]
     // The default is generous because slow applications (JVM, startup migrations, machine learning)
     // take a minute to start on a busy machine.
-    start_timeout: live "start_timeout" duration(TIMEOUTS) = START_TIMEOUT,
+    start_timeout: live "start_timeout" duration(TIMEOUT_RANGE) = START_TIMEOUT,
     /// Maximum time until the response headers arrive, including queueing and any cold start
     /// [default: 5m; one year for jobs; at least the event timeout plus 1m for functions]
     #[flag(Requests, 1, "DURATION")]
@@ -267,8 +268,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     constraints: live "constraints" with(values::constraints) = Vec::new(),
     ..log: LogOptions,
     ..stop: StopConfig,
-    ..health: Health,
-    ..rollout: Rollout,
+    ..health: HealthCheckConfig,
+    ..rollout: RolloutStrategy,
 }}
 
 fields! { Image(credentials: Option<Credentials>) {
@@ -324,7 +325,7 @@ fields! { StopConfig {
     grace: "stop.grace" duration(Duration::ZERO..=HOUR),
 }}
 
-fields! { Health {
+fields! { HealthCheckConfig {
     /// Path for HTTP health checks, which must return a 2xx or 3xx status [default: a TCP
     /// connection check]
     #[flag(Health, 1, "PATH")]
@@ -350,7 +351,7 @@ fields! { Health {
     #[flag(Health, 4, "DURATION")]
     // Defaults to 5 s, because the Kubernetes default of 1 s kills instances that are busy or in a
     // GC pause.
-    timeout: live "health.timeout" duration(*TIMEOUTS.start()..=HOUR) = Duration::from_secs(5),
+    timeout: live "health.timeout" duration(*TIMEOUT_RANGE.start()..=HOUR) = Duration::from_secs(5),
     /// Number of consecutive failed health checks before an instance is replaced [default: 3]
     #[flag(Health, 5, "N")]
     // Kubernetes' default. The earlier Maelstrom's default of 1 replaced an instance after a single
@@ -358,7 +359,7 @@ fields! { Health {
     failures: live "health.failures" whole(1..=1_000) = at_least_one(3),
 }}
 
-fields! { Rollout {
+fields! { RolloutStrategy {
     /// Order in which nodes are updated: `parallel`, `series` (one at a time) or `series-first`
     /// (one node, then all others) [default: series-first]
     #[flag(Rollouts, 3, "ORDER")]
@@ -371,7 +372,7 @@ fields! { Rollout {
     #[flag(Rollouts, 5, "DURATION")]
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
-    deadline: live "rollout.deadline" duration(TIMEOUTS) = Duration::from_secs(600),
+    deadline: live "rollout.deadline" duration(TIMEOUT_RANGE) = Duration::from_secs(600),
     /// Bake time, during which Maelstrom monitors the new revision's error rate and keeps an old
     /// instance on standby. Use 0s to disable the bake time [default: 2m]
     #[flag(Rollouts, 6, "DURATION")]
@@ -399,8 +400,8 @@ impl NamedEnum for Singleton {
 /// The valid range of the idle time before freezing.
 fn freeze_times(kind: Kind) -> RangeInclusive<Duration> {
     match kind {
-        Kind::Service | Kind::Job | Kind::Worker => IDLE,
-        Kind::Function => Duration::ZERO..=*IDLE.end(),
+        Kind::Service | Kind::Job | Kind::Worker => IDLE_TIME_RANGE,
+        Kind::Function => Duration::ZERO..=*IDLE_TIME_RANGE.end(),
     }
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::NodeId;
 use crate::model::component::fields::{uncovered, writes_to};
 use crate::model::component::{Component, Kind, Volume, VolumeKind, Workload};
-use crate::model::constraint::{Constraint, NODE};
+use crate::model::constraint::{Constraint, NODE_LABEL};
 use crate::model::volume_move::VolumeAccess;
 
 /// The node to which a component is bound.
@@ -32,17 +32,19 @@ impl NodeBinding {
     /// Merges concurrently written bindings, given newest first. Bindings with a different
     /// constraint or unrelated volumes than the newest belong to older definitions and are ignored.
     /// If the rest disagree on the node, the earliest wins, because only its node has the data.
-    pub fn read<'a>(copies: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
-        let copies = copies.into_iter();
-        let homes = copies.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
-        let mut homes: Vec<Self> = homes.collect();
-        let latest = homes.first()?.clone();
-        homes.retain(|home| {
-            let shares = !home.volumes.is_disjoint(&latest.volumes);
-            home.named == latest.named && (home.named.is_some() || shares)
+    pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+        let siblings = siblings.into_iter();
+        let bindings = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
+        let mut bindings: Vec<Self> = bindings.collect();
+        let latest = bindings.first()?.clone();
+        bindings.retain(|binding| {
+            let shares = !binding.volumes.is_disjoint(&latest.volumes);
+            binding.named == latest.named && (binding.named.is_some() || shares)
         });
-        let node = homes.last().map(|earliest| earliest.node);
-        let there = homes.into_iter().find(|home| Some(home.node) == node);
+        let node = bindings.last().map(|earliest| earliest.node);
+        let there = bindings
+            .into_iter()
+            .find(|binding| Some(binding.node) == node);
         Some(there.unwrap_or(latest))
     }
 }
@@ -107,12 +109,12 @@ impl Component {
 
     /// Whether a binding, resolved for an earlier definition or for a component sharing a volume,
     /// applies to this definition.
-    pub fn matches_binding(&self, home: &NodeBinding) -> bool {
+    pub fn matches_binding(&self, binding: &NodeBinding) -> bool {
         if let Some(name) = self.named_node() {
-            return home.named.as_deref() == Some(name);
+            return binding.named.as_deref() == Some(name);
         }
         let mut shared = self.named_volumes();
-        shared.any(|volume| home.volumes.contains(&volume.source))
+        shared.any(|volume| binding.volumes.contains(&volume.source))
     }
 
     /// Returns whether `node` may mount this component's volumes.
@@ -130,7 +132,7 @@ impl Component {
             && !self.kept_volumes().is_disjoint(&before.kept_volumes())
         {
             bound.constraints.push(Constraint {
-                key: NODE.to_owned(),
+                key: NODE_LABEL.to_owned(),
                 value: name.to_owned(),
                 equal: true,
             });
@@ -204,10 +206,10 @@ mod tests {
             (on(1, None, "data"), on(2, n2, "data"), false),
             (on(1, n1, "data"), on(2, n2, "data"), false),
         ] {
-            let copies = [&later, &earlier].map(|one| json!(one).to_string());
-            let read = NodeBinding::read(copies.iter().map(String::as_bytes));
+            let siblings = [&later, &earlier].map(|one| json!(one).to_string());
+            let read = NodeBinding::read(siblings.iter().map(String::as_bytes));
             let wanted = if is_kept { earlier } else { later };
-            assert_eq!(read, Some(wanted), "{copies:?}");
+            assert_eq!(read, Some(wanted), "{siblings:?}");
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use crate::model::cfg::InjectionMode;
-use crate::model::component::fields::{EVENT_TIMEOUT, INSTANCES, PORT_VARIABLE, fixed_port};
+use crate::model::component::fields::{EVENT_TIMEOUT, INSTANCES_MAX, PORT_VARIABLE, fixed_port};
 use crate::model::component::{
     Affinity, Component, EventFormat, Kind, LogOptions, Protocol, RestartOrder, Singleton, Workload,
 };
@@ -61,14 +61,14 @@ impl Component {
                 (top.get(field)).reject(e, problem, "leave it out, or set health.path");
             }
         }
-        let is_program = matches!(self.workload, Workload::Command(_));
+        let is_process = matches!(self.workload, Workload::Command(_));
         for (field, is_given) in [
             ("volumes", !self.volumes.is_empty()),
             ("network", self.network.is_some()),
             ("log", self.log != LogOptions::default()),
             ("port_variable", !self.port_variable),
         ] {
-            if is_given && is_program {
+            if is_given && is_process {
                 let problem = "only works with an image; a program uses the files and the network \
                                of the node";
                 (top.at(field)).reject(e, problem, "leave it out, or add an image");
@@ -81,72 +81,72 @@ impl Component {
         let value = self.env.get(PORT_VARIABLE);
         let is_wrong = |value: &String| value.parse::<NonZeroU16>().is_err();
         if self.kind == Kind::Service && value.is_some_and(is_wrong) {
-            let refusal = ValueError::new(
+            let error = ValueError::new(
                 "is not a port, and each instance is to listen there",
                 "1 to 65535; or leave it out, and a program gets a free port",
             );
-            e.add("env.PORT", String::new(), refusal);
+            e.add("env.PORT", String::new(), error);
         }
     }
 
     /// Rejects fields that have no effect on this kind of component.
     fn check_kind(&self, top: &Object<'_>, e: &mut Errors) {
         let is_function = self.kind == Kind::Function;
-        let of_servers = [
+        let server_fields = [
             ("affinity", self.affinity != Affinity::Auto),
             ("port", self.port.is_some()),
             ("health", self.health.path.is_some()),
             ("singleton", self.singleton == Singleton::Strict),
         ];
-        let of_lasting_instances = [
+        let long_running_fields = [
             ("instances.min", self.min_instances > 0),
             ("concurrency.limit", self.concurrency.get() > 1),
             ("idle.freeze", self.freeze_after.is_some()),
         ];
-        let of_functions = [
+        let function_fields = [
             ("handler", self.handler.is_some()),
             ("event_timeout", self.event_timeout != EVENT_TIMEOUT),
             ("events", self.events != EventFormat::V2),
             ("dead_letter", self.dead_letter.is_some()),
         ];
-        let mut refuse = |fields: &[(&'static str, bool)], problem: &str, kind: &str| {
+        let mut reject = |fields: &[(&'static str, bool)], problem: &str, kind: &str| {
             for (field, _) in fields.iter().filter(|(_, is_given)| *is_given) {
                 (top.get(field)).reject(e, problem, format!("leave it out, or kind: {kind}"));
             }
         };
         if matches!(self.kind, Kind::Job | Kind::Function) {
-            let of_others = [
+            let unsupported_fields = [
                 ("health.command", !self.health.command.is_empty()),
                 ("expose", !self.expose.is_empty()),
                 ("protocol", self.protocol == Some(Protocol::Tcp)),
             ];
             let problem = "does not work for a job or a function, which only get requests";
-            refuse(&of_others, problem, "service");
+            reject(&unsupported_fields, problem, "service");
         }
         match self.kind {
             Kind::Service => {}
             Kind::Job => {
                 let problem = "only works for a service; a job is started for each event and ends";
-                refuse(&of_servers, problem, "service");
-                refuse(&of_lasting_instances, problem, "service");
+                reject(&server_fields, problem, "service");
+                reject(&long_running_fields, problem, "service");
             }
             Kind::Function => {
                 let problem = "only works for a service; a function asks for its events";
-                refuse(&of_servers, problem, "service");
+                reject(&server_fields, problem, "service");
             }
             Kind::Worker => {
                 let problem = "only works for a service; a worker gets no requests";
-                refuse(&of_servers[..3], problem, "service");
-                let of_callees = [
+                reject(&server_fields[..3], problem, "service");
+                let callee_fields = [
                     ("expose", !self.expose.is_empty()),
                     ("protocol", self.protocol.is_some()),
                 ];
-                refuse(&of_callees, problem, "service");
-                refuse(&of_lasting_instances[1..], problem, "service");
+                reject(&callee_fields, problem, "service");
+                reject(&long_running_fields[1..], problem, "service");
             }
         }
         if !is_function {
-            refuse(&of_functions, "only works for a function", "function");
+            reject(&function_fields, "only works for a function", "function");
         }
         if is_function && self.freeze_after.is_some_and(|after| !after.is_zero()) {
             let problem = "is not possible: a function is frozen as soon as it asks for an event";
@@ -161,7 +161,7 @@ impl Component {
                 "instances.min",
                 self.min_instances != u32::from(self.kind != Kind::Job),
             ),
-            ("instances.max", self.max_instances.get() != INSTANCES),
+            ("instances.max", self.max_instances.get() != INSTANCES_MAX),
             ("instances.per_node", self.max_per_node.get() != 1),
             ("singleton", self.singleton != Singleton::No),
         ];
@@ -220,15 +220,15 @@ impl Component {
     /// Checks environment variable sizes, and that settings do not conflict with other variables or
     /// mount paths.
     fn check_environment(&self, top: &Object<'_>, e: &mut Errors) {
-        let is_program = matches!(self.workload, Workload::Command(_));
+        let is_process = matches!(self.workload, Workload::Command(_));
         for (name, value) in &self.env {
             let size = name.len() + value.len() + 1;
             if size > ENV_ENTRY_MAX {
-                let refusal = ValueError::new(
+                let error = ValueError::new(
                     format!("is {size} bytes long with its name"),
                     format!("at most {ENV_ENTRY_MAX} bytes, the limit of the kernel"),
                 );
-                e.add(&format!("env.{name:.60}"), String::new(), refusal);
+                e.add(&format!("env.{name:.60}"), String::new(), error);
             }
         }
         let field = top.get("cfg");
@@ -248,7 +248,7 @@ impl Component {
                 let problem = format!("uses the path {path} a second time");
                 field.reject(e, problem, "one setting or volume for each path");
             }
-            if is_program && path.starts_with('/') {
+            if is_process && path.starts_with('/') {
                 let name = path.rsplit('/').next().unwrap_or_default();
                 let problem =
                     format!("has a file at {path}, but a program uses the files of the node");

@@ -354,10 +354,10 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
     assert_eq!(order(decided.clone()), RestartOrder::StartFirst);
     assert_eq!(good(decided.clone()).notes(&decided), [""; 0]);
     let database = json!({"image": "postgres", "volumes": ["data:/data"]});
-    let notes = good(database.clone()).notes(&database).join("\n");
-    assert!(notes.contains("before the new one starts"), "{notes}");
+    let warnings = good(database.clone()).notes(&database).join("\n");
+    assert!(warnings.contains("before the new one starts"), "{warnings}");
     assert_eq!(good(database).max_instances.get(), 1);
-    assert!(notes.contains("unused for 5m"), "{notes}");
+    assert!(warnings.contains("unused for 5m"), "{warnings}");
     let several = json!({"image": "a", "volumes": ["data:/data"], "max": 3});
     assert!(
         good(several.clone())
@@ -971,12 +971,12 @@ fn any_doc() -> impl Strategy<Value = Value> {
     ];
     let seconds = |range: std::ops::Range<u32>| range.prop_map(|seconds| format!("{seconds}s"));
     let word = |words: &[&'static str]| prop::sample::select(words.to_vec());
-    let login = ("\\PC{1,8}", "\\PC{4,12}")
+    let credentials = ("\\PC{1,8}", "\\PC{4,12}")
         .prop_map(|(username, password)| json!({"username": username, "password": password}));
     let volume = word(&["/a:/b", "/:/c:ro", "data:/d", "x.y:/e/f:ro"]);
     let cfg = prop::sample::subsequence(vec!["M_A", "M_B=M_C", "M_D=./d", "M_E=/etc/e"], 1..4);
     let fields = vec![
-        given("credentials", login),
+        given("credentials", credentials),
         given("port", 1u16..),
         given("env", pairs("[A-LN-Z_][A-Z0-9_.-]{5,9}")),
         given("cfg", cfg),
@@ -1076,7 +1076,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
     let deadline = Duration::from_secs(600);
     assert_eq!(
         rollout,
-        Rollout {
+        RolloutStrategy {
             order: RolloutOrder::SeriesFirst,
             rollback: true,
             deadline,
@@ -1089,7 +1089,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
     );
     let document = json!({"order": "series", "rollback": "false", "deadline": "2m", "trial": "0s"});
     let deadline = Duration::from_secs(120);
-    let expected = Rollout {
+    let expected = RolloutStrategy {
         order: RolloutOrder::Series,
         rollback: false,
         deadline,
@@ -1119,9 +1119,9 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
             "order, rollback, deadline, trial",
         ),
     ] {
-        let refusal = validation_error(image_with("rollout", value));
+        let error = validation_error(image_with("rollout", value));
         assert_eq!(
-            (refusal.field.as_str(), refusal.allowed.as_str()),
+            (error.field.as_str(), error.allowed.as_str()),
             (field, allowed)
         );
     }

@@ -11,7 +11,7 @@ use crate::model::reader::{Errors, Field, Object};
 use crate::model::schema::{FieldSpec, FieldType};
 use crate::model::validation::ValueError;
 
-const FORM: &str =
+const MOUNT_SYNTAX: &str =
     "SOURCE:TARGET or SOURCE:TARGET:ro, where SOURCE is an absolute path or the name of a volume";
 const PATH_FORM: &str = "an absolute path such as /data, without . and .. in it";
 const NAME_FORM: &str = "[A-Za-z0-9][A-Za-z0-9_.-]*, at most 255 bytes";
@@ -23,7 +23,7 @@ const PATH_MAX: usize = 4095;
 pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
     let mut targets = BTreeSet::new();
     let mut volumes = Vec::new();
-    for item in field.items(e, &format!("a list of {FORM}, or of objects")) {
+    for item in field.items(e, &format!("a list of {MOUNT_SYNTAX}, or of objects")) {
         let volume = if item.is_object() {
             item.object(e, long)
         } else {
@@ -47,18 +47,18 @@ fn short(text: &str) -> Result<Volume, ValueError> {
     let (source, target, read_only) = match parts[..] {
         [source, target] | [source, target, "rw"] => (source, target, false),
         [source, target, "ro"] => (source, target, true),
-        _ => return Err(ValueError::new("is not a volume", FORM)),
+        _ => return Err(ValueError::new("is not a volume", MOUNT_SYNTAX)),
     };
     let kind = if source.starts_with(['/', '.', '~']) {
         VolumeKind::Bind
     } else {
         VolumeKind::Volume
     };
-    let within = |what: &str, refusal: ValueError| {
-        ValueError::new(format!("has a {what} that {}", refusal.problem), FORM)
+    let within = |what: &str, error: ValueError| {
+        ValueError::new(format!("has a {what} that {}", error.problem), MOUNT_SYNTAX)
     };
-    let source = check_source(kind, source).map_err(|refusal| within("source", refusal))?;
-    let target = check_target(target).map_err(|refusal| within("target", refusal))?;
+    let source = check_source(kind, source).map_err(|error| within("source", error))?;
+    let target = check_target(target).map_err(|error| within("target", error))?;
     Ok(Volume {
         kind,
         source,
@@ -144,8 +144,8 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
         VolumeKind::Volume | VolumeKind::Files => false,
     };
     let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create";
-    let refusal = || ValueError::new("is not an option of this type of mount", allowed);
-    fits.then(|| text.to_owned()).ok_or_else(refusal)
+    let error = || ValueError::new("is not an option of this type of mount", allowed);
+    fits.then(|| text.to_owned()).ok_or_else(error)
 }
 
 fn check_target(text: &str) -> Result<String, ValueError> {
@@ -160,12 +160,12 @@ fn check_target(text: &str) -> Result<String, ValueError> {
 
 /// Validates an absolute path, removing empty segments and any trailing `/`.
 pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> {
-    let refuse = |problem: &str| Err(ValueError::new(problem, PATH_FORM));
+    let reject = |problem: &str| Err(ValueError::new(problem, PATH_FORM));
     if !text.starts_with('/') {
-        return refuse("is not an absolute path");
+        return reject("is not an absolute path");
     }
     if text.len() > PATH_MAX {
-        return refuse("is longer than 4095 bytes");
+        return reject("is longer than 4095 bytes");
     }
     let segments: Vec<&str> = text
         .split('/')
@@ -175,7 +175,7 @@ pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> 
         .iter()
         .any(|segment| matches!(*segment, "." | ".."))
     {
-        return refuse("has . or .. in it");
+        return reject("has . or .. in it");
     }
     Ok(format!("/{}", segments.join("/")))
 }

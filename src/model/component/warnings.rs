@@ -10,11 +10,11 @@ impl Component {
     /// Returns warnings for this definition. `doc` is the original document, which distinguishes
     /// explicit values from defaults.
     pub fn notes(&self, doc: &Value) -> Vec<String> {
-        let mut notes = Vec::new();
+        let mut warnings = Vec::new();
         let is_decided = doc.get("restart").is_some_and(|restart| !restart.is_null());
         let writes = writes_to(&self.volumes, &self.image_volumes);
         if writes && !is_decided && !self.is_global && self.singleton == Singleton::No {
-            notes.push(
+            warnings.push(
                 "this component writes to a volume. So only one instance runs, unless you set max, \
                  and a change stops it before the new one starts. If several instances may write \
                  at once, set restart: start-first to avoid the downtime"
@@ -22,7 +22,7 @@ impl Component {
             );
         }
         if writes_to(&self.volumes, &[]) && self.max_instances.get() > 1 && !self.is_global {
-            notes.push(format!(
+            warnings.push(format!(
                 "up to {} instances may write to the volumes at the same time; a database needs \
                  max: 1",
                 self.max_instances
@@ -33,7 +33,7 @@ impl Component {
             && self.max_instances.get() == 1
             && self.restart_order == RestartOrder::StartFirst
         {
-            notes.push(
+            warnings.push(
                 "during a change, two instances run for a moment despite max: 1; set restart: \
                  stop-first to prevent this"
                     .to_owned(),
@@ -42,26 +42,26 @@ impl Component {
         if let Workload::Image(image) = &self.workload
             && let Some(user @ ("own" | "auto")) = image.container.user.as_deref()
         {
-            notes.push(format!(
+            warnings.push(format!(
                 "user: {user} is for programs; a container starts only with a user of its image, or \
                  with a number"
             ));
         }
         if self.kind == Kind::Service && self.min_instances == 0 {
-            notes.push(format!(
+            warnings.push(format!(
                 "an instance stops when it is unused for {}; timers and what is kept in memory \
                  need min: 1",
                 format_duration(self.idle_timeout)
             ));
         }
-        notes
+        warnings
     }
 
     /// Returns a warning if this definition no longer mounts data volumes of the previous one.
     pub fn orphaned_data_warning(&self, before: &Self) -> Option<String> {
         let mut left = before.kept_volumes();
         left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
-        let why =
+        let reason =
             if self.max_instances.get() > 1 && before.persistent_image_volumes().next().is_some() {
                 ", because with max above 1 each gets empty volumes that end with it"
             } else {
@@ -70,7 +70,7 @@ impl Component {
         let names = Vec::from_iter(left).join(", ");
         (!names.is_empty()).then(|| {
             format!(
-                "new instances start without the data in volume {names}{why}. The data stay on their \
+                "new instances start without the data in volume {names}{reason}. The data stay on their \
                  node until `maelctl volume rm`"
             )
         })

@@ -31,8 +31,8 @@ impl Workload {
             }
             return Self::Image(image);
         }
-        let of_images = ["pinned", "pull", "credentials", "entrypoint", "init"];
-        for field in of_images.into_iter().chain(ContainerOptions::FIELDS) {
+        let image_fields = ["pinned", "pull", "credentials", "entrypoint", "init"];
+        for field in image_fields.into_iter().chain(ContainerOptions::FIELDS) {
             let field = top.get(field).secret();
             if field.is_given() {
                 let allowed = "leave it out, or add an image";
@@ -51,13 +51,13 @@ impl Workload {
             Self::Image(image) => {
                 image.write(part, doc);
                 doc.insert("image".to_owned(), json!(image.reference));
-                let login = image.credentials.as_ref();
+                let credentials = image.credentials.as_ref();
                 // Exclude registry credentials from the fingerprint, because running instances do
                 // not depend on them.
-                if part.has(true, &login, &None) {
-                    let login =
-                        login.map(|l| json!({"username": l.username, "password": l.password}));
-                    doc.insert("credentials".to_owned(), json!(login));
+                if part.has(true, &credentials, &None) {
+                    let credentials = credentials
+                        .map(|l| json!({"username": l.username, "password": l.password}));
+                    doc.insert("credentials".to_owned(), json!(credentials));
                 }
             }
             Self::Command(command) => command.write(part, doc),

@@ -22,24 +22,24 @@ const WEEKDAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
 const DAY: usize = 3;
 const WEEKDAY: usize = 5;
 
-const VIXIE: [Field; 7] = [
-    Field::new("second", 0, 59),
-    Field::new("minute", 0, 59),
-    Field::new("hour", 0, 23),
-    Field::new("day", 1, 31),
-    Field::new("month", 1, 12).named(&MONTHS),
-    Field::new("weekday", 0, 7).named(&WEEKDAYS),
-    Field::new("year", 1970, 2100),
+const VIXIE: [CronFieldSpec; 7] = [
+    CronFieldSpec::new("second", 0, 59),
+    CronFieldSpec::new("minute", 0, 59),
+    CronFieldSpec::new("hour", 0, 23),
+    CronFieldSpec::new("day", 1, 31),
+    CronFieldSpec::new("month", 1, 12).named(&MONTHS),
+    CronFieldSpec::new("weekday", 0, 7).named(&WEEKDAYS),
+    CronFieldSpec::new("year", 1970, 2100),
 ];
 
-const AWS: [Field; 7] = [
-    Field::new("second", 0, 59),
-    Field::new("minute", 0, 59).wrapping(),
-    Field::new("hour", 0, 23).wrapping(),
-    Field::new("day", 1, 31).wrapping(),
-    Field::new("month", 1, 12).named(&MONTHS),
-    Field::new("weekday", 1, 7).named(&WEEKDAYS),
-    Field::new("year", 1970, 2100),
+const AWS: [CronFieldSpec; 7] = [
+    CronFieldSpec::new("second", 0, 59),
+    CronFieldSpec::new("minute", 0, 59).wrapping(),
+    CronFieldSpec::new("hour", 0, 23).wrapping(),
+    CronFieldSpec::new("day", 1, 31).wrapping(),
+    CronFieldSpec::new("month", 1, 12).named(&MONTHS),
+    CronFieldSpec::new("weekday", 1, 7).named(&WEEKDAYS),
+    CronFieldSpec::new("year", 1970, 2100),
 ];
 
 /// A parsed cron expression: the union of one or two schedules.
@@ -94,7 +94,7 @@ impl CronExpression {
         Some(Offset::UTC.to_datetime(Timestamp::from_second(first).ok()?))
     }
 
-    fn parse(dialect: &[Field; 7], fields: &[&str]) -> Result<Self, ValueError> {
+    fn parse(dialect: &[CronFieldSpec; 7], fields: &[&str]) -> Result<Self, ValueError> {
         let mut translated = Vec::new();
         for (position, (field, text)) in dialect.iter().zip(fields).enumerate() {
             translated.push(field.translate(position, text)?);
@@ -133,7 +133,7 @@ impl CronExpression {
 }
 
 /// The syntax of one field in a cron dialect.
-struct Field {
+struct CronFieldSpec {
     name: &'static str,
     min: usize,
     max: usize,
@@ -143,7 +143,7 @@ struct Field {
     wraps: bool,
 }
 
-impl Field {
+impl CronFieldSpec {
     const fn new(name: &'static str, min: usize, max: usize) -> Self {
         Self {
             name,

@@ -10,7 +10,7 @@ use strum::{IntoStaticStr, VariantArray};
 use crate::model::fields::{NamedEnum, ToDocValue, fields};
 use crate::model::reader::{Errors, Object};
 use crate::model::schedule;
-use crate::model::source::{Request, TriggerSection};
+use crate::model::source::{RequestTemplate, TriggerSection};
 use crate::model::validation::ValueError;
 
 /// A schedule, the request that it makes, and how its runs are handled.
@@ -20,7 +20,7 @@ pub struct Cron {
     pub expression: String,
     /// The IANA name of the time zone; UTC by default.
     pub timezone: String,
-    pub request: Request,
+    pub request: RequestTemplate,
     pub gap: DstGapPolicy,
     pub repeat: DstOverlapPolicy,
     pub overlap: OverlapPolicy,
@@ -125,7 +125,7 @@ impl ToDocValue for CatchUpPolicy {
         match self {
             Self::None => "none".into(),
             Self::Latest => "latest".into(),
-            Self::All(most) => format!("all:{most}").into(),
+            Self::All(limit) => format!("all:{limit}").into(),
         }
     }
 }
@@ -155,7 +155,7 @@ fields! { Cron {
     // Defaults to at-least-once: a lost run is worse than a duplicate, which can be recognized by
     // its idempotency key.
     delivery: "delivery" choice() = DeliveryGuarantee::AtLeastOnce,
-    ..request: Request,
+    ..request: RequestTemplate,
 }}
 
 impl TriggerSection for Cron {

@@ -6,7 +6,7 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::model::component::component_name;
 use crate::model::fields::fields;
-use crate::model::source::{Request, TriggerSection};
+use crate::model::source::{RequestTemplate, TriggerSection};
 use crate::model::validation::ValueError;
 
 /// One request at a given time.
@@ -20,7 +20,7 @@ pub struct Once {
     pub retries: Option<u32>,
     /// The component that receives the event once retries are exhausted.
     pub dead_letter: Option<ComponentName>,
-    pub request: Request,
+    pub request: RequestTemplate,
 }
 
 fields! { Once {
@@ -37,7 +37,7 @@ fields! { Once {
     /// Component that receives the event if all attempts fail [default: the target component's
     /// `dead_letter`]
     dead_letter: "dead_letter" parsed(component_name),
-    ..request: Request,
+    ..request: RequestTemplate,
 }}
 
 impl TriggerSection for Once {

@@ -4,7 +4,7 @@ use crate::model::address;
 use crate::model::validation::ValueError;
 
 /// DNS labels that identify an SQS host. The region follows the label, or precedes it for `queue`.
-const SERVICE: [&str; 3] = ["sqs", "sqs-fips", "queue"];
+const SQS_HOST_LABELS: [&str; 3] = ["sqs", "sqs-fips", "queue"];
 
 /// The longest queue name in bytes, `.fifo` included: the limit of SQS.
 const QUEUE_NAME_MAX: usize = 80;
@@ -19,7 +19,7 @@ pub(super) fn region_of(url: &str) -> Option<&str> {
     let (_, rest) = url.split_once("://")?;
     let host = rest.split(['/', ':']).next()?;
     host.split('.')
-        .any(|label| SERVICE.contains(&label))
+        .any(|label| SQS_HOST_LABELS.contains(&label))
         .then(|| host.split('.').find(|label| is_region(label)))?
 }
 
@@ -89,7 +89,7 @@ pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, ValueError
 /// Accepts `http` or `https`, a host with an optional port, and a path; no login, query or
 /// fragment.
 pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
-    let refuse = |problem: &str| {
+    let reject = |problem: &str| {
         Err(ValueError::new(
             problem,
             "http(s)://HOST[:PORT][/PATH], at most 1024 bytes",
@@ -99,14 +99,14 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
         .strip_prefix("https://")
         .or_else(|| text.strip_prefix("http://"))
     else {
-        return refuse("is not an http or https URL");
+        return reject("is not an http or https URL");
     };
     if text.len() > URL_MAX {
-        return refuse("is too long");
+        return reject("is too long");
     }
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     if host.contains('@') {
-        return refuse("has a login in it, but credentials come from the environment of the node");
+        return reject("has a login in it, but credentials come from the environment of the node");
     }
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
@@ -116,10 +116,10 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
         !port.bytes().all(|b| b.is_ascii_digit()) || !port.parse::<u16>().is_ok_and(|p| p > 0)
     };
     if port.is_some_and(wrong_port) || name.starts_with('*') || address::parse_host(name).is_err() {
-        return refuse("has no valid host and port");
+        return reject("has no valid host and port");
     }
     if !path.is_empty() && (address::target(path).is_err() || path.contains('?')) {
-        return refuse("has a query, or characters that must be percent-encoded");
+        return reject("has a query, or characters that must be percent-encoded");
     }
     Ok(text.to_owned())
 }

@@ -17,7 +17,7 @@ const HEADER_MAX: usize = 4_096;
 /// The prefix of the headers that Maelstrom sets on requests.
 const RESERVED_HEADER_PREFIX: &str = "maelstrom-";
 /// Framing and hop-by-hop headers, which the HTTP client sets itself.
-const FRAMING: [&str; 8] = [
+const FRAMING_HEADERS: [&str; 8] = [
     "connection",
     "content-length",
     "keep-alive",
@@ -30,7 +30,7 @@ const FRAMING: [&str; 8] = [
 
 /// The request that a source makes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct RequestTemplate {
     /// HTTP method, such as `GET`.
     pub method: String,
     /// Request path, starting with `/`.
@@ -44,7 +44,7 @@ pub struct Request {
     pub timeout: Option<Duration>,
 }
 
-fields! { Request {
+fields! { RequestTemplate {
     // Defaults to `/`: jobs ignore the path, and many handlers serve only one.
     path: "path" parsed(address::target) = "/".to_owned(),
     headers: "headers" pairs(header_name, header_value) = BTreeMap::new(),
@@ -68,7 +68,7 @@ pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
         return Err(ValueError::new("is not a header name", form));
     }
     let name = text.to_ascii_lowercase();
-    if name.starts_with(RESERVED_HEADER_PREFIX) || FRAMING.contains(&name.as_str()) {
+    if name.starts_with(RESERVED_HEADER_PREFIX) || FRAMING_HEADERS.contains(&name.as_str()) {
         return Err(ValueError::new(
             "is a header that Maelstrom sets itself",
             form,
@@ -78,11 +78,12 @@ pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
 }
 
 pub(in crate::model) fn header_value(text: &str) -> Result<(), ValueError> {
-    let fits = text.len() <= HEADER_MAX
+    let is_valid = text.len() <= HEADER_MAX
         && text
             .bytes()
             .all(|b| b == b'\t' || (0x20..0x7f).contains(&b));
     let form = || format!("visible ASCII and spaces, at most {} bytes", HEADER_MAX);
-    fits.then_some(())
+    is_valid
+        .then_some(())
         .ok_or_else(|| ValueError::new("is not a header value", form()))
 }

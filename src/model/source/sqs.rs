@@ -100,10 +100,10 @@ impl TriggerSection for Sqs {
     /// The region must match the queue URL, or a same-named queue in another region would be
     /// consumed. The endpoint's region must match too.
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
-        let most = self.concurrency;
-        if u32::from(self.batch) > most.get() {
-            let problem = format!("is above sqs.concurrency {most}");
-            (object.get("batch")).reject(e, problem, format!("1 to {most}"));
+        let limit = self.concurrency;
+        if u32::from(self.batch) > limit.get() {
+            let problem = format!("is above sqs.concurrency {limit}");
+            (object.get("batch")).reject(e, problem, format!("1 to {limit}"));
         }
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
             let window = object.get("window");
@@ -124,7 +124,9 @@ impl TriggerSection for Sqs {
 
 fn parse_region(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-    let fits = (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with('-');
-    fits.then(|| text.to_owned())
+    let is_valid =
+        (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with('-');
+    is_valid
+        .then(|| text.to_owned())
         .ok_or_else(|| ValueError::new("is not a region", "a region such as eu-central-1"))
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::model::FieldError;
-use crate::model::fields::tests::{Given, given, paths};
+use crate::model::fields::tests::{OptionalFieldStrategy, given, paths};
 use crate::model::schema::tests::conforms;
 
 fn name() -> SourceName {
@@ -559,15 +559,16 @@ fn any_doc() -> impl Strategy<Value = Value> {
         json!({"at": at.to_string()})
     });
     let once = [given("give_up_after", seconds(0..86_400))];
-    let kind = |name: &'static str, section: BoxedStrategy<Value>, fields: Vec<Given>| {
-        (section, path(), fields, any::<bool>()).prop_map(
-            move |(mut section, path, fields, enabled)| {
-                section["path"] = path.into();
-                (fields.into_iter().flatten()).for_each(|(name, value)| section[name] = value);
-                json!({"component": "api", "enabled": enabled, name: section})
-            },
-        )
-    };
+    let kind =
+        |name: &'static str, section: BoxedStrategy<Value>, fields: Vec<OptionalFieldStrategy>| {
+            (section, path(), fields, any::<bool>()).prop_map(
+                move |(mut section, path, fields, enabled)| {
+                    section["path"] = path.into();
+                    (fields.into_iter().flatten()).for_each(|(name, value)| section[name] = value);
+                    json!({"component": "api", "enabled": enabled, name: section})
+                },
+            )
+        };
     prop_oneof![
         kind("http", Just(json!({})).boxed(), http.into()),
         kind(

@@ -47,19 +47,21 @@ impl NodeDirectory<'_> {
         let others = sharers.components.iter().map(|one| &**one);
         let mut all: Vec<&Component> = others.chain([component]).collect();
         all.sort_by_key(|one| &one.name);
-        let homes = all.iter().filter_map(|one| Some(one.home.as_ref()?.node));
-        let homes: BTreeSet<NodeId> = homes.collect();
-        if homes.len() > 1 {
-            return Err(VolumeNodeConflict(homes));
+        let bindings = all.iter().filter_map(|one| Some(one.home.as_ref()?.node));
+        let bindings: BTreeSet<NodeId> = bindings.collect();
+        if bindings.len() > 1 {
+            return Err(VolumeNodeConflict(bindings));
         }
-        let node = (homes.first().copied())
+        let node = (bindings.first().copied())
             .or_else(|| all.iter().find_map(|one| self.running(one)))
             .or_else(|| self.node_with_volumes(&volumes))
             .or_else(|| self.fitting(&all, placement));
         Ok(node.map(|node| {
-            let mut home = self.binding_for(component, node);
-            home.volumes.extend(volumes.into_iter().map(str::to_owned));
-            home
+            let mut binding = self.binding_for(component, node);
+            binding
+                .volumes
+                .extend(volumes.into_iter().map(str::to_owned));
+            binding
         }))
     }
 

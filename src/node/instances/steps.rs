@@ -2,7 +2,7 @@
 
 use std::mem::take;
 
-use super::Instances;
+use super::InstanceManager;
 use crate::activation::{Activation, ActivationInput};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now};
@@ -20,13 +20,13 @@ pub(super) enum WorkItem {
     Evict(ComponentName, u64),
 }
 
-impl Instances {
+impl InstanceManager {
     /// Applies an input event and all its knock-on effects on other components.
-    pub(super) fn run(&mut self, name: ComponentName, fact: ActivationInput, now: Now) {
-        let mut steps = vec![WorkItem::Apply(name, fact)];
+    pub(super) fn run(&mut self, name: ComponentName, input: ActivationInput, now: Now) {
+        let mut steps = vec![WorkItem::Apply(name, input)];
         while let Some(step) = steps.pop() {
             let next = match step {
-                WorkItem::Apply(name, fact) => self.apply(name, fact, now),
+                WorkItem::Apply(name, input) => self.apply(name, input, now),
                 WorkItem::OfferStart => self.offer_start(),
                 WorkItem::OfferMemory(also) => self.offer_memory(also),
                 WorkItem::SetAwaitingMemory(name, is_short) => {
@@ -65,10 +65,10 @@ impl Instances {
         let mut missing = reserve.saturating_sub(leaving.fold(left, u64::saturating_add));
         let for_an_event = self.waits_since(&name).is_some();
         let others = self.iter().filter(|one| one.component().name != name);
-        let mut spares = Vec::from_iter(others.flat_map(|other| other.evictable(for_an_event)));
-        spares.sort();
+        let mut candidates = Vec::from_iter(others.flat_map(|other| other.evictable(for_an_event)));
+        candidates.sort();
         let mut evictions = Vec::new();
-        for (_, id, freed) in spares {
+        for (_, id, freed) in candidates {
             if missing == 0 {
                 break;
             }

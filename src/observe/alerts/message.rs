@@ -14,13 +14,13 @@ const TEXT_MAX: usize = 3500;
 
 /// A batch of problems that fired or resolved at about the same time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Message {
+pub struct AlertMessage {
     pub marks: Vec<NotificationEntry>,
     /// Number of further problems waiting for space in the notification log.
     pub more: usize,
 }
 
-impl Message {
+impl AlertMessage {
     /// The message of `maelctl alert test`.
     pub fn test(alert: &str, node: &str, now: Wall) -> Self {
         let problem = Problem {
@@ -34,7 +34,7 @@ impl Message {
             ),
             since: now,
         };
-        let mark = NotificationEntry {
+        let entry = NotificationEntry {
             problem,
             until: None,
             is_told: false,
@@ -42,7 +42,7 @@ impl Message {
             first: now,
         };
         Self {
-            marks: vec![mark],
+            marks: vec![entry],
             more: 0,
         }
     }
@@ -76,12 +76,12 @@ impl Message {
     /// Renders Alertmanager's widely supported webhook payload, plus a human-readable `text`.
     pub fn webhook(&self, receiver: &str) -> Value {
         let status = |is_open| if is_open { "firing" } else { "resolved" };
-        let alerts = self.marks.iter().map(|mark| {
-            let mut alert = alert(mark);
-            alert["status"] = json!(status(mark.is_open()));
-            alert["fingerprint"] = json!(format!("{:016x}", hash64(mark.problem.key.as_bytes())));
+        let alerts = self.marks.iter().map(|entry| {
+            let mut alert = alert(entry);
+            alert["status"] = json!(status(entry.is_open()));
+            alert["fingerprint"] = json!(format!("{:016x}", hash64(entry.problem.key.as_bytes())));
             alert["generatorURL"] = json!("");
-            if mark.is_open() {
+            if entry.is_open() {
                 alert["endsAt"] = json!("0001-01-01T00:00:00Z");
             }
             alert
@@ -101,14 +101,14 @@ impl Message {
         })
     }
 
-    /// Renders an email for `sendmail -t`. The `Message-ID` is deterministic, so that mail clients
+    /// Renders an email for `sendmail -t`. The `AlertMessage-ID` is deterministic, so that mail clients
     /// drop duplicates.
     pub fn mail(&self, to: &str) -> String {
-        let news = self.marks.iter().map(|mark| {
-            let (key, since) = (&mark.problem.key, mark.problem.since);
-            format!("{key} {since} {} {}", mark.times, mark.is_open())
+        let updates = self.marks.iter().map(|entry| {
+            let (key, since) = (&entry.problem.key, entry.problem.since);
+            format!("{key} {since} {} {}", entry.times, entry.is_open())
         });
-        let id = hash64(news.collect::<String>().as_bytes());
+        let id = hash64(updates.collect::<String>().as_bytes());
         let subject = self
             .title()
             .replace(|sign: char| !matches!(sign, ' '..='~'), "?");
@@ -126,8 +126,11 @@ impl Message {
 
     /// Iterates over the entries, open problems first.
     fn sorted(&self) -> impl Iterator<Item = &NotificationEntry> {
-        let over = self.marks.iter().filter(|mark| !mark.is_open());
-        self.marks.iter().filter(|mark| mark.is_open()).chain(over)
+        let resolved = self.marks.iter().filter(|entry| !entry.is_open());
+        self.marks
+            .iter()
+            .filter(|entry| entry.is_open())
+            .chain(resolved)
     }
 
     fn title(&self) -> String {
@@ -143,8 +146,8 @@ impl Message {
             return details(only);
         }
         let (mut parts, mut length) = (Vec::new(), 0);
-        for mark in self.sorted() {
-            let part = format!("{}\n{}", title(mark), details(mark));
+        for entry in self.sorted() {
+            let part = format!("{}\n{}", title(entry), details(entry));
             length += part.len() + 2;
             if length <= TEXT_MAX {
                 parts.push(part);
@@ -158,36 +161,40 @@ impl Message {
     }
 }
 
-fn title(mark: &NotificationEntry) -> String {
-    match (mark.is_open(), mark.is_flapping()) {
-        (false, _) => format!("Over: {}", mark.problem.title),
-        (true, true) => format!("Again and again: {}", mark.problem.title),
-        (true, false) => mark.problem.title.clone(),
+fn title(entry: &NotificationEntry) -> String {
+    match (entry.is_open(), entry.is_flapping()) {
+        (false, _) => format!("Over: {}", entry.problem.title),
+        (true, true) => format!("Again and again: {}", entry.problem.title),
+        (true, false) => entry.problem.title.clone(),
     }
 }
 
-fn details(mark: &NotificationEntry) -> String {
-    let Problem { text, since, .. } = &mark.problem;
-    match (mark.until, mark.is_flapping()) {
-        (Some(until), _) => format!("It lasted from {} to {}.", moment(*since), moment(until)),
+fn details(entry: &NotificationEntry) -> String {
+    let Problem { text, since, .. } = &entry.problem;
+    match (entry.until, entry.is_flapping()) {
+        (Some(until), _) => format!(
+            "It lasted from {} to {}.",
+            format_time(*since),
+            format_time(until)
+        ),
         (None, true) => format!(
             "{text}\nIt has begun {} times since {}. The next message comes when it has been gone for long.",
-            mark.times,
-            moment(mark.first)
+            entry.times,
+            format_time(entry.first)
         ),
-        (None, false) => format!("{text}\nSince {}.", moment(*since)),
+        (None, false) => format!("{text}\nSince {}.", format_time(*since)),
     }
 }
 
 /// Formats a time like `2026-12-26 14:05:09 UTC`.
-fn moment(at: Wall) -> String {
+fn format_time(at: Wall) -> String {
     format!("{:.0}", Timestamp::from(at))
         .replace('T', " ")
         .replace('Z', " UTC")
 }
 
 /// Converts a problem to a Prometheus alert, identified by its labels.
-fn alert(mark: &NotificationEntry) -> Value {
+fn alert(entry: &NotificationEntry) -> Value {
     let Problem {
         key,
         subject,
@@ -195,14 +202,14 @@ fn alert(mark: &NotificationEntry) -> Value {
         text,
         since,
         ..
-    } = &mark.problem;
+    } = &entry.problem;
     let kind = key.split('/').next().unwrap_or_default();
     let capital = |word: &str| {
         let (first, rest) = word.split_at_checked(1).unwrap_or_default();
         first.to_uppercase() + rest
     };
     let is_mild = kind == "test"
-        || [ProblemKind::Slow, ProblemKind::Disk, ProblemKind::Clock].contains(&mark.problem.kind);
+        || [ProblemKind::Slow, ProblemKind::Disk, ProblemKind::Clock].contains(&entry.problem.kind);
     let mut alert = json!({
         "labels": {
             "alertname": format!("Maelstrom{}", kind.split('-').map(capital).collect::<String>()),
@@ -210,13 +217,13 @@ fn alert(mark: &NotificationEntry) -> Value {
             "subject": subject,
             "severity": if is_mild { "warning" } else { "critical" },
         },
-        "annotations": {"summary": mark.problem.title, "description": text},
+        "annotations": {"summary": entry.problem.title, "description": text},
         "startsAt": since.to_string(),
     });
     if let Some(component) = component {
         alert["labels"]["component"] = json!(component);
     }
-    if let Some(until) = mark.until {
+    if let Some(until) = entry.until {
         // Clamp the end time: the two times may come from different clocks, and Alertmanager
         // rejects an end before the start.
         alert["endsAt"] = json!(until.max(*since).to_string());

@@ -18,7 +18,7 @@ const TITLE_MAX: usize = 150;
 const TEXT_MAX: usize = 600;
 
 /// Occurrences per hour at which a problem counts as flapping.
-const FLAPPING: u32 = 3;
+const FLAPPING_THRESHOLD: u32 = 3;
 
 /// A condition that needs operator attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,25 +52,25 @@ impl NotificationEntry {
     }
 
     pub fn is_flapping(&self) -> bool {
-        self.times >= FLAPPING
+        self.times >= FLAPPING_THRESHOLD
     }
 
     /// Merges a concurrent entry. On disagreement the receiver's state is unknown, so it is
     /// notified again. A resolution never replaces an undelivered firing.
     fn merge(&mut self, other: Self) {
         let agree = self.is_open() == other.is_open();
-        let is_told = agree && self.is_told && other.is_told;
-        let rank = |mark: &Self| {
+        let is_notified = agree && self.is_told && other.is_told;
+        let rank = |entry: &Self| {
             (
-                mark.is_open() && !mark.is_told,
-                mark.problem.since,
-                mark.until,
+                entry.is_open() && !entry.is_told,
+                entry.problem.since,
+                entry.until,
             )
         };
         if rank(&other) > rank(self) {
             *self = other;
         }
-        self.is_told = is_told;
+        self.is_told = is_notified;
     }
 }
 
@@ -96,10 +96,10 @@ impl NotificationLog {
             self.failed = other.failed;
         }
         (self.delivered, self.writer) = (self.delivered.max(other.delivered), 0);
-        for (key, mark) in other.marks {
+        for (key, entry) in other.marks {
             match self.marks.entry(key) {
-                Entry::Occupied(mut ours) => ours.get_mut().merge(mark),
-                Entry::Vacant(place) => _ = place.insert(mark),
+                Entry::Occupied(mut ours) => ours.get_mut().merge(entry),
+                Entry::Vacant(place) => _ = place.insert(entry),
             }
         }
         self
@@ -109,14 +109,15 @@ impl NotificationLog {
     pub(super) fn open(&mut self, problem: &Problem, now: Wall) -> bool {
         let earlier = self.marks.remove(&problem.key);
         if earlier.is_none() && self.marks.len() >= ENTRIES_MAX {
-            self.marks.retain(|_, mark| mark.is_open() || !mark.is_told);
+            self.marks
+                .retain(|_, entry| entry.is_open() || !entry.is_told);
             if self.marks.len() >= ENTRIES_MAX {
                 return false;
             }
         }
-        let earlier = earlier.filter(|mark| now.since(mark.first) <= HOUR);
+        let earlier = earlier.filter(|entry| now.since(entry.first) <= HOUR);
         let lines: Vec<_> = problem.text.lines().map(sanitized).collect();
-        let mark = NotificationEntry {
+        let entry = NotificationEntry {
             problem: Problem {
                 title: cut(&sanitized(&problem.title), TITLE_MAX),
                 text: cut(&lines.join("\n"), TEXT_MAX),
@@ -126,19 +127,19 @@ impl NotificationLog {
             is_told: false,
             times: earlier
                 .as_ref()
-                .map_or(1, |mark| mark.times.saturating_add(1)),
-            first: earlier.map_or(now, |mark| mark.first),
+                .map_or(1, |entry| entry.times.saturating_add(1)),
+            first: earlier.map_or(now, |entry| entry.first),
         };
-        self.marks.insert(problem.key.clone(), mark);
+        self.marks.insert(problem.key.clone(), entry);
         true
     }
 
     /// Marks these entries as delivered. Entries that changed meanwhile stay pending.
     pub(super) fn mark_notified(&mut self, sent: &[NotificationEntry]) {
         for sent in sent {
-            let mark = self.marks.entry(sent.problem.key.clone());
-            let mark = mark.or_insert_with(|| sent.clone());
-            mark.is_told = mark.is_open() == sent.is_open();
+            let entry = self.marks.entry(sent.problem.key.clone());
+            let entry = entry.or_insert_with(|| sent.clone());
+            entry.is_told = entry.is_open() == sent.is_open();
         }
     }
 }

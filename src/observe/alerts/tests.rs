@@ -7,7 +7,7 @@ use super::*;
 use crate::base::time::Wall;
 use crate::model::alert::ProblemKind;
 
-struct Scenario {
+struct NotifierScenario {
     format: AlertFormat,
     /// Each problem's subject and active time range, in seconds.
     problems: Vec<(String, Range<u64>)>,
@@ -16,11 +16,11 @@ struct Scenario {
     busy_until: u64,
 }
 
-fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Scenario {
+fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> NotifierScenario {
     let problems = problems
         .iter()
         .map(|(name, open)| ((*name).to_owned(), open.clone()));
-    Scenario {
+    NotifierScenario {
         format,
         problems: problems.collect(),
         is_disk_full: false,
@@ -28,9 +28,9 @@ fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> Scenario {
     }
 }
 
-impl Scenario {
+impl NotifierScenario {
     /// Runs the scenario and returns the sent messages with their times in seconds.
-    fn run(&self, seconds: u64) -> Vec<(u64, Message)> {
+    fn run(&self, seconds: u64) -> Vec<(u64, AlertMessage)> {
         let mut notifier = Notifier::new(Alert::with_defaults(self.format), Rng::from_seed(1));
         let (mut stored, mut sent) = (NotificationLog::default(), Vec::new());
         for second in 0..seconds {
@@ -80,7 +80,7 @@ impl Scenario {
     }
 
     fn titles(&self, seconds: u64) -> Vec<String> {
-        let title = |(second, message): (u64, Message)| {
+        let title = |(second, message): (u64, AlertMessage)| {
             format!(
                 "{second} {}",
                 message.ntfy("")["title"].as_str().expect("a title")
@@ -93,7 +93,7 @@ impl Scenario {
 #[test]
 fn simultaneous_problems_are_batched_even_on_a_full_disk() {
     for is_disk_full in [false, true] {
-        let rig = Scenario {
+        let rig = NotifierScenario {
             is_disk_full,
             ..rig(AlertFormat::Ntfy, &[("a", 100..201), ("b", 105..106)])
         };
@@ -122,7 +122,7 @@ fn flapping_problem_notifies_three_times_and_resolves_after_a_quiet_hour() {
 
 #[test]
 fn retry_after_is_honored_and_missed_notifications_are_sent() {
-    let rig = Scenario {
+    let rig = NotifierScenario {
         busy_until: 450,
         ..rig(AlertFormat::Ntfy, &[("a", 100..101)])
     };
@@ -148,7 +148,7 @@ fn flood_of_problems_respects_size_limits_and_is_fully_delivered() {
     let problems = (0..150)
         .map(|number| (format!("c{number}"), 20..21))
         .collect();
-    let sent = Scenario {
+    let sent = NotifierScenario {
         problems,
         ..rig(AlertFormat::Slack, &[])
     }
@@ -165,21 +165,21 @@ fn flood_of_problems_respects_size_limits_and_is_fully_delivered() {
             .expect("a text")
             .contains("says &lt;é&gt;")
     );
-    let marks = sent.iter().flat_map(|(_, message)| &message.marks);
-    assert_eq!(marks.filter(|mark| mark.is_open()).count(), 150);
+    let entries = sent.iter().flat_map(|(_, message)| &message.marks);
+    assert_eq!(entries.filter(|mark| mark.is_open()).count(), 150);
 }
 
 #[test]
 fn conflicting_notifications_are_resent() {
     let told = |until| {
         let mut ledger = NotificationLog::default();
-        let mut marks = Message::test("a", "n", Wall(1)).marks;
-        marks[0].until = until;
-        ledger.mark_notified(&marks);
+        let mut entries = AlertMessage::test("a", "n", Wall(1)).marks;
+        entries[0].until = until;
+        ledger.mark_notified(&entries);
         ledger
     };
-    let is_told = |one: NotificationLog, other| one.merge(other).marks["test/a"].is_told;
-    assert!(is_told(told(None), told(None)));
-    assert!(!is_told(told(None), told(Some(Wall(2)))));
-    assert!(!is_told(told(Some(Wall(2))), told(None)));
+    let is_notified = |one: NotificationLog, other| one.merge(other).marks["test/a"].is_told;
+    assert!(is_notified(told(None), told(None)));
+    assert!(!is_notified(told(None), told(Some(Wall(2)))));
+    assert!(!is_notified(told(Some(Wall(2))), told(None)));
 }

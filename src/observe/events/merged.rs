@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::observe::events::{Block, ENTRIES_PER_NODE, Entry, Subject};
+use crate::observe::events::{ENTRIES_PER_NODE, Entry, EventBlock, Subject};
 
 /// Number of departed nodes whose entries are retained, at about 100 KiB each. Troubleshooting
 /// needs only the last few.
@@ -57,17 +57,17 @@ impl Filter {
 }
 
 /// An entry's incarnation and sequence number.
-type Position = (u64, u64);
+type EntryPosition = (u64, u64);
 
 /// The merged entries of all nodes. Invariant: at most [`ENTRIES_PER_NODE`] per node, and at most 16 departed
 /// nodes.
 #[derive(Debug, Default)]
 pub struct MergedEventLog {
-    nodes: BTreeMap<NodeId, BTreeMap<Position, Arc<EventRecord>>>,
+    nodes: BTreeMap<NodeId, BTreeMap<EntryPosition, Arc<EventRecord>>>,
     /// The last entry that each node itself has reported.
-    reported: BTreeMap<NodeId, Position>,
+    reported: BTreeMap<NodeId, EntryPosition>,
     /// Departed nodes, oldest first.
-    gone: VecDeque<NodeId>,
+    departed: VecDeque<NodeId>,
     /// The deduplication keys of all retained entries.
     once_keys: BTreeSet<String>,
 }
@@ -75,8 +75,8 @@ pub struct MergedEventLog {
 impl MergedEventLog {
     /// Merges a block published by its origin node, marking that node as alive. Returns the new
     /// entries in order.
-    pub fn take(&mut self, node: NodeId, block: Block) -> Vec<Arc<EventRecord>> {
-        self.gone.retain(|gone| *gone != node);
+    pub fn take(&mut self, node: NodeId, block: EventBlock) -> Vec<Arc<EventRecord>> {
+        self.departed.retain(|departed| *departed != node);
         let reported = self.reported.get(&node).copied();
         let last = (
             block.incarnation,
@@ -92,9 +92,9 @@ impl MergedEventLog {
     }
 
     /// Merges a historical block fetched from a third node.
-    pub fn add_remembered(&mut self, node: NodeId, block: Block) {
+    pub fn add_remembered(&mut self, node: NodeId, block: EventBlock) {
         if !self.nodes.contains_key(&node) {
-            self.gone.push_back(node);
+            self.departed.push_back(node);
         }
         self.put(node, block);
         self.drop_oldest();
@@ -102,15 +102,15 @@ impl MergedEventLog {
 
     /// Marks a node as departed. Its entries are retained until evicted by later departures.
     pub fn mark_gone(&mut self, node: NodeId) {
-        if self.nodes.contains_key(&node) && !self.gone.contains(&node) {
-            self.gone.push_back(node);
+        if self.nodes.contains_key(&node) && !self.departed.contains(&node) {
+            self.departed.push_back(node);
             self.drop_oldest();
         }
     }
 
     fn drop_oldest(&mut self) {
-        while self.gone.len() > DEPARTED_MAX {
-            let Some(node) = self.gone.pop_front() else {
+        while self.departed.len() > DEPARTED_MAX {
+            let Some(node) = self.departed.pop_front() else {
                 return;
             };
             self.reported.remove(&node);
@@ -124,8 +124,8 @@ impl MergedEventLog {
         }
     }
 
-    fn put(&mut self, node: NodeId, block: Block) -> Vec<Arc<EventRecord>> {
-        let Block {
+    fn put(&mut self, node: NodeId, block: EventBlock) -> Vec<Arc<EventRecord>> {
+        let EventBlock {
             incarnation,
             name,
             first,
@@ -195,25 +195,25 @@ impl MergedEventLog {
     /// Returns the blocks that their origin no longer publishes: those of departed nodes and
     /// earlier incarnations. Also includes all entries of the requesting node.
     #[must_use]
-    pub fn past(&self, asker: NodeId) -> Vec<(NodeId, Block)> {
+    pub fn past(&self, requester: NodeId) -> Vec<(NodeId, EventBlock)> {
         let mut blocks = Vec::new();
         for (node, entries) in &self.nodes {
             let now = self
                 .reported
                 .get(node)
-                .filter(|_| *node != asker && !self.gone.contains(node));
-            let mut block: Option<Block> = None;
+                .filter(|_| *node != requester && !self.departed.contains(node));
+            let mut block: Option<EventBlock> = None;
             for record in entries.values().filter(|record| {
                 now.is_none_or(|(incarnation, _)| record.incarnation < *incarnation)
             }) {
-                let fits = |block: &Block| {
+                let fits = |block: &EventBlock| {
                     block.incarnation == record.incarnation
                         && block.first + block.entries.len() as u64 == record.number
                 };
                 if !block.as_ref().is_some_and(fits) {
                     blocks.extend(block.take().map(|block| (*node, block)));
                 }
-                let new = || Block {
+                let new = || EventBlock {
                     incarnation: record.incarnation,
                     name: record.name.clone(),
                     first: record.number,
@@ -245,8 +245,8 @@ mod tests {
         )
     }
 
-    fn block(incarnation: u64, first: u64, entries: Vec<Entry>) -> Block {
-        Block {
+    fn block(incarnation: u64, first: u64, entries: Vec<Entry>) -> EventBlock {
+        EventBlock {
             incarnation,
             name: format!("n{incarnation}"),
             first,
@@ -254,9 +254,8 @@ mod tests {
         }
     }
 
-    fn times(timeline: &MergedEventLog) -> Vec<u64> {
-        timeline
-            .read(&Filter::default())
+    fn times(log: &MergedEventLog) -> Vec<u64> {
+        log.read(&Filter::default())
             .iter()
             .map(|record| record.entry.at.0)
             .collect()
@@ -275,22 +274,19 @@ mod tests {
 
     #[test]
     fn entries_are_merged_by_time_and_reported_as_new_once() {
-        let mut timeline = MergedEventLog::default();
+        let mut log = MergedEventLog::default();
         assert_eq!(
-            timeline
-                .take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]))
+            log.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]))
                 .len(),
             2
         );
         assert_eq!(
-            timeline
-                .take(NodeId(2), block(2, 0, vec![entry(20, "a")]))
-                .len(),
+            log.take(NodeId(2), block(2, 0, vec![entry(20, "a")])).len(),
             1
         );
         // The same block again, with a new entry.
         let again = block(1, 0, vec![entry(10, "a"), entry(30, "b"), entry(40, "a")]);
-        let added = timeline.take(NodeId(1), again);
+        let added = log.take(NodeId(1), again);
         assert_eq!(
             added
                 .iter()
@@ -298,16 +294,16 @@ mod tests {
                 .collect::<Vec<_>>(),
             [40]
         );
-        assert_eq!(times(&timeline), [10, 20, 30, 40]);
+        assert_eq!(times(&log), [10, 20, 30, 40]);
     }
 
     #[test]
     fn filter_matches_component_node_and_time() {
-        let mut timeline = MergedEventLog::default();
-        timeline.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]));
-        timeline.take(NodeId(2), block(2, 0, vec![down(20)]));
+        let mut log = MergedEventLog::default();
+        log.take(NodeId(1), block(1, 0, vec![entry(10, "a"), entry(30, "b")]));
+        log.take(NodeId(2), block(2, 0, vec![down(20)]));
         let check = |filter: Filter, expected: &[u64]| {
-            let found: Vec<u64> = timeline
+            let found: Vec<u64> = log
                 .read(&filter)
                 .iter()
                 .map(|record| record.entry.at.0)
@@ -353,43 +349,36 @@ mod tests {
 
     #[test]
     fn event_observed_by_several_nodes_is_deduplicated() {
-        let mut timeline = MergedEventLog::default();
-        assert_eq!(
-            timeline.take(NodeId(1), block(1, 0, vec![down(20)])).len(),
-            1
-        );
-        assert!(
-            timeline
-                .take(NodeId(2), block(2, 0, vec![down(21)]))
-                .is_empty()
-        );
-        assert_eq!(times(&timeline), [20]);
+        let mut log = MergedEventLog::default();
+        assert_eq!(log.take(NodeId(1), block(1, 0, vec![down(20)])).len(), 1);
+        assert!(log.take(NodeId(2), block(2, 0, vec![down(21)])).is_empty());
+        assert_eq!(times(&log), [20]);
     }
 
     #[test]
     fn entries_per_node_and_departed_nodes_are_bounded() {
-        let mut timeline = MergedEventLog::default();
+        let mut log = MergedEventLog::default();
         for first in 0..(2 * ENTRIES_PER_NODE as u64) {
-            timeline.take(NodeId(1), block(1, first, vec![entry(first, "a")]));
+            log.take(NodeId(1), block(1, first, vec![entry(first, "a")]));
         }
         assert_eq!(
-            (times(&timeline).len(), times(&timeline)[0]),
+            (times(&log).len(), times(&log)[0]),
             (ENTRIES_PER_NODE, ENTRIES_PER_NODE as u64)
         );
         for node in 2..(2 + 2 * DEPARTED_MAX as u64) {
-            timeline.take(NodeId(node), block(node, 0, vec![entry(node, "a")]));
-            timeline.mark_gone(NodeId(node));
-            timeline.mark_gone(NodeId(node));
+            log.take(NodeId(node), block(node, 0, vec![entry(node, "a")]));
+            log.mark_gone(NodeId(node));
+            log.mark_gone(NodeId(node));
         }
         assert_eq!(
-            (timeline.nodes.len(), timeline.gone.len()),
+            (log.nodes.len(), log.departed.len()),
             (1 + DEPARTED_MAX, DEPARTED_MAX)
         );
         // A rejoined node is not evicted with the departed ones.
         let back = NodeId(1 + 2 * DEPARTED_MAX as u64);
-        timeline.take(back, block(back.0, 1, vec![entry(9, "a")]));
-        assert!(!timeline.gone.contains(&back));
-        assert_eq!(timeline.nodes[&back].len(), 2);
+        log.take(back, block(back.0, 1, vec![entry(9, "a")]));
+        assert!(!log.departed.contains(&back));
+        assert_eq!(log.nodes[&back].len(), 2);
     }
 
     #[test]
@@ -401,20 +390,19 @@ mod tests {
         other.take(NodeId(2), block(1, 5, vec![entry(13, "earlier")]));
         other.take(NodeId(2), block(2, 0, vec![entry(14, "now")]));
         // Node 1 has restarted and knows only the entries of its second incarnation.
-        let mut timeline = MergedEventLog::default();
-        timeline.take(NodeId(1), block(2, 0, vec![entry(20, "again")]));
+        let mut log = MergedEventLog::default();
+        log.take(NodeId(1), block(2, 0, vec![entry(20, "again")]));
         for (node, block) in other.past(NodeId(1)) {
-            timeline.add_remembered(node, block);
+            log.add_remembered(node, block);
         }
-        assert_eq!(times(&timeline), [10, 11, 12, 13, 20]);
+        assert_eq!(times(&log), [10, 11, 12, 13, 20]);
         // Node 2 publishes its current entries itself, and each entry is returned as new only once.
         assert_eq!(
-            timeline
-                .take(NodeId(2), block(2, 0, vec![entry(14, "now")]))
+            log.take(NodeId(2), block(2, 0, vec![entry(14, "now")]))
                 .len(),
             1
         );
-        assert_eq!(times(&timeline), [10, 11, 12, 13, 14, 20]);
-        assert_eq!(Vec::from(timeline.gone), [NodeId(3)]);
+        assert_eq!(times(&log), [10, 11, 12, 13, 14, 20]);
+        assert_eq!(Vec::from(log.departed), [NodeId(3)]);
     }
 }

@@ -18,18 +18,18 @@ const BLOCK_BYTES: usize = 4096;
 
 /// Blocks retained per node. Their 512 entries cover 170 instance lifecycles and take 100 to 150
 /// KiB. Every node holds all nodes' blocks: about 5 MiB with 50 nodes.
-pub const BLOCKS: usize = 32;
+pub const BLOCKS_PER_NODE: usize = 32;
 
 /// Maximum entries retained per node.
-pub const ENTRIES_PER_NODE: usize = BLOCKS * BLOCK_ENTRIES;
+pub const ENTRIES_PER_NODE: usize = BLOCKS_PER_NODE * BLOCK_ENTRIES;
 
 /// Largest backward clock step that is clamped. After a larger one, entries use the corrected time
 /// so that time-range queries find them.
-const SET_BACK_MAX: Duration = Duration::from_secs(60);
+const BACKWARD_CLOCK_STEP_MAX: Duration = Duration::from_secs(60);
 
 /// Consecutive entries of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Block {
+pub struct EventBlock {
     /// Incarnation of the node that wrote the entries.
     pub incarnation: u64,
     pub name: String,
@@ -39,7 +39,7 @@ pub struct Block {
     pub entries: Vec<Entry>,
 }
 
-impl Block {
+impl EventBlock {
     /// Encodes the block as a JSON row value, so that newer versions can add fields.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -75,7 +75,7 @@ pub struct EventRing {
     name: String,
     /// The total number of blocks created, including evicted ones.
     block_count: u64,
-    blocks: VecDeque<Block>,
+    blocks: VecDeque<EventBlock>,
     /// Size of the newest block in bytes.
     bytes: usize,
 }
@@ -93,14 +93,14 @@ impl EventRing {
         }
     }
 
-    /// Appends an entry, and returns its block with that block's index among [`BLOCKS`]. Timestamps
+    /// Appends an entry, and returns its block with that block's index among [`BLOCKS_PER_NODE`]. Timestamps
     /// are clamped across small backward clock steps to preserve order.
-    pub fn push(&mut self, mut entry: Entry) -> (u64, &Block) {
+    pub fn push(&mut self, mut entry: Entry) -> (u64, &EventBlock) {
         let last = self.blocks.back().and_then(|block| block.entries.last());
-        let last = last.filter(|last| last.at.since(entry.at) <= SET_BACK_MAX);
+        let last = last.filter(|last| last.at.since(entry.at) <= BACKWARD_CLOCK_STEP_MAX);
         entry.at = entry.at.max(last.map_or(Wall(0), |last| last.at));
         let is_full =
-            |block: &Block| block.entries.len() >= BLOCK_ENTRIES || self.bytes >= BLOCK_BYTES;
+            |block: &EventBlock| block.entries.len() >= BLOCK_ENTRIES || self.bytes >= BLOCK_BYTES;
         let next = self
             .blocks
             .back()
@@ -108,11 +108,11 @@ impl EventRing {
         if self.blocks.back().is_none_or(is_full) {
             self.block_count += 1;
             self.bytes = 0;
-            if self.blocks.len() == BLOCKS {
+            if self.blocks.len() == BLOCKS_PER_NODE {
                 self.blocks.pop_front();
             }
             let (incarnation, name) = (self.incarnation, self.name.clone());
-            self.blocks.push_back(Block {
+            self.blocks.push_back(EventBlock {
                 incarnation,
                 name,
                 first: next,
@@ -120,7 +120,7 @@ impl EventRing {
             });
         }
         self.bytes += size(&entry);
-        let index = self.block_count.saturating_sub(1) % BLOCKS as u64;
+        let index = self.block_count.saturating_sub(1) % BLOCKS_PER_NODE as u64;
         let newest = self.blocks.len() - 1;
         let block = &mut self.blocks[newest];
         block.entries.push(entry);
@@ -151,13 +151,13 @@ mod tests {
         for at in 0..(ENTRIES_PER_NODE as u64 + 20) {
             let (index, block) = ring.push(entry(at, "x"));
             assert_eq!(block.first + block.entries.len() as u64 - 1, at);
-            assert_eq!(Block::parse(&block.encode()).as_ref(), Some(block));
+            assert_eq!(EventBlock::parse(&block.encode()).as_ref(), Some(block));
             indexes.push(index);
         }
         indexes.dedup();
-        let expected: Vec<u64> = (0..BLOCKS as u64).chain([0, 1]).collect();
+        let expected: Vec<u64> = (0..BLOCKS_PER_NODE as u64).chain([0, 1]).collect();
         assert_eq!(indexes, expected);
-        assert_eq!(ring.blocks.len(), BLOCKS);
+        assert_eq!(ring.blocks.len(), BLOCKS_PER_NODE);
     }
 
     #[test]

@@ -23,21 +23,21 @@ const BLOCK_MAX: usize = 16 << 20;
 
 /// One node's metrics for one minute or hour.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Block {
+pub struct MetricsBlock {
     /// Start of the minute or hour.
     pub at: Wall,
-    pub records: Vec<Record>,
+    pub records: Vec<RevisionMetrics>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct RevisionMetrics {
     pub component: String,
     /// Revision number; 0 for requests that no instance handled.
     pub revision: u32,
     pub sums: MetricCounters,
 }
 
-impl Block {
+impl MetricsBlock {
     pub fn encode(&self) -> Vec<u8> {
         // Encoding names and integers cannot fail.
         let body = wire::encode(self).unwrap_or_default();
@@ -70,7 +70,7 @@ impl Block {
             let sums = all.entry((record.component, record.revision)).or_default();
             sums.append(&record.sums);
         }
-        let record = |((component, revision), sums)| Record {
+        let record = |((component, revision), sums)| RevisionMetrics {
             component,
             revision,
             sums,
@@ -101,17 +101,17 @@ pub struct StepMetrics {
 
 impl MetricsRange {
     /// Adds a block to its time bucket, if that is within the range.
-    pub fn add(&self, steps: &mut BTreeMap<Wall, StepMetrics>, block: &Block) {
+    pub fn add(&self, steps: &mut BTreeMap<Wall, StepMetrics>, block: &MetricsBlock) {
         if !(self.since..self.until).contains(&block.at) {
             return;
         }
-        let is_asked = |record: &&Record| {
+        let is_selected = |record: &&RevisionMetrics| {
             self.component
                 .as_ref()
                 .is_none_or(|name| *name == record.component)
         };
         let mut found = StepMetrics::default();
-        for record in block.records.iter().filter(is_asked) {
+        for record in block.records.iter().filter(is_selected) {
             found.sums.add(&record.sums);
             if self.component.is_some() && record.revision > 0 && record.sums.requests() > 0 {
                 found.revisions.insert(record.revision);
@@ -132,13 +132,13 @@ mod tests {
     use super::super::tests::sums;
     use super::*;
 
-    fn minute(number: u64) -> Block {
-        let record = |component: &str, revision| Record {
+    fn minute(number: u64) -> MetricsBlock {
+        let record = |component: &str, revision| RevisionMetrics {
             component: component.to_owned(),
             revision,
             sums: sums(3, 5, 1),
         };
-        Block {
+        MetricsBlock {
             at: Wall(number * MINUTE_MS),
             records: vec![record("db", 7), record("shop", 1), record("shop", 2)],
         }
@@ -150,7 +150,7 @@ mod tests {
             minute(1).encode().len(),
             [minute(1).encode(), minute(2).encode()].concat(),
         );
-        let read = |mut bytes: &[u8]| std::iter::from_fn(|| Block::take(&mut bytes)).count();
+        let read = |mut bytes: &[u8]| std::iter::from_fn(|| MetricsBlock::take(&mut bytes)).count();
         assert_eq!(read(&file), 2);
         for at in 0..file.len() {
             let mut altered = file.clone();
@@ -170,7 +170,10 @@ mod tests {
         };
         let (mut of_minutes, mut of_hour) = Default::default();
         (0..70).for_each(|number| range.add(&mut of_minutes, &minute(number)));
-        range.add(&mut of_hour, &Block::hour(Wall(0), (0..60).map(minute)));
+        range.add(
+            &mut of_hour,
+            &MetricsBlock::hour(Wall(0), (0..60).map(minute)),
+        );
         assert_eq!(of_minutes, of_hour);
         let step = &of_hour[&Wall(0)];
         assert_eq!(

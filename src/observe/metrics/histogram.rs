@@ -11,7 +11,7 @@ pub(super) const BUCKETS: usize = 71;
 
 /// Inclusive upper bound of each bucket in microseconds. The last bucket also holds all larger
 /// values.
-const LIMITS: [u64; BUCKETS] = {
+const BUCKET_BOUNDS: [u64; BUCKETS] = {
     const STEPS: [u64; 10] = [100, 125, 160, 200, 250, 315, 400, 500, 630, 800];
     let (mut limits, mut index) = ([0; BUCKETS], 0);
     while index < BUCKETS {
@@ -23,7 +23,7 @@ const LIMITS: [u64; BUCKETS] = {
 
 /// Returns the bucket index for a latency in microseconds.
 pub(super) fn bucket(micros: u64) -> usize {
-    LIMITS[..BUCKETS - 1].partition_point(|limit| *limit < micros)
+    BUCKET_BOUNDS[..BUCKETS - 1].partition_point(|limit| *limit < micros)
 }
 
 /// A sparse histogram: sorted non-empty buckets with their counts.
@@ -52,8 +52,8 @@ impl Histogram {
     }
 
     /// Estimates a quantile, such as 0.95. Returns zero if the histogram is empty.
-    pub fn quantile(&self, share: f64) -> Duration {
-        let mut left = self.count() as f64 * share;
+    pub fn quantile(&self, quantile: f64) -> Duration {
+        let mut left = self.count() as f64 * quantile;
         for &(bucket, count) in &self.0 {
             if left <= count as f64 {
                 let from = bucket.checked_sub(1).map_or(0, limit_of);
@@ -74,7 +74,7 @@ impl Histogram {
 
 /// Returns a bucket's upper bound. Clamps the index, which may come from a file or a peer.
 fn limit_of(bucket: u8) -> u64 {
-    LIMITS[usize::from(bucket).min(BUCKETS - 1)]
+    BUCKET_BOUNDS[usize::from(bucket).min(BUCKETS - 1)]
 }
 
 #[cfg(test)]
@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn bucket_upper_bounds_are_inclusive() {
-        let found = [0, 100, 101, 2_500, 2_501, u64::MAX].map(|micros| LIMITS[bucket(micros)]);
+        let found =
+            [0, 100, 101, 2_500, 2_501, u64::MAX].map(|micros| BUCKET_BOUNDS[bucket(micros)]);
         assert_eq!(found, [100, 100, 125, 2_500, 3_150, 1_000_000_000]);
     }
 

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::histogram::{BUCKETS, bucket};
 use super::{Histogram, MetricCounters};
-use crate::model::bake::{CLIENTS, ErrorBaseline, RECENT_RESPONSES, ResponseCounts};
+use crate::model::bake::{ErrorBaseline, MIN_FAILING_CLIENTS, RECENT_RESPONSES, ResponseCounts};
 
 /// The status class of a completed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub struct Meter {
     micros: AtomicU64,
     /// Success count of the [`ResponseCounts`].
     good: AtomicU64,
-    has_visitors: AtomicBool,
+    has_client_traffic: AtomicBool,
     slow_path: Mutex<SlowPathCounters>,
 }
 
@@ -75,13 +75,13 @@ struct SlowPathCounters {
 #[derive(Debug)]
 pub struct StandbyAttempt<'a> {
     meter: &'a Meter,
-    is_answered: Option<bool>,
+    succeeded: Option<bool>,
 }
 
 impl StandbyAttempt<'_> {
-    /// Records the result. `is_answered` means a status below 500.
-    pub fn end(mut self, is_answered: bool) {
-        self.is_answered = Some(is_answered);
+    /// Records the result. `succeeded` means a status below 500.
+    pub fn end(mut self, succeeded: bool) {
+        self.succeeded = Some(succeeded);
     }
 }
 
@@ -91,10 +91,10 @@ impl Drop for StandbyAttempt<'_> {
         // Saturate, because the counts may have been reset meanwhile.
         tally.asked = tally
             .asked
-            .saturating_sub(u64::from(self.is_answered.is_none()));
+            .saturating_sub(u64::from(self.succeeded.is_none()));
         tally.failed_too = tally
             .failed_too
-            .saturating_sub(u64::from(self.is_answered != Some(false)));
+            .saturating_sub(u64::from(self.succeeded != Some(false)));
     }
 }
 
@@ -112,7 +112,7 @@ impl Meter {
             buckets: std::array::from_fn(|_| AtomicU32::new(0)),
             micros: AtomicU64::new(0),
             good: AtomicU64::new(0),
-            has_visitors: AtomicBool::new(false),
+            has_client_traffic: AtomicBool::new(false),
             slow_path: Mutex::default(),
         }
     }
@@ -158,12 +158,12 @@ impl Meter {
     /// Records that the revision receives client requests, not only runs and messages.
     pub fn record_client_traffic(&self) {
         if !self.has_client_traffic() {
-            self.has_visitors.store(true, Relaxed);
+            self.has_client_traffic.store(true, Relaxed);
         }
     }
 
     pub fn has_client_traffic(&self) -> bool {
-        self.has_visitors.load(Relaxed)
+        self.has_client_traffic.load(Relaxed)
     }
 
     /// Adds a success to the [`ResponseCounts`].
@@ -179,7 +179,7 @@ impl Meter {
             RequestOrigin::Event(hash) | RequestOrigin::Client(hash) => hash,
         };
         tally.failed += 1;
-        if tally.clients.len() < CLIENTS {
+        if tally.clients.len() < MIN_FAILING_CLIENTS {
             // 16 bits distinguish a few clients without revealing their addresses.
             tally.clients.insert(hash as u16);
         }
@@ -197,7 +197,7 @@ impl Meter {
         tally.failed_too += 1;
         StandbyAttempt {
             meter: self,
-            is_answered: None,
+            succeeded: None,
         }
     }
 
@@ -224,10 +224,10 @@ impl Meter {
     /// Returns the [`ResponseCounts`] as a baseline for the next revision.
     pub fn baseline(&self) -> ErrorBaseline {
         let slow_path = self.slow_path.lock();
-        let answers = self.good.load(Relaxed) + slow_path.tally.failed;
-        let is_recent = |(_, number): &&(RequestOrigin, u64)| number + RECENT_RESPONSES > answers;
+        let responses = self.good.load(Relaxed) + slow_path.tally.failed;
+        let is_recent = |(_, number): &&(RequestOrigin, u64)| number + RECENT_RESPONSES > responses;
         ErrorBaseline {
-            answers,
+            answers: responses,
             failed: slow_path.tally.failed,
             last_failed: slow_path.last.iter().filter(is_recent).count() as u64,
         }

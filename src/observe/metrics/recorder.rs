@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::blocks::{Block, MINUTE_MS, Record};
+use super::blocks::{MINUTE_MS, MetricsBlock, RevisionMetrics};
 use super::spikes::{Spike, SpikeDetector};
 use super::{Gauges, MetricCounters};
 use crate::base::id::ComponentName;
@@ -33,7 +33,7 @@ impl MetricsWindow {
     }
 }
 
-const SPANS: [MetricsWindow; 2] = [MetricsWindow::TenSeconds, MetricsWindow::FiveMinutes];
+const WINDOWS: [MetricsWindow; 2] = [MetricsWindow::TenSeconds, MetricsWindow::FiveMinutes];
 
 /// The metrics of one component.
 #[derive(Debug, Default)]
@@ -41,8 +41,8 @@ struct Series {
     /// The slots of each window, with their start times.
     slots: [VecDeque<(Mono, MetricCounters)>; 2],
     total: MetricCounters,
-    levels: Gauges,
-    waves: SpikeDetector,
+    gauges: Gauges,
+    spike_detector: SpikeDetector,
 }
 
 /// The metrics of all components on one node.
@@ -61,7 +61,7 @@ impl Recorder {
         &mut self,
         samples: BTreeMap<(ComponentName, u32), MetricCounters>,
         now: Now,
-    ) -> Option<Block> {
+    ) -> Option<MetricsBlock> {
         let minute = Wall(now.wall.0 - now.wall.0 % MINUTE_MS);
         let ended = (minute != self.minute).then(|| self.take_minute());
         self.minute = minute;
@@ -78,21 +78,22 @@ impl Recorder {
     }
 
     /// Returns the current, incomplete minute.
-    pub fn minute(&self) -> Block {
-        let record =
-            |((component, revision), sums): (&(ComponentName, u32), &MetricCounters)| Record {
+    pub fn minute(&self) -> MetricsBlock {
+        let record = |((component, revision), sums): (&(ComponentName, u32), &MetricCounters)| {
+            RevisionMetrics {
                 component: component.to_string(),
                 revision: *revision,
                 sums: sums.clone(),
-            };
-        Block {
+            }
+        };
+        MetricsBlock {
             at: self.minute,
             records: self.open.iter().map(record).collect(),
         }
     }
 
     /// Returns the current minute and resets it.
-    pub fn take_minute(&mut self) -> Block {
+    pub fn take_minute(&mut self) -> MetricsBlock {
         let block = self.minute();
         self.open.clear();
         block
@@ -110,7 +111,7 @@ impl Recorder {
             let mut sums = MetricCounters::default();
             let slots = series.slots[span as usize].iter();
             slots.for_each(|(_, slot)| sums.append(slot));
-            sums.peak = series.levels;
+            sums.peak = series.gauges;
             let is_used = sums.requests() + sums.peak.in_flight + sums.peak.waiting > 0;
             is_used.then(|| (name.clone(), sums))
         };
@@ -120,22 +121,23 @@ impl Recorder {
     /// Returns each component's counters since startup and its current gauges.
     pub fn totals(&self) -> impl Iterator<Item = (&ComponentName, &MetricCounters, Gauges)> {
         let components = self.components.iter();
-        components.map(|(name, series)| (name, &series.total, series.levels))
+        components.map(|(name, series)| (name, &series.total, series.gauges))
     }
 
     /// Returns the ongoing error and latency spikes.
     pub fn spikes(&self) -> impl Iterator<Item = (&ComponentName, &Spike)> {
         let components = self.components.iter();
-        components.flat_map(|(name, series)| series.waves.open().map(move |wave| (name, wave)))
+        components
+            .flat_map(|(name, series)| series.spike_detector.open().map(move |spike| (name, spike)))
     }
 }
 
 impl Series {
     fn record(&mut self, sums: &MetricCounters, now: Now) {
-        self.levels = sums.peak;
+        self.gauges = sums.peak;
         self.total.append(sums);
-        self.waves.observe(sums, now);
-        for (span, slots) in SPANS.into_iter().zip(&mut self.slots) {
+        self.spike_detector.observe(sums, now);
+        for (span, slots) in WINDOWS.into_iter().zip(&mut self.slots) {
             slots.retain(|(from, _)| now.mono.since(*from) < span.length());
             match slots.back_mut() {
                 _ if sums.requests() + sums.cold_starts == 0 => {}
@@ -154,7 +156,12 @@ mod tests {
     use super::super::tests::sums;
     use super::*;
 
-    fn record(recorder: &mut Recorder, second: u64, wall: u64, requests: u64) -> Option<Block> {
+    fn record(
+        recorder: &mut Recorder,
+        second: u64,
+        wall: u64,
+        requests: u64,
+    ) -> Option<MetricsBlock> {
         let now = Now {
             mono: Mono(0).after(Duration::from_secs(second)),
             wall: Wall(wall * 1000),
@@ -170,7 +177,7 @@ mod tests {
             record(&mut recorder, second, second, 1);
         }
         let requests = |span| recorder.recent(span)[0].1.requests();
-        assert_eq!(SPANS.map(requests), [10, 300]);
+        assert_eq!(WINDOWS.map(requests), [10, 300]);
         assert_eq!(recorder.totals().next().expect("one").1.requests(), 600);
         record(&mut recorder, 611, 611, 0);
         assert_eq!(recorder.recent(MetricsWindow::TenSeconds), []);

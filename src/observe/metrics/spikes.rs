@@ -110,9 +110,9 @@ impl SpikeDetector {
     }
 
     fn evaluate_latency(&mut self, times: &Histogram, began: Now, now: Now) {
-        let usual = self.baseline_latency.quantile(0.95);
+        let baseline = self.baseline_latency.quantile(0.95);
         let slow =
-            times.count() - times.count_up_to((usual * SLOW_FACTOR).max(usual + SLOW_MARGIN));
+            times.count() - times.count_up_to((baseline * SLOW_FACTOR).max(baseline + SLOW_MARGIN));
         if self.baseline_latency.count() < BASELINE_SAMPLES_MIN
             || slow < 5
             || slow * 5 < times.count()
@@ -126,11 +126,14 @@ impl SpikeDetector {
                 (self.slow, self.slow_since, self.baseline_latency) = (None, None, times.clone());
             }
             Some(since) => {
-                let (now, usual) = (times.quantile(0.95).as_millis(), usual.as_millis().max(1));
+                let (now, baseline) = (
+                    times.quantile(0.95).as_millis(),
+                    baseline.as_millis().max(1),
+                );
                 self.slow.get_or_insert_with(|| Spike {
                     kind: ProblemKind::Slow,
                     since: since.wall,
-                    text: format!("Its p95 rose from {usual} ms to {now} ms."),
+                    text: format!("Its p95 rose from {baseline} ms to {now} ms."),
                 });
             }
         }
@@ -157,7 +160,7 @@ mod tests {
             }
             self.0
                 .open()
-                .map(|wave| (wave.kind, wave.since.0 / 1000))
+                .map(|spike| (spike.kind, spike.since.0 / 1000))
                 .collect()
         }
     }

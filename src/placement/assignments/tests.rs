@@ -5,7 +5,7 @@ use crate::placement::samples;
 use crate::placement::view::NodeLiveness;
 
 const START: Mono = Mono(0);
-const LISTENED: Mono = Mono(2_000_000_000);
+const OBSERVATION_END: Mono = Mono(2_000_000_000);
 
 fn nodes(count: u64) -> BTreeMap<NodeId, Node> {
     (0..count)
@@ -61,12 +61,12 @@ fn a_node_listens_and_announces_itself_before_it_takes_its_first_partition() {
     let announced = START.after(ANNOUNCED_AFTER);
     assert_eq!(assignments.poll_timeout(), Some(announced));
     assert_eq!(outputs(&mut assignments, announced), [Output::Ready]);
-    assert_eq!(assignments.poll_timeout(), Some(LISTENED));
+    assert_eq!(assignments.poll_timeout(), Some(OBSERVATION_END));
     let taken = [
         Output::Start(name(), 0),
         Output::Announce(name(), Some(claim(&[0], &[]))),
     ];
-    assert_eq!(outputs(&mut assignments, LISTENED), taken);
+    assert_eq!(outputs(&mut assignments, OBSERVATION_END), taken);
     assert!(!assignments.is_idle());
 }
 
@@ -75,28 +75,35 @@ fn partition_is_taken_after_its_holder_releases_it() {
     let (first, mut assignments) = elected();
     let other = u64::from(first == NodeId(0));
     assignments.handle_claims(&claims_by(other, claim(&[0], &[])));
-    outputs(&mut assignments, LISTENED);
+    outputs(&mut assignments, OBSERVATION_END);
     assert!(assignments.is_idle());
     assignments.handle_claims(&claims_by(other, claim(&[], &[0])));
-    assert_eq!(outputs(&mut assignments, LISTENED), [], "it finishes");
+    assert_eq!(
+        outputs(&mut assignments, OBSERVATION_END),
+        [],
+        "it finishes"
+    );
     assignments.handle_claims(&BTreeMap::new());
-    assert!(outputs(&mut assignments, LISTENED).contains(&Output::Start(name(), 0)));
+    assert!(outputs(&mut assignments, OBSERVATION_END).contains(&Output::Start(name(), 0)));
 }
 
 #[test]
 fn after_a_stall_a_node_keeps_uncontested_partitions() {
     let (first, mut assignments) = elected();
     let other = u64::from(first == NodeId(0));
-    outputs(&mut assignments, LISTENED);
-    let resumed = LISTENED.after(Duration::from_secs(30));
+    outputs(&mut assignments, OBSERVATION_END);
+    let resumed = OBSERVATION_END.after(Duration::from_secs(30));
     assignments.listen(resumed);
     assert_eq!(outputs(&mut assignments, resumed), []);
-    assert_eq!(outputs(&mut assignments, resumed.after(LISTEN)), []);
+    assert_eq!(
+        outputs(&mut assignments, resumed.after(OBSERVATION_PERIOD)),
+        []
+    );
     assignments.listen(resumed);
     assignments.handle_claims(&claims_by(other, claim(&[0], &[])));
     assert_eq!(outputs(&mut assignments, resumed), [], "it may leave it");
     assert_eq!(
-        outputs(&mut assignments, resumed.after(LISTEN)),
+        outputs(&mut assignments, resumed.after(OBSERVATION_PERIOD)),
         [
             Output::Stop(name(), 0),
             Output::Announce(name(), Some(claim(&[], &[0])))
@@ -107,12 +114,12 @@ fn after_a_stall_a_node_keeps_uncontested_partitions() {
 #[test]
 fn unelected_node_drains_then_withdraws_its_claim() {
     let (first, mut assignments) = elected();
-    outputs(&mut assignments, LISTENED);
+    outputs(&mut assignments, OBSERVATION_END);
     let mut fewer = nodes(3);
     fewer.get_mut(&first).expect("a node").mode = NodeMode::Draining;
     assignments.handle_nodes(fewer);
     assert_eq!(
-        outputs(&mut assignments, LISTENED),
+        outputs(&mut assignments, OBSERVATION_END),
         [
             Output::Stop(name(), 0),
             Output::Announce(name(), Some(claim(&[], &[0])))
@@ -120,26 +127,26 @@ fn unelected_node_drains_then_withdraws_its_claim() {
     );
     assignments.handle_nodes(nodes(3));
     assert_eq!(
-        outputs(&mut assignments, LISTENED),
+        outputs(&mut assignments, OBSERVATION_END),
         [],
         "what was begun to be left is left first"
     );
-    assignments.stopped(&name(), 0, LISTENED);
+    assignments.stopped(&name(), 0, OBSERVATION_END);
     assert_eq!(
-        outputs(&mut assignments, LISTENED),
+        outputs(&mut assignments, OBSERVATION_END),
         [Output::Announce(name(), None)],
         "others may be back as well"
     );
-    let heard = LISTENED.after(LISTEN_AGAIN);
+    let heard = OBSERVATION_END.after(REJOIN_OBSERVATION_PERIOD);
     assert!(
         outputs(&mut assignments, heard).contains(&Output::Start(name(), 0)),
         "and then taken again"
     );
     assignments.handle_sources(&BTreeSet::new());
-    assert!(outputs(&mut assignments, LISTENED).contains(&Output::Stop(name(), 0)));
-    assignments.stopped(&name(), 0, LISTENED);
+    assert!(outputs(&mut assignments, OBSERVATION_END).contains(&Output::Stop(name(), 0)));
+    assignments.stopped(&name(), 0, OBSERVATION_END);
     assert_eq!(
-        outputs(&mut assignments, LISTENED),
+        outputs(&mut assignments, OBSERVATION_END),
         [Output::Announce(name(), None)]
     );
     assert!(assignments.is_idle() && assignments.sources.is_empty());
@@ -148,13 +155,13 @@ fn unelected_node_drains_then_withdraws_its_claim() {
 #[test]
 fn failed_worker_is_restarted_after_a_delay() {
     let (_, mut assignments) = elected();
-    outputs(&mut assignments, LISTENED);
-    assignments.stopped(&name(), 0, LISTENED);
+    outputs(&mut assignments, OBSERVATION_END);
+    assignments.stopped(&name(), 0, OBSERVATION_END);
     assert_eq!(
-        outputs(&mut assignments, LISTENED),
+        outputs(&mut assignments, OBSERVATION_END),
         [Output::Announce(name(), None)]
     );
-    let again = LISTENED.after(RESTART_DELAY);
+    let again = OBSERVATION_END.after(RESTART_DELAY);
     assert_eq!(assignments.poll_timeout(), Some(again));
     assert!(outputs(&mut assignments, again).contains(&Output::Start(name(), 0)));
 }
@@ -162,9 +169,9 @@ fn failed_worker_is_restarted_after_a_delay() {
 #[test]
 fn holder_of_partition_zero_sets_the_count_and_partitions_are_spread() {
     let (first, mut assignments) = elected();
-    outputs(&mut assignments, LISTENED);
+    outputs(&mut assignments, OBSERVATION_END);
     assignments.set_partition_count(&name(), 6);
-    let out = outputs(&mut assignments, LISTENED);
+    let out = outputs(&mut assignments, OBSERVATION_END);
     assert!(out.contains(&Output::PartitionCount(name(), 6)), "{out:?}");
     let mine: Vec<u32> = (0..6)
         .filter(|partition| elect::poller(&name(), *partition, &nodes(3)) == Some(first))
@@ -180,7 +187,7 @@ fn holder_of_partition_zero_sets_the_count_and_partitions_are_spread() {
     let other = NodeId(u64::from(first == NodeId(0)));
     let mut theirs = self::assignments(other);
     theirs.handle_claims(&claims_by(first.0, announced));
-    let taken = outputs(&mut theirs, LISTENED);
+    let taken = outputs(&mut theirs, OBSERVATION_END);
     for partition in
         (0..6).filter(|partition| elect::poller(&name(), *partition, &nodes(3)) == Some(other))
     {
@@ -190,7 +197,7 @@ fn holder_of_partition_zero_sets_the_count_and_partitions_are_spread() {
         );
     }
     assignments.set_partition_count(&name(), 1);
-    let out = outputs(&mut assignments, LISTENED);
+    let out = outputs(&mut assignments, OBSERVATION_END);
     assert_eq!(
         out.iter()
             .filter(|output| matches!(output, Output::Stop(..)))
@@ -203,7 +210,7 @@ fn holder_of_partition_zero_sets_the_count_and_partitions_are_spread() {
 #[test]
 fn duplicate_claim_is_released_by_the_unelected_node() {
     let (first, mut assignments) = elected();
-    outputs(&mut assignments, LISTENED);
+    outputs(&mut assignments, OBSERVATION_END);
     let other = NodeId(u64::from(first == NodeId(0)));
     let mut theirs = self::assignments(other);
     let mut cut_off = nodes(3);
@@ -212,12 +219,12 @@ fn duplicate_claim_is_released_by_the_unelected_node() {
         .filter(|(id, _)| **id != other)
         .for_each(|(_, node)| node.presence = NodeLiveness::Down);
     theirs.handle_nodes(cut_off);
-    assert!(outputs(&mut theirs, LISTENED).contains(&Output::Start(name(), 0)));
+    assert!(outputs(&mut theirs, OBSERVATION_END).contains(&Output::Start(name(), 0)));
     theirs.handle_nodes(nodes(3));
     theirs.handle_claims(&claims_by(first.0, claim(&[0], &[])));
-    assert!(outputs(&mut theirs, LISTENED).contains(&Output::Stop(name(), 0)));
+    assert!(outputs(&mut theirs, OBSERVATION_END).contains(&Output::Stop(name(), 0)));
     assignments.handle_claims(&claims_by(other.0, claim(&[0], &[])));
-    assert_eq!(outputs(&mut assignments, LISTENED), []);
+    assert_eq!(outputs(&mut assignments, OBSERVATION_END), []);
 }
 
 #[test]

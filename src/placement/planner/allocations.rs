@@ -12,7 +12,7 @@ pub(super) const HARD: u32 = 1 << 31;
 
 /// A node's soft and hard memory limits.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
+pub(super) struct MemoryLimits {
     /// Soft memory limit (load bound) in bytes. Once it is reached, the node accepts only
     /// placements at level [`HARD`] or above.
     pub(super) limit: u64,
@@ -20,7 +20,7 @@ pub(super) struct Bounds {
     pub(super) capacity: u64,
 }
 
-impl Bounds {
+impl MemoryLimits {
     fn allow(self, level: u32, before: u64, reserve: u64) -> bool {
         before.saturating_add(reserve) <= self.capacity && (level >= HARD || before < self.limit)
     }
@@ -90,7 +90,12 @@ impl Allocations {
 
     /// Whether the node accepts an instance with this priority and reserve. Later allocations do
     /// not matter.
-    pub(super) fn admits(&self, priority: Priority<'_>, reserve: u64, bounds: Bounds) -> bool {
+    pub(super) fn admits(
+        &self,
+        priority: Priority<'_>,
+        reserve: u64,
+        bounds: MemoryLimits,
+    ) -> bool {
         // Fast path: most nodes fit all their allocations, which avoids the prefix sum.
         bounds.allow(priority.0, self.load, reserve)
             || bounds.allow(priority.0, self.load_before(priority), reserve)
@@ -100,7 +105,7 @@ impl Allocations {
     pub(super) fn first_over(
         &self,
         after: Option<Priority<'_>>,
-        bounds: Bounds,
+        bounds: MemoryLimits,
     ) -> Option<&Allocation> {
         if self.load <= bounds.capacity && self.load < bounds.limit {
             return None;

@@ -13,7 +13,7 @@ use crate::placement::view::{
 
 use super::allocations::HARD;
 use super::rank::{NodeRanking, RankedNode};
-use super::{EdgeKey, Entry, Host, Planner};
+use super::{ComponentPlan, NodePlan, PlacementPriority, Planner};
 
 /// The reason a node gets no (further) instance of a component.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,12 +120,12 @@ impl UnschedulableReason {
     ) -> Self {
         if let Self::Label(require) = &mut self
             && require.names_node()
-            && let Ok(home) = require.value.parse::<NodeId>()
+            && let Ok(bound_node) = require.value.parse::<NodeId>()
         {
-            require.value = match name(home) {
-                Some(name) if name == by => format!("{name} with the ID {home}"),
+            require.value = match name(bound_node) {
+                Some(name) if name == by => format!("{name} with the ID {bound_node}"),
                 Some(name) => name.to_string(),
-                None => format!("{home} (not in the cluster)"),
+                None => format!("{bound_node} (not in the cluster)"),
             };
         }
         self
@@ -207,7 +207,7 @@ impl fmt::Display for NodeVerdict {
         )?;
         match (self.instances, &self.refusal) {
             (0, None) => return f.write_str("not needed"),
-            (0, Some(refusal)) => return write!(f, "none, because it {refusal}"),
+            (0, Some(rejection)) => return write!(f, "none, because it {rejection}"),
             (1, _) => f.write_str("1 instance")?,
             (some, _) => write!(f, "{some} instances")?,
         }
@@ -215,7 +215,7 @@ impl fmt::Display for NodeVerdict {
             f.write_str(", above its load limit because no other node could take it")?;
         }
         match &self.refusal {
-            Some(refusal) => write!(f, "; no more, because it {refusal}"),
+            Some(rejection) => write!(f, "; no more, because it {rejection}"),
             None => Ok(()),
         }
     }
@@ -274,7 +274,7 @@ impl Planner {
         })
     }
 
-    fn rank_all(&self, entry: &Entry) -> Vec<RankedNode> {
+    fn rank_all(&self, entry: &ComponentPlan) -> Vec<RankedNode> {
         let hosts = self.host_of.values().map(|host| {
             let known = &self.hosts[*host as usize];
             (known.id, known.inverse_weight, *host)
@@ -283,7 +283,7 @@ impl Planner {
         (0..).map_while(|position| rank.get(position)).collect()
     }
 
-    fn verdict(&self, entry: &Entry, rank: usize, ranked: RankedNode) -> NodeVerdict {
+    fn verdict(&self, entry: &ComponentPlan, rank: usize, ranked: RankedNode) -> NodeVerdict {
         let host = &self.hosts[ranked.host as usize];
         let placements = || {
             entry
@@ -292,7 +292,7 @@ impl Planner {
                 .filter(|placement| placement.host == ranked.host)
         };
         let instances = u32::try_from(placements().count()).unwrap_or(u32::MAX);
-        let refusal = self
+        let rejection = self
             .unschedulable_reason(entry, host)
             .or_else(|| self.full(entry, host, instances));
         let name = |node: NodeId| self.node(node).map(|node| &node.name);
@@ -303,15 +303,15 @@ impl Planner {
             weight: host.node.weight,
             instances,
             beyond_bound: placements().any(|placement| placement.at.level >= HARD),
-            refusal: refusal.map(|refusal| refusal.named(&host.node.name, name)),
+            refusal: rejection.map(|rejection| rejection.named(&host.node.name, name)),
         }
     }
 
     /// Returns the reason a node is ineligible even when empty, if any.
     pub(super) fn unschedulable_reason(
         &self,
-        entry: &Entry,
-        host: &Host,
+        entry: &ComponentPlan,
+        host: &NodePlan,
     ) -> Option<UnschedulableReason> {
         let PlacementRequest {
             engine,
@@ -325,18 +325,23 @@ impl Planner {
             constraints: Cow::Borrowed(constraints),
             reserve,
         };
-        let misfit = needs.unschedulable_reason(&host.node);
-        misfit.or_else(|| {
+        let rejection = needs.unschedulable_reason(&host.node);
+        rejection.or_else(|| {
             (singleton == Singleton::Strict && !self.majority)
                 .then_some(UnschedulableReason::NoMajority)
         })
     }
 
     /// Returns the reason a node rejected a further instance, or `None` if none was needed from it.
-    fn full(&self, entry: &Entry, host: &Host, has: u32) -> Option<UnschedulableReason> {
+    fn full(
+        &self,
+        entry: &ComponentPlan,
+        host: &NodePlan,
+        has: u32,
+    ) -> Option<UnschedulableReason> {
         let (want, capacity, load) = (&entry.want, host.node.capacity, host.allocations.load());
         let satisfied = entry.placements.len() >= want.count() as usize;
-        let at = EdgeKey {
+        let at = PlacementPriority {
             level: has,
             cost: entry.key.cost(host.id, host.inverse_weight),
             node: host.id,

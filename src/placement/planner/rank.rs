@@ -9,7 +9,7 @@ use crate::placement::rendezvous::{InverseWeight, Key};
 
 /// Number of ranked nodes cached in addition to twice the desired instance count. With 10% of nodes
 /// down or full, only one placement search in 10^8 needs more, and 100,000 components take 24 MB.
-const SPARE: usize = 8;
+const SPARE_NODES: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RankedNode {
@@ -28,7 +28,7 @@ pub(super) struct NodeRanking {
 impl NodeRanking {
     /// Returns the number of nodes to cache for this desired count.
     pub(super) fn kept(count: u32) -> usize {
-        SPARE + 2 * count as usize
+        SPARE_NODES + 2 * count as usize
     }
 
     /// Ranks all nodes and keeps the first `keep`, or all.
@@ -95,7 +95,7 @@ impl NodeRanking {
 
     /// Shrinks the list if it holds far more than `keep` entries.
     pub(super) fn trim(&mut self, keep: usize) {
-        if self.entries.len() > keep + SPARE {
+        if self.entries.len() > keep + SPARE_NODES {
             self.entries.truncate(keep);
             self.entries.shrink_to_fit();
             self.complete = false;

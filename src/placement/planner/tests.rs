@@ -10,7 +10,7 @@ use crate::placement::samples::{self, MIB, name, node, only_on, want};
 use crate::placement::view::{Constraint, Engine};
 
 /// Reference implementation: applies the documented rule to all edges at once.
-fn reference_plan(view: &View) -> BTreeMap<ComponentName, Targets> {
+fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     let open = |node: &Node| node.presence.keeps_instances() && node.mode == NodeMode::Active;
     let weights: u128 = view
         .nodes
@@ -75,7 +75,7 @@ fn reference_plan(view: &View) -> BTreeMap<ComponentName, Targets> {
     view.wants.keys().cloned().zip(targets).collect()
 }
 
-fn planned_targets(planner: &Planner, view: &View) -> BTreeMap<ComponentName, Targets> {
+fn planned_targets(planner: &Planner, view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {
     view.wants
         .keys()
         .map(|name| (name.clone(), planner.targets(name)))
@@ -83,7 +83,7 @@ fn planned_targets(planner: &Planner, view: &View) -> BTreeMap<ComponentName, Ta
 }
 
 /// Asserts the planner's invariants.
-fn check(planner: &Planner, view: &View) {
+fn check(planner: &Planner, view: &PlannerInput) {
     for (id, node) in &view.nodes {
         let (load, _) = planner.load(*id).expect("a known node");
         assert!(
@@ -110,7 +110,12 @@ fn check(planner: &Planner, view: &View) {
 }
 
 /// Applies one random change to both the view and the planner.
-fn change(view: &mut View, planner: &mut Planner, (nodes, components): (u64, u64), rng: &mut Rng) {
+fn change(
+    view: &mut PlannerInput,
+    planner: &mut Planner,
+    (nodes, components): (u64, u64),
+    rng: &mut Rng,
+) {
     match rng.below(10) {
         0 => {
             view.majority = !view.majority;
@@ -147,7 +152,7 @@ fn change(view: &mut View, planner: &mut Planner, (nodes, components): (u64, u64
 
 fn history(seed: u64, sizes: (u64, u64), changes: u64) {
     let mut rng = Rng::from_seed(seed);
-    let (mut view, mut planner) = (View::default(), Planner::default());
+    let (mut view, mut planner) = (PlannerInput::default(), Planner::default());
     let mut settled: BTreeMap<ComponentName, Targets> = BTreeMap::new();
     for step in 0..changes {
         change(&mut view, &mut planner, sizes, &mut rng);
@@ -300,10 +305,10 @@ fn node_loss_moves_its_instances_and_a_new_node_takes_its_fair_share() {
 fn below_load_bounds_node_loss_moves_only_its_instances_and_is_reversible() {
     // One instance per component, small relative to a node's fair share, so no node nears its load
     // bound.
-    let view = View {
+    let view = PlannerInput {
         nodes: (0..10).map(|n| (NodeId(n), node(n, 65_536))).collect(),
         wants: (0..4000).map(|c| (name(c), want(1, 64))).collect(),
-        ..View::default()
+        ..PlannerInput::default()
     };
     let mut planner = Planner::of(&view);
     for (id, known) in &view.nodes {
@@ -389,12 +394,12 @@ fn missing_node_keeps_its_instances_until_declared_down() {
 
 #[test]
 fn instances_are_spread_until_every_node_has_one() {
-    let view = View {
+    let view = PlannerInput {
         nodes: (0..4).map(|n| (NodeId(n), node(n, 4096))).collect(),
         wants: (0..50)
             .map(|c| (name(c), want(1 + c as u32 % 4, 1)))
             .collect(),
-        ..View::default()
+        ..PlannerInput::default()
     };
     let planner = Planner::of(&view);
     let doubled = view
@@ -407,7 +412,7 @@ fn instances_are_spread_until_every_node_has_one() {
         doubled <= 5,
         "{doubled} of 50 components have two instances on one node"
     );
-    let mut planner = Planner::of(&View {
+    let mut planner = Planner::of(&PlannerInput {
         wants: [(name(0), want(10, 64))].into(),
         ..view
     });
@@ -440,7 +445,7 @@ fn pinned_components_get_memory_before_movable_ones() {
             ..want(1, 200)
         };
         let web = (1..=others).map(|index| (name(index), want(1, 100)));
-        let view = View {
+        let view = PlannerInput {
             nodes: (0..4).map(|n| (NodeId(n), node(n, 256))).collect(),
             wants: web.chain([(name(0), database)]).collect(),
             majority: true,
@@ -454,9 +459,9 @@ use std::num::NonZero;
 
 #[test]
 fn every_unschedulable_reason_has_a_message() {
-    let mut view = View {
+    let mut view = PlannerInput {
         majority: true,
-        ..View::default()
+        ..PlannerInput::default()
     };
     for n in 0..9 {
         view.nodes.insert(NodeId(n), node(n, 1024));
@@ -509,7 +514,7 @@ fn every_unschedulable_reason_has_a_message() {
         singleton: Singleton::Strict,
         ..want(3, 1)
     };
-    let view = View {
+    let view = PlannerInput {
         wants: [(name(1), strict)].into(),
         majority: false,
         ..view

@@ -8,23 +8,23 @@
 
 use crate::base::id::NodeId;
 
-use super::allocations::{Allocation, Bounds, HARD};
+use super::allocations::{Allocation, HARD, MemoryLimits};
 use super::rank::{NodeRanking, RankedNode};
-use super::{EdgeKey, Entry, Host, PendingEdge, Placement, Planner};
+use super::{ComponentPlan, NodePlan, Placement, PlacementCandidate, PlacementPriority, Planner};
 
 /// Placeholder host of the [`START`] sentinel.
 pub(super) const NO_HOST: u32 = u32::MAX;
 
 /// Sentinel key that sorts before every real candidate placement, whose cost is never 0.
-pub(super) const START: EdgeKey = EdgeKey {
+pub(super) const START: PlacementPriority = PlacementPriority {
     level: 0,
     cost: 0,
     node: NodeId(0),
 };
 
 /// The result of searching one priority level for a component's next candidate placement.
-enum NextEdge {
-    Edge(EdgeKey, u32),
+enum CandidateSearchResult {
+    Edge(PlacementPriority, u32),
     /// No candidate placements remain at this priority level.
     End,
     /// No node has capacity from here on, at this level or a later one of the same kind (soft or
@@ -35,13 +35,13 @@ enum NextEdge {
 impl Planner {
     /// Queues this candidate placement for evaluation. The component's lower-priority candidates
     /// are evaluated after it.
-    pub(super) fn trigger(&mut self, entry: u32, at: EdgeKey, host: u32) {
+    pub(super) fn trigger(&mut self, entry: u32, at: PlacementPriority, host: u32) {
         let this = &mut self.entries[entry as usize];
         // Queue only the component's earliest candidate, because evaluation continues through all
         // later ones.
         if this.pending.is_none_or(|pending| at < pending) {
             this.pending = Some(at);
-            self.tasks.push(std::cmp::Reverse(PendingEdge {
+            self.tasks.push(std::cmp::Reverse(PlacementCandidate {
                 at,
                 name: this.name.clone(),
                 entry,
@@ -50,7 +50,7 @@ impl Planner {
         }
     }
 
-    pub(super) fn step(&mut self, task: &PendingEdge) {
+    pub(super) fn step(&mut self, task: &PlacementCandidate) {
         let (at, entry, host) = (task.at, task.entry, task.host);
         let this = &mut self.entries[entry as usize];
         if this.pending != Some(at) {
@@ -65,10 +65,10 @@ impl Planner {
             .placements
             .get(held)
             .is_some_and(|placement| placement.at == at);
-        let asks = host != NO_HOST && held < count && self.is_candidate(entry, host, at);
-        let is_accepted = asks && self.admits(entry, host, at);
-        if asks && !is_accepted {
-            self.hosts[host as usize].may_have_refused = true;
+        let is_requested = host != NO_HOST && held < count && self.is_candidate(entry, host, at);
+        let is_accepted = is_requested && self.admits(entry, host, at);
+        if is_requested && !is_accepted {
+            self.hosts[host as usize].may_have_rejected = true;
             // Record the rejection now, because memory may be freed before this component's
             // evaluation finishes.
             self.spilled.insert(entry);
@@ -96,13 +96,13 @@ impl Planner {
 
     /// Whether the component may request this placement, given node eligibility, the per-node limit
     /// and its existing placements on the node.
-    fn is_candidate(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
+    fn is_candidate(&self, entry: u32, host: u32, at: PlacementPriority) -> bool {
         let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
         let round = at.level & !HARD;
         if round >= this.want.max_per_node.get() || !self.fits(this, node) {
             return false;
         }
-        let has = |level| this.has_placement(EdgeKey { level, ..at });
+        let has = |level| this.has_placement(PlacementPriority { level, ..at });
         match (at.level >= HARD, round) {
             (false, 0) => true,
             (true, 0) => !has(0),
@@ -112,11 +112,11 @@ impl Planner {
     }
 
     /// Whether the node could run the component if it were empty.
-    pub(super) fn fits(&self, entry: &Entry, host: &Host) -> bool {
+    pub(super) fn fits(&self, entry: &ComponentPlan, host: &NodePlan) -> bool {
         self.unschedulable_reason(entry, host).is_none()
     }
 
-    fn admits(&self, entry: u32, host: u32, at: EdgeKey) -> bool {
+    fn admits(&self, entry: u32, host: u32, at: PlacementPriority) -> bool {
         let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
         node.allocations.admits(
             (at.level, at.cost, &this.name),
@@ -125,14 +125,18 @@ impl Planner {
         )
     }
 
-    fn next_edge(&mut self, entry: u32, after: EdgeKey) -> Option<(EdgeKey, u32)> {
+    fn next_edge(
+        &mut self,
+        entry: u32,
+        after: PlacementPriority,
+    ) -> Option<(PlacementPriority, u32)> {
         let mut level = after.level;
         let mut from = Some((after.cost, after.node));
         loop {
             level = match self.next_in_level(entry, level, from) {
-                NextEdge::Edge(at, host) => return Some((at, host)),
-                NextEdge::End => self.entries[entry as usize].level_after(level)?,
-                NextEdge::Full => {
+                CandidateSearchResult::Edge(at, host) => return Some((at, host)),
+                CandidateSearchResult::End => self.entries[entry as usize].level_after(level)?,
+                CandidateSearchResult::Full => {
                     // The cluster is full, so record a rejection without checking each node.
                     self.spilled.insert(entry);
                     if level >= HARD {
@@ -145,7 +149,12 @@ impl Planner {
         }
     }
 
-    fn next_in_level(&mut self, entry: u32, level: u32, from: Option<(u64, NodeId)>) -> NextEdge {
+    fn next_in_level(
+        &mut self,
+        entry: u32,
+        level: u32,
+        from: Option<(u64, NodeId)>,
+    ) -> CandidateSearchResult {
         if !self.entries[entry as usize].rank.is_built() {
             let keep = NodeRanking::kept(self.entries[entry as usize].want.count());
             self.build_rank(entry, Some(keep));
@@ -157,19 +166,19 @@ impl Planner {
             while let Some(RankedNode { cost, node, host }) =
                 self.entries[entry as usize].rank.get(position)
             {
-                let at = EdgeKey { level, cost, node };
+                let at = PlacementPriority { level, cost, node };
                 if self.is_candidate(entry, host, at) {
-                    return NextEdge::Edge(at, host);
+                    return CandidateSearchResult::Edge(at, host);
                 }
                 position += 1;
             }
             let rank = &self.entries[entry as usize].rank;
             if rank.is_complete() {
-                return NextEdge::End;
+                return CandidateSearchResult::End;
             }
             let last = rank.last().map(|last| (last.cost, last.node)).max(from);
             if !self.has_capacity(entry, level, last.map_or(0, |(cost, _)| cost)) {
-                return NextEdge::Full;
+                return CandidateSearchResult::Full;
             }
             self.build_rank(entry, None);
             position = last.map_or(0, |(cost, node)| {
@@ -192,19 +201,19 @@ impl Planner {
     /// all `spilled` components.
     fn has_capacity(&mut self, entry: u32, level: u32, cost: u64) -> bool {
         let this = &self.entries[entry as usize];
-        let room = |host: &Host| {
+        let has_headroom = |host: &NodePlan| {
             host.allocations
                 .admits((level, cost, &this.name), this.want.reserve, host.bounds())
         };
         if self
             .hosts
             .iter()
-            .any(|host| self.fits(this, host) && room(host))
+            .any(|host| self.fits(this, host) && has_headroom(host))
         {
             return true;
         }
         for host in &mut self.hosts {
-            host.may_have_refused = true;
+            host.may_have_rejected = true;
         }
         false
     }
@@ -214,7 +223,7 @@ impl Planner {
         let this = &mut self.entries[entry as usize];
         this.placements.insert(position, placement);
         this.last = this.placements.last().map(|last| last.at);
-        let EdgeKey { level, cost, .. } = placement.at;
+        let PlacementPriority { level, cost, .. } = placement.at;
         let allocation = Allocation {
             level,
             cost,
@@ -260,7 +269,7 @@ impl Planner {
     fn displace(&mut self, host: u32, over: Option<(u32, u32, u64)>) {
         if let Some((entry, level, cost)) = over {
             let node = self.hosts[host as usize].id;
-            self.trigger(entry, EdgeKey { level, cost, node }, host);
+            self.trigger(entry, PlacementPriority { level, cost, node }, host);
         }
     }
 
@@ -281,11 +290,11 @@ impl Planner {
 
     /// Requeues the placements that a node had rejected, after memory was freed on it. If `behind`
     /// is set, considers only placements that sort after it.
-    fn offer_freed(&mut self, host: u32, behind: Option<(EdgeKey, u32)>) {
-        if !self.hosts[host as usize].may_have_refused {
+    fn offer_freed(&mut self, host: u32, behind: Option<(PlacementPriority, u32)>) {
+        if !self.hosts[host as usize].may_have_rejected {
             return;
         }
-        let mut refused_any = false;
+        let mut rejected_any = false;
         let spilled: Vec<u32> = self.spilled.iter().copied().collect();
         for entry in spilled {
             let (this, node) = (&self.entries[entry as usize], &self.hosts[host as usize]);
@@ -293,19 +302,19 @@ impl Planner {
                 continue;
             }
             for at in this.rejected_edges(node) {
-                refused_any = true;
+                rejected_any = true;
                 let is_behind = behind.is_none_or(|(freed, by)| {
                     (at.level, at.cost, &this.name)
                         > (freed.level, freed.cost, &self.entries[by as usize].name)
                 });
-                let will_come = this.pending.is_some_and(|pending| pending <= at);
-                if is_behind && !will_come && self.admits(entry, host, at) {
+                let is_queued = this.pending.is_some_and(|pending| pending <= at);
+                if is_behind && !is_queued && self.admits(entry, host, at) {
                     self.trigger(entry, at, host);
                     break;
                 }
             }
         }
-        self.hosts[host as usize].may_have_refused = refused_any;
+        self.hosts[host as usize].may_have_rejected = rejected_any;
     }
 
     /// Queues a candidate placement on this node for every component that could use it. A new node
@@ -324,7 +333,7 @@ impl Planner {
             if is_new {
                 this.rank.insert(RankedNode { cost, node, host });
             }
-            let at = EdgeKey {
+            let at = PlacementPriority {
                 level: 0,
                 cost,
                 node,
@@ -374,8 +383,8 @@ impl Planner {
     }
 }
 
-impl Entry {
-    pub(super) fn has_placement(&self, at: EdgeKey) -> bool {
+impl ComponentPlan {
+    pub(super) fn has_placement(&self, at: PlacementPriority) -> bool {
         self.placements
             .binary_search_by_key(&at, |placement| placement.at)
             .is_ok()
@@ -402,34 +411,36 @@ impl Entry {
 
     /// Returns the candidate placements that this node has rejected so far: at most one within its
     /// load bound (soft) and one beyond it (hard).
-    fn rejected_edges(&self, host: &Host) -> impl Iterator<Item = EdgeKey> + use<> {
-        let edge = |level| EdgeKey {
+    fn rejected_edges(&self, host: &NodePlan) -> impl Iterator<Item = PlacementPriority> + use<> {
+        let edge = |level| PlacementPriority {
             level,
             cost: self.key.cost(host.id, host.inverse_weight),
             node: host.id,
         };
-        let most = self.want.max_per_node.get();
-        let soft = (0..most)
+        let limit = self.want.max_per_node.get();
+        let soft = (0..limit)
             .find(|round| !self.has_placement(edge(*round)))
-            .unwrap_or(most);
-        let hard = (soft..most)
+            .unwrap_or(limit);
+        let hard = (soft..limit)
             .find(|round| !self.has_placement(edge(HARD | round)))
-            .unwrap_or(most);
+            .unwrap_or(limit);
         let end = if self.placements.len() < self.want.count() as usize {
             None
         } else {
             self.last
         };
-        let asked = move |at: &EdgeKey| end.is_none_or(|end| *at < end);
-        let soft = (soft < most).then(|| edge(soft)).filter(asked);
-        let hard = (hard < most).then(|| edge(HARD | hard)).filter(asked);
+        let was_considered = move |at: &PlacementPriority| end.is_none_or(|end| *at < end);
+        let soft = (soft < limit).then(|| edge(soft)).filter(was_considered);
+        let hard = (hard < limit)
+            .then(|| edge(HARD | hard))
+            .filter(was_considered);
         soft.into_iter().chain(hard)
     }
 }
 
-impl Host {
-    pub(super) fn bounds(&self) -> Bounds {
-        Bounds {
+impl NodePlan {
+    pub(super) fn bounds(&self) -> MemoryLimits {
+        MemoryLimits {
             limit: self.limit,
             capacity: self.node.capacity,
         }

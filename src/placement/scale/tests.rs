@@ -67,7 +67,7 @@ fn first_event_scales_up_immediately_and_a_burst_shortly_after() {
     let mut owner = AutoscalerHarness::new(rule(7, 10));
     assert_eq!(owner.demand(1), 1);
     assert_eq!(owner.demand(140), 1);
-    assert_eq!(owner.hold(140, BURST), 20);
+    assert_eq!(owner.hold(140, BURST_WINDOW), 20);
     assert_eq!(
         owner.scale.wanted().1,
         ScaleReason::Demand {
@@ -86,7 +86,7 @@ fn a_burst_that_comes_within_tens_of_milliseconds_gets_all_its_instances_in_one_
         owner.hold(demand, part);
     }
     let before = owner.changes;
-    assert_eq!(owner.hold(100, BURST - part * 3), 20);
+    assert_eq!(owner.hold(100, BURST_WINDOW - part * 3), 20);
     assert_eq!(owner.changes, before + 1);
 }
 
@@ -140,7 +140,7 @@ fn minimum_and_maximum_are_enforced_and_reported() {
         ..rule(7, 10)
     });
     assert_eq!(owner.demand(0), 2);
-    assert_eq!(owner.hold(140, BURST), 5);
+    assert_eq!(owner.hold(140, BURST_WINDOW), 5);
     assert_eq!(owner.scale.wanted().1, ScaleReason::Maximum { need: 20 });
     assert_eq!(owner.hold(0, SECOND * 100), 2);
     assert_eq!(owner.scale.wanted().1, ScaleReason::Minimum);
@@ -234,7 +234,7 @@ fn a_count_is_never_above_need_by_more_than_one_or_a_tenth() {
             owner.now = owner.now.after(Duration::from_millis(rng.below(8000)));
             let magnitude = rng.below(11);
             let demand = rng.below(1 << magnitude) as u32;
-            let count = owner.hold(demand, BURST * 2);
+            let count = owner.hold(demand, BURST_WINDOW * 2);
             past.push((owner.now, demand));
             assert!(count >= 1 || demand == 0, "seed {seed}");
             assert!(

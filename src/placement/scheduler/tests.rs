@@ -371,8 +371,8 @@ fn cordoned_node_keeps_instances_and_draining_node_is_emptied() {
 fn pinned_component_stays_on_a_draining_node_until_full_drain() {
     let mut cluster = Cluster::new(3);
     let labels = [("disk".to_owned(), "ssd".to_owned())];
-    let home = NodeId(2);
-    cluster.nodes.get_mut(&home).expect("a node").labels = labels.into();
+    let bound_node = NodeId(2);
+    cluster.nodes.get_mut(&bound_node).expect("a node").labels = labels.into();
     cluster.definition.rule.min = 1;
     cluster.definition.constraints = vec![Constraint {
         key: "disk".into(),
@@ -381,21 +381,29 @@ fn pinned_component_stays_on_a_draining_node_until_full_drain() {
     }];
     cluster.update_nodes();
     let place = |cluster: &Cluster| {
-        let target = &cluster.targets[&home];
+        let target = &cluster.targets[&bound_node];
         (cluster.total(), target.count, target.warm, target.draining)
     };
     assert_eq!(place(&cluster), (1, 1, 1, false));
-    let node = cluster.nodes.get_mut(&home).expect("a node");
+    let node = cluster.nodes.get_mut(&bound_node).expect("a node");
     (node.mode, node.keeps_bound) = (NodeMode::Draining, true);
     cluster.update_nodes();
     assert_eq!(place(&cluster), (1, 1, 1, false));
-    cluster.nodes.get_mut(&home).expect("a node").keeps_bound = false;
+    cluster
+        .nodes
+        .get_mut(&bound_node)
+        .expect("a node")
+        .keeps_bound = false;
     cluster.update_nodes();
     assert_eq!(place(&cluster), (0, 0, 0, true));
     // Another node becomes eligible to run the component.
-    let labels = cluster.nodes[&home].labels.clone();
+    let labels = cluster.nodes[&bound_node].labels.clone();
     cluster.nodes.get_mut(&NodeId(3)).expect("a node").labels = labels;
-    cluster.nodes.get_mut(&home).expect("a node").keeps_bound = true;
+    cluster
+        .nodes
+        .get_mut(&bound_node)
+        .expect("a node")
+        .keeps_bound = true;
     cluster.update_nodes();
     assert_eq!((cluster.total(), cluster.targets[&NodeId(3)].count), (1, 1));
 }

@@ -19,15 +19,15 @@ use crate::base::time::Backoff;
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase, with_causes};
-use crate::placement::dispatch::{Dispatch, DispatchScope, PeerRejection};
+use crate::placement::dispatch::{DispatchScope, DispatchState, PeerRejection};
 use crate::proxy::admission::Permit;
 use crate::proxy::body::Payload;
-use crate::proxy::deliver::{Attempt, Delivery, Outcome, ProtocolSender};
+use crate::proxy::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolSender};
 use crate::proxy::hop::call::{self, HopRequest, ResponsePayload};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream};
 use crate::proxy::tcp::{self, Framed};
-use crate::proxy::upstream::{Destination, dial};
+use crate::proxy::upstream::{UpstreamAddress, dial};
 
 /// Bytes of memory that a connection uses while it waits for an instance.
 const WAITING_MEMORY: u64 = 4 * 1024;
@@ -37,16 +37,16 @@ const WAITING_MEMORY: u64 = 4 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Grace period after readiness for an instance to open its secondary ports.
-const OTHER_PORT_TIME: Duration = Duration::from_secs(10);
+const SECONDARY_PORT_GRACE: Duration = Duration::from_secs(10);
 
 /// Backoff after a refused connection.
-const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// A connection that an instance has accepted.
 #[derive(Debug)]
 pub struct UpstreamConnection<'a> {
     forwarder: &'a Forwarder,
-    way: TcpUpstream,
+    upstream: TcpUpstream,
 }
 
 #[derive(Debug)]
@@ -72,10 +72,10 @@ impl UpstreamConnection<'_> {
         is_from_peer: bool,
     ) -> io::Result<()> {
         let all = &self.forwarder.tcp;
-        match self.way {
+        match self.upstream {
             TcpUpstream::Remote(peer) => all.run(client, Framed::new(peer), true).await,
             TcpUpstream::Local(mut instance, permit) => {
-                let registered = self.forwarder.tunnels.endless.tunnel(permit.endpoint());
+                let registered = self.forwarder.tunnels.long_lived.tunnel(permit.endpoint());
                 tcp::set_reset(&instance, true);
                 let copied = all.run(client, &mut instance, is_from_peer);
                 let copied = registered.end.run_until_cancelled(copied).await;
@@ -101,10 +101,10 @@ impl Forwarder {
         if component.overrides.is_stopped {
             return Err(Failure::Stopped(component.name.clone()));
         }
-        let (dispatch, limit) = (Dispatch::call(component), component.request_timeout);
+        let (dispatch, limit) = (DispatchState::call(component), component.request_timeout);
         match self.deliver_connection(live, port, dispatch, limit).await? {
-            Outcome::Responded(way) => Ok(self.callee(way)),
-            Outcome::Redirect(_) => unreachable!("no instance is outside of the cluster"),
+            DeliveryOutcome::Responded(upstream) => Ok(self.callee(upstream)),
+            DeliveryOutcome::Redirect(_) => unreachable!("no instance is outside of the cluster"),
         }
     }
 
@@ -117,15 +117,17 @@ impl Forwarder {
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<AcceptedConnection> {
         let connected = async {
-            let dispatch = Dispatch::new(DispatchScope::Node, None);
+            let dispatch = DispatchState::new(DispatchScope::Node, None);
             (self.deliver_connection(&live?, head.port, dispatch, head.remaining)).await
         };
         let (instance, permit) = match connected.await {
-            Ok(Outcome::Responded(TcpUpstream::Local(instance, permit))) => (instance, permit),
-            Ok(Outcome::Responded(TcpUpstream::Remote(_))) => {
+            Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {
+                (instance, permit)
+            }
+            Ok(DeliveryOutcome::Responded(TcpUpstream::Remote(_))) => {
                 unreachable!("a connection that a peer forwarded is not forwarded again")
             }
-            Ok(Outcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
+            Ok(DeliveryOutcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
             Err(failure) => return self.reject(Err(failure), send).await,
         };
         let response = ResponseHead {
@@ -154,29 +156,32 @@ impl Forwarder {
         }
     }
 
-    fn callee(&self, way: TcpUpstream) -> UpstreamConnection<'_> {
+    fn callee(&self, upstream: TcpUpstream) -> UpstreamConnection<'_> {
         let forwarder = self;
-        UpstreamConnection { forwarder, way }
+        UpstreamConnection {
+            forwarder,
+            upstream,
+        }
     }
 
     async fn deliver_connection(
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
-        mut dispatch: Dispatch,
+        mut dispatch: DispatchState,
         limit: Duration,
-    ) -> Result<Outcome<TcpUpstream>, Failure> {
+    ) -> Result<DeliveryOutcome<TcpUpstream>, Failure> {
         if live.0.kind != Kind::Service {
             let reason = "only a service accepts connections, and this component is none";
             return Err(not_accepted(&live.0, reason.to_owned()));
         }
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         (delivery.held, delivery.is_connection) = (WAITING_MEMORY, true);
-        delivery.turn = Some(self.tcp.connect_lock(&live.0.name));
+        delivery.queue_lock = Some(self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
-        let carrier = &mut TcpSender { forwarder, port };
+        let sender = &mut TcpSender { forwarder, port };
         // Boxed so that an open connection does not retain the memory of the delivery future.
-        Box::pin(delivery.run(carrier, &mut dispatch, ())).await
+        Box::pin(delivery.run(sender, &mut dispatch, ())).await
     }
 }
 
@@ -199,23 +204,25 @@ struct TcpSender<'a> {
 
 impl ProtocolSender for TcpSender<'_> {
     type Event = ();
-    type Answer = TcpUpstream;
+    type Response = TcpUpstream;
 
     async fn try_instance(
         &mut self,
         delivery: &Delivery<'_>,
         mut permit: Permit,
         (): (),
-    ) -> Result<Attempt<Self>, Failure> {
+    ) -> Result<AttemptOutcome<Self>, Failure> {
         // Exchange the request permit for a connection slot. If no slot is free, the connection
         // keeps the permit.
         permit.become_connection(delivery.component.connections.get());
         let (admission, endpoint) = (&self.forwarder.admission, permit.endpoint());
-        let to = Destination::new(endpoint.address, self.port);
+        let to = UpstreamAddress::new(endpoint.address, self.port);
         let reason = match dial(to, CONNECT_TIMEOUT.min(delivery.remaining())).await {
             Ok(instance) => {
                 tcp::keep_alive(&instance);
-                return Ok(Attempt::Responded(TcpUpstream::Local(instance, permit)));
+                return Ok(AttemptOutcome::Responded(TcpUpstream::Local(
+                    instance, permit,
+                )));
             }
             Err(error) => with_causes(&error),
         };
@@ -223,14 +230,14 @@ impl ProtocolSender for TcpSender<'_> {
         if is_main {
             admission.suspect(&endpoint.instance, &reason);
         }
-        let is_new = admission.now().since(endpoint.timings.ready) < OTHER_PORT_TIME;
+        let is_new = admission.now().since(endpoint.timings.ready) < SECONDARY_PORT_GRACE;
         if delivery.remaining().is_zero() || !(is_main || is_new) {
             return Err(not_accepted(delivery.component, reason));
         }
         drop(permit);
         let failures = u32::try_from(delivery.failed.len()).unwrap_or(u32::MAX);
-        tokio::time::sleep(RETRY.pause(failures, admission.random())).await;
-        Ok(Attempt::Rejected(()))
+        tokio::time::sleep(RETRY_BACKOFF.pause(failures, admission.random())).await;
+        Ok(AttemptOutcome::Rejected(()))
     }
 
     async fn try_peer(
@@ -239,7 +246,7 @@ impl ProtocolSender for TcpSender<'_> {
         node: NodeId,
         instance: Option<InstanceId>,
         (): (),
-    ) -> Result<Attempt<Self>, Failure> {
+    ) -> Result<AttemptOutcome<Self>, Failure> {
         let hop = HopRequest {
             peers: &*self.forwarder.peers,
             node,
@@ -251,25 +258,29 @@ impl ProtocolSender for TcpSender<'_> {
             is_grpc: false,
             is_upgrade: true,
             is_tcp: true,
-            may_repeat: true,
+            is_replayable: true,
         };
-        let (reason, why) = match hop.send(Request::new(Payload::default())).await {
-            call::Outcome::Answer(_, ResponsePayload::Switched(peer)) => {
-                return Ok(Attempt::Responded(TcpUpstream::Remote(peer)));
+        let (reason, rejection) = match hop.send(Request::new(Payload::default())).await {
+            call::HopOutcome::Response(_, ResponsePayload::Switched(peer)) => {
+                return Ok(AttemptOutcome::Responded(TcpUpstream::Remote(peer)));
             }
-            call::Outcome::Answer(_, ResponsePayload::Body(_)) => {
+            call::HopOutcome::Response(_, ResponsePayload::Body(_)) => {
                 let reason = "its node has answered a connection with a response";
                 return Err(not_accepted(delivery.component, reason.to_owned()));
             }
-            call::Outcome::Failed(full @ Failure::QueueFull { .. }) => {
+            call::HopOutcome::Failed(full @ Failure::QueueFull { .. }) => {
                 (full.to_string(), PeerRejection::Rejected)
             }
-            call::Outcome::Failed(failure) => return Err(failure),
-            call::Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Queue)),
-            call::Outcome::Back { reason, why, .. } => (reason, why),
-            call::Outcome::Lost(reason) => (reason, PeerRejection::Unreachable),
+            call::HopOutcome::Failed(failure) => return Err(failure),
+            call::HopOutcome::Deadline => return Err(delivery.deadline_passed(Phase::Queue)),
+            call::HopOutcome::NotAccepted {
+                reason,
+                why: rejection,
+                ..
+            } => (reason, rejection),
+            call::HopOutcome::Lost(reason) => (reason, PeerRejection::Unreachable),
         };
         delivery.not_taken = Some(reason);
-        Ok(Attempt::NotAccepted((), why))
+        Ok(AttemptOutcome::NotAccepted((), rejection))
     }
 }

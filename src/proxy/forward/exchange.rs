@@ -16,11 +16,11 @@ use crate::proxy::admission::{Admission, Permit};
 use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;
-use crate::proxy::upstream::{BodyConnection, ConnectError, Destination, Upstream};
+use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, UpstreamHandle};
 
 /// Response delay on a new connection that suggests a serial server, such as Python's `HTTPServer`,
 /// waiting for another connection to close.
-const STALL: Duration = Duration::from_millis(100);
+const SERIAL_SERVER_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Connect timeout for an instance above its concurrency limit. It may be slow to accept, and the
 /// kernel retransmits the SYN after 1, 3, 7, 15 and 31 s.
@@ -37,7 +37,7 @@ impl HttpSender<'_> {
         component: &Component,
         permit: &Permit,
         request: Request<Payload>,
-    ) -> Result<(Response<Incoming>, BodyConnection), AttemptError> {
+    ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         if self.is_grpc {
             return self.over_http2(permit, request).await;
         }
@@ -49,8 +49,8 @@ impl HttpSender<'_> {
         self.over_http1(permit, request, limit).await
     }
 
-    fn destination(&self, permit: &Permit) -> Destination {
-        Destination::new(permit.endpoint().address, self.port)
+    fn destination(&self, permit: &Permit) -> UpstreamAddress {
+        UpstreamAddress::new(permit.endpoint().address, self.port)
     }
 
     /// Sends the request over HTTP/1.1. `limit` is the connect timeout.
@@ -59,7 +59,7 @@ impl HttpSender<'_> {
         permit: &Permit,
         mut request: Request<Payload>,
         limit: Duration,
-    ) -> Result<(Response<Incoming>, BodyConnection), AttemptError> {
+    ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
         let pool = self.forwarder.pool.instance(instance, self.port);
@@ -88,10 +88,10 @@ impl HttpSender<'_> {
                 if reused || !pool.may_be_serial() {
                     response.await
                 } else {
-                    match tokio::time::timeout(STALL, response.as_mut()).await {
+                    match tokio::time::timeout(SERIAL_SERVER_THRESHOLD, response.as_mut()).await {
                         Ok(response) => response,
                         Err(_) => {
-                            let _way = pool.pause();
+                            let _pause_guard = pool.pause();
                             response.await
                         }
                     }
@@ -150,7 +150,7 @@ impl HttpSender<'_> {
         &mut self,
         permit: &Permit,
         request: Request<Payload>,
-    ) -> Result<(Response<Incoming>, BodyConnection), AttemptError> {
+    ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let pool = self
             .forwarder
@@ -169,7 +169,7 @@ impl HttpSender<'_> {
             Ok(response) => {
                 self.connect = connected.since(started);
                 self.first_byte = admission.now().since(connected);
-                Ok((response, BodyConnection::Stream))
+                Ok((response, UpstreamHandle::Stream))
             }
             Err(mut error) => {
                 let reason = format!(

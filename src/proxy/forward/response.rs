@@ -16,12 +16,12 @@ use crate::proxy::body::Body;
 use crate::proxy::headers;
 use crate::proxy::hop::call::ResponsePayload as BodySource;
 use crate::proxy::hop::wire::ResponseHead;
-use crate::proxy::upstream::BodyConnection;
+use crate::proxy::upstream::UpstreamHandle;
 
 /// A response from an instance on this node.
 pub(super) struct LocalResponse {
     pub(super) response: Response<Incoming>,
-    pub(super) link: BodyConnection,
+    pub(super) link: UpstreamHandle,
     pub(super) permit: Permit,
     /// Whether this is an event stream, which the client reopens when it ends.
     pub(super) is_events: bool,
@@ -74,7 +74,7 @@ impl Forwarder {
             matches!(rest, BodySource::Switched(_)),
         );
         let body = match (rest, upgrade) {
-            (BodySource::Body(inflow), _) => Body::from_peer(inflow),
+            (BodySource::Body(peer_body), _) => Body::from_peer(peer_body),
             (BodySource::Switched(stream), Some(client)) => {
                 let tunnels = Arc::clone(&self.tunnels);
                 telemetry::spawn("tunnel", async move {
@@ -126,14 +126,14 @@ impl Forwarder {
     pub(super) fn body(
         &self,
         body: Incoming,
-        link: BodyConnection,
+        link: UpstreamHandle,
         permit: Permit,
         is_events: bool,
     ) -> Body {
         if !is_events {
             return Body::streamed(body, link, permit);
         }
-        let registered = self.tunnels.endless.events(permit.endpoint());
+        let registered = self.tunnels.long_lived.events(permit.endpoint());
         Body::events(body, link, permit, registered)
     }
 }

@@ -19,12 +19,12 @@ use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
 use crate::observe::metrics::StatusClass;
-use crate::placement::dispatch::Dispatch;
+use crate::placement::dispatch::DispatchState;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::{Payload, UploadProgress};
-use crate::proxy::deliver::{Attempt, Delivery, ProtocolSender};
+use crate::proxy::deliver::{AttemptOutcome, Delivery, ProtocolSender};
 use crate::proxy::headers;
-use crate::proxy::hop::call::{HopRequest, Outcome};
+use crate::proxy::hop::call::{HopOutcome, HopRequest};
 use crate::proxy::hop::serve::request_body;
 use crate::proxy::retry::{AttemptError, RetryBudget};
 
@@ -64,7 +64,7 @@ impl Forwarder {
         port: Option<u16>,
         limit: Duration,
         request: &Request<Payload>,
-        dispatch: &Dispatch,
+        dispatch: &DispatchState,
     ) -> (Delivery<'a>, HttpSender<'a>) {
         let kind = live.0.kind;
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
@@ -78,7 +78,7 @@ impl Forwarder {
         // An SSE request needs a permit until its response identifies it as an event stream.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
-        let carrier = HttpSender {
+        let sender = HttpSender {
             forwarder: self,
             port,
             is_grpc: request.version() == Version::HTTP_2,
@@ -90,7 +90,7 @@ impl Forwarder {
             connect: Duration::ZERO,
             first_byte: Duration::ZERO,
         };
-        (delivery, carrier)
+        (delivery, sender)
     }
 }
 
@@ -114,14 +114,14 @@ impl HttpSender<'_> {
 
 impl ProtocolSender for HttpSender<'_> {
     type Event = Request<Payload>;
-    type Answer = UpstreamResponse;
+    type Response = UpstreamResponse;
 
     async fn try_instance(
         &mut self,
         delivery: &Delivery<'_>,
         mut permit: Permit,
         mut request: Request<Payload>,
-    ) -> Result<Attempt<Self>, Failure> {
+    ) -> Result<AttemptOutcome<Self>, Failure> {
         if let Some(peer) = self.body_owner.take() {
             request_body(peer).await;
         }
@@ -135,22 +135,20 @@ impl ProtocolSender for HttpSender<'_> {
             permit.endpoint().take();
         }
         let limit = remaining.saturating_add(component.kind.end_grace());
-        let may_repeat = self.retries.is_replayable();
+        let is_replayable = self.retries.is_replayable();
         let is_event = request.headers().contains_key(headers::EVENT);
         let is_client_request = component.kind == Kind::Service && !is_event;
         let sender = standby::sender(request.headers(), is_event, || {
             self.forwarder.admission.random()
         });
         let exchange = self.exchange(component, &permit, request);
-        let answered = await_response(permit.endpoint(), exchange, limit, may_repeat).await;
-        let is_good = matches!(&answered, Ok(Ok((answer, _))) if answer.status().is_success());
+        let result = await_response(permit.endpoint(), exchange, limit, is_replayable).await;
+        let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
         // Decide whether to fail without a retry if an operator terminated the instance. Client
         // requests to a service are exempt: the service keeps running briefly, and they may be
         // retried on another instance.
         let is_cut_off = match component.kind {
-            Kind::Service => {
-                !is_client_request && matches!(answered, Ok(Err(AttemptError::Lost(_))))
-            }
+            Kind::Service => !is_client_request && matches!(result, Ok(Err(AttemptError::Lost(_)))),
             Kind::Job | Kind::Function | Kind::Worker => !is_good,
         };
         if is_cut_off && permit.endpoint().is_ended() {
@@ -160,7 +158,7 @@ impl ProtocolSender for HttpSender<'_> {
         if is_client_request {
             meter.record_client_traffic();
         }
-        let has_failed = match &answered {
+        let has_failed = match &result {
             Ok(Ok((response, _))) => {
                 meter.count(
                     StatusClass::of(response.status().as_u16()),
@@ -179,31 +177,34 @@ impl ProtocolSender for HttpSender<'_> {
                 meter.tally_failure(sender);
                 // Box the standby retry, so that it does not enlarge the future of every request.
                 if is_client_request
-                    && let Some(better) = Box::pin(self.retry_on_standby(delivery, meter)).await
+                    && let Some(standby_response) =
+                        Box::pin(self.retry_on_standby(delivery, meter)).await
                 {
-                    if !matches!(answered, Ok(Ok(_))) {
+                    if !matches!(result, Ok(Ok(_))) {
                         meter.count(StatusClass::Unanswered, self.took(delivery));
                     }
-                    return Ok(Attempt::Responded(UpstreamResponse::Local(better)));
+                    return Ok(AttemptOutcome::Responded(UpstreamResponse::Local(
+                        standby_response,
+                    )));
                 }
             }
             None => {}
         }
-        let (response, link) = match answered {
+        let (response, link) = match result {
             // The job responded only because it was terminated at its deadline.
             Ok(Ok(_)) if is_job && self.forwarder.admission.now() > delivery.deadline => {
                 return Err(delivery.deadline_passed(Phase::Handler));
             }
-            Ok(Ok(answered)) => answered,
+            Ok(Ok(result)) => result,
             Ok(Err(error)) => {
                 if let AttemptError::Unsent(..) = error {
                     permit.endpoint().release_claim();
                 }
                 let request = self.retries.next(&component.name, error)?;
                 return Ok(if self.retries.is_sent() {
-                    Attempt::Failed(request)
+                    AttemptOutcome::Failed(request)
                 } else {
-                    Attempt::Rejected(request)
+                    AttemptOutcome::Rejected(request)
                 });
             }
             Err(_) => return Err(delivery.deadline_passed(Phase::Handler)),
@@ -213,13 +214,15 @@ impl ProtocolSender for HttpSender<'_> {
         if is_events || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             _ = permit.become_connection(component.connections.get());
         }
-        Ok(Attempt::Responded(UpstreamResponse::Local(LocalResponse {
-            is_events,
-            response,
-            link,
-            permit,
-            timing,
-        })))
+        Ok(AttemptOutcome::Responded(UpstreamResponse::Local(
+            LocalResponse {
+                is_events,
+                response,
+                link,
+                permit,
+                timing,
+            },
+        )))
     }
 
     async fn try_peer(
@@ -228,7 +231,7 @@ impl ProtocolSender for HttpSender<'_> {
         node: NodeId,
         instance: Option<InstanceId>,
         request: Request<Payload>,
-    ) -> Result<Attempt<Self>, Failure> {
+    ) -> Result<AttemptOutcome<Self>, Failure> {
         let component = &delivery.component.name;
         let hop = HopRequest {
             peers: &*self.forwarder.peers,
@@ -241,28 +244,30 @@ impl ProtocolSender for HttpSender<'_> {
             end_grace: delivery.component.kind.end_grace(),
             is_grpc: self.is_grpc,
             is_upgrade: self.is_upgrade,
-            may_repeat: self.retries.is_replayable(),
+            is_replayable: self.retries.is_replayable(),
         };
         let outstanding = self.forwarder.admission.begin_hop(component, node);
         Ok(match hop.send(request).await {
-            Outcome::Answer(head, rest) => {
+            HopOutcome::Response(head, rest) => {
                 if let Some(outstanding) = outstanding {
                     outstanding.complete(head.load);
                 }
-                Attempt::Responded(UpstreamResponse::Remote(head, rest))
+                AttemptOutcome::Responded(UpstreamResponse::Remote(head, rest))
             }
-            Outcome::Failed(failure) => return Err(failure),
-            Outcome::Deadline => return Err(delivery.deadline_passed(Phase::Handler)),
-            Outcome::Back {
+            HopOutcome::Failed(failure) => return Err(failure),
+            HopOutcome::Deadline => return Err(delivery.deadline_passed(Phase::Handler)),
+            HopOutcome::NotAccepted {
                 request,
                 reason,
-                why,
+                why: rejection,
             } => {
                 tracing::debug!(%node, %component, reason, "a peer does not take a request");
                 delivery.not_taken = Some(reason);
-                Attempt::NotAccepted(*request, why)
+                AttemptOutcome::NotAccepted(*request, rejection)
             }
-            Outcome::Lost(reason) => Attempt::Failed(self.retries.next_node(component, &reason)?),
+            HopOutcome::Lost(reason) => {
+                AttemptOutcome::Failed(self.retries.next_node(component, &reason)?)
+            }
         })
     }
 }
@@ -273,12 +278,12 @@ async fn await_response<T>(
     endpoint: &Endpoint,
     exchange: impl Future<Output = Result<T, AttemptError>>,
     limit: Duration,
-    may_repeat: bool,
+    is_replayable: bool,
 ) -> Result<Result<T, AttemptError>, Elapsed> {
     let (mut exchange, mut left) = (pin!(exchange), limit);
-    while may_repeat && left > ABANDON_POLL_INTERVAL {
+    while is_replayable && left > ABANDON_POLL_INTERVAL {
         match tokio::time::timeout(ABANDON_POLL_INTERVAL, exchange.as_mut()).await {
-            Ok(answered) => return Ok(answered),
+            Ok(result) => return Ok(result),
             Err(_) if endpoint.is_given_up() => return Ok(Err(AttemptError::Unhealthy)),
             Err(_) => left -= ABANDON_POLL_INTERVAL,
         }

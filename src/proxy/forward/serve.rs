@@ -16,14 +16,14 @@ use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::model::Component;
 use crate::model::failure::Failure;
-use crate::placement::dispatch::{Dispatch, DispatchScope};
+use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::admission::{ForwardGuard, Permit};
 use crate::proxy::body::Payload;
-use crate::proxy::deliver::Outcome;
+use crate::proxy::deliver::DeliveryOutcome;
 use crate::proxy::hop::serve::{BodyReader, FirstFrame};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, IncomingRpc, PeerStream};
-use crate::proxy::upstream::BodyConnection;
+use crate::proxy::upstream::UpstreamHandle;
 
 /// A peer stream that the caller must continue to handle. Unlike requests, these are not awaited at
 /// shutdown.
@@ -109,23 +109,23 @@ impl Forwarder {
         head: RequestHead,
         payload: Payload,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
-    ) -> Option<(OnUpgrade, Permit, BodyConnection)> {
+    ) -> Option<(OnUpgrade, Permit, UpstreamHandle)> {
         let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
         let served = match &live {
             Err(failure) => Err(failure.clone()),
             Ok(live) => {
                 let (port, limit, has_body) = (head.port, head.remaining, head.has_body);
-                let dispatch = &mut Dispatch::new(DispatchScope::Node, head.instance.clone());
+                let dispatch = &mut DispatchState::new(DispatchScope::Node, head.instance.clone());
                 let request = head.into_request(payload);
-                let (mut delivery, mut carrier) =
+                let (mut delivery, mut sender) =
                     self.prepare(live, port, limit, &request, dispatch);
-                carrier.body_owner = has_body.then_some(&mut *send);
-                delivery.run(&mut carrier, dispatch, request).await
+                sender.body_owner = has_body.then_some(&mut *send);
+                delivery.run(&mut sender, dispatch, request).await
             }
         };
         // A failed write needs no handling here: the peer notices that the response is missing.
         let _ = match served {
-            Ok(Outcome::Responded(UpstreamResponse::Local(local))) => {
+            Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 let LocalResponse {
                     mut response,
                     link,
@@ -151,10 +151,10 @@ impl Forwarder {
                 let mut body = self.body(body, link, permit, is_events);
                 hop::call::send_rest(&mut body, send, &mut buf).await
             }
-            Ok(Outcome::Responded(UpstreamResponse::Remote(..))) => {
+            Ok(DeliveryOutcome::Responded(UpstreamResponse::Remote(..))) => {
                 unreachable!("a request that a peer forwarded is not forwarded again")
             }
-            Ok(Outcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
+            Ok(DeliveryOutcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
             Err(failure) => return self.reject(Err(failure), send).await,
         };
         None
@@ -163,19 +163,19 @@ impl Forwarder {
     /// Sends a peer a redirect or a failure for its event. Always returns `None`.
     pub(super) async fn reject<T>(
         &self,
-        why: Result<Option<ForwardGuard>, Failure>,
+        rejection: Result<Option<ForwardGuard>, Failure>,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<T> {
         let mut buf = BytesMut::new();
-        match why {
+        match rejection {
             Ok(guard) => {
                 // Keep counting the request as forwarded until the peers' status reflects it.
-                let pause = self.options.backoff;
+                let delay = self.options.backoff;
                 telemetry::spawn("sent back", async move {
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                     drop(guard);
                 });
-                hop::wire::put_elsewhere(&mut buf);
+                hop::wire::put_redirect(&mut buf);
             }
             Err(failure) => hop::wire::put_failure(&mut buf, &failure),
         }

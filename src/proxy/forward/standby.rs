@@ -67,19 +67,18 @@ impl HttpSender<'_> {
             return None;
         }
         let mut request = Request::from_parts(head.clone(), Payload::default());
-        let (component, question) = (delivery.component, failed.retry_on_standby());
+        let (component, attempt) = (delivery.component, failed.retry_on_standby());
         let limit = component.request_timeout.min(STANDBY_TIMEOUT);
         headers::set_remaining(request.headers_mut(), limit);
-        let answered =
-            tokio::time::timeout(limit, self.exchange(component, &permit, request)).await;
-        let answered = answered.ok().and_then(Result::ok);
+        let result = tokio::time::timeout(limit, self.exchange(component, &permit, request)).await;
+        let result = result.ok().and_then(Result::ok);
         let is_unknown = |status| {
             matches!(
                 status,
                 StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED
             )
         };
-        if answered
+        if result
             .as_ref()
             .is_some_and(|(response, _)| is_unknown(response.status()))
         {
@@ -87,8 +86,8 @@ impl HttpSender<'_> {
             // revisions cannot be compared.
             return None;
         }
-        let good = answered.filter(|(response, _)| !response.status().is_server_error());
-        question.end(good.is_some());
+        let good = result.filter(|(response, _)| !response.status().is_server_error());
+        attempt.end(good.is_some());
         let (response, link) = good?;
         // Reject server-sent event streams, which would keep the standby instance running
         // indefinitely.

@@ -6,22 +6,22 @@ use http::{Request, Response, StatusCode, request};
 use super::Forwarder;
 use super::response::UpstreamResponse;
 use super::sender::HttpSender;
-use crate::placement::dispatch::{Dispatch, DispatchScope};
+use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::asset_cache::AssetRequest;
 use crate::proxy::body::{Body, Payload};
-use crate::proxy::deliver::{Delivery, Outcome};
+use crate::proxy::deliver::{Delivery, DeliveryOutcome};
 
 impl Forwarder {
     /// Retries a 404 on an instance of another version, and replaces `first` if it succeeds.
     pub(super) async fn retry_on_other_version(
         &self,
         delivery: &mut Delivery<'_>,
-        carrier: &mut HttpSender<'_>,
+        sender: &mut HttpSender<'_>,
         first: &mut UpstreamResponse,
     ) {
         let is_file =
             |head: &&request::Parts| AssetRequest::of(head, &delivery.component.name).is_some();
-        let Some(head) = carrier.retries.head().filter(is_file).cloned() else {
+        let Some(head) = sender.retries.head().filter(is_file).cloned() else {
             return;
         };
         let Some(other) = self.admission.other_version(first.instance()) else {
@@ -34,9 +34,9 @@ impl Forwarder {
         {
             return;
         }
-        let dispatch = &mut Dispatch::new(DispatchScope::Instance, Some(other));
+        let dispatch = &mut DispatchState::new(DispatchScope::Instance, Some(other));
         let again = Request::from_parts(head, Payload::default());
-        if let Ok(Outcome::Responded(second)) = delivery.run(carrier, dispatch, again).await
+        if let Ok(DeliveryOutcome::Responded(second)) = delivery.run(sender, dispatch, again).await
             && second.status() == StatusCode::OK
         {
             *first = second;

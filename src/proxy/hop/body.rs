@@ -15,7 +15,7 @@ use super::wire::{self, FrameDecoder};
 use crate::proxy::body::BodyError;
 
 /// The frames that the peer sends.
-pub(crate) type Receiver = FramedRead<Box<dyn AsyncRead + Send + Unpin>, FrameDecoder>;
+pub(crate) type FrameReader = FramedRead<Box<dyn AsyncRead + Send + Unpin>, FrameDecoder>;
 
 /// The sending half of the stream while the response is read.
 pub(crate) enum SendHalfGuard {
@@ -26,7 +26,7 @@ pub(crate) enum SendHalfGuard {
 }
 
 pub(crate) struct PeerBody {
-    frames: Receiver,
+    frames: FrameReader,
     is_over: bool,
     _hold: SendHalfGuard,
 }
@@ -40,7 +40,7 @@ impl fmt::Debug for PeerBody {
 }
 
 impl PeerBody {
-    pub(crate) fn new(frames: Receiver, hold: SendHalfGuard) -> Self {
+    pub(crate) fn new(frames: FrameReader, hold: SendHalfGuard) -> Self {
         Self {
             frames,
             is_over: false,
@@ -71,8 +71,8 @@ impl PeerBody {
                 Ok(
                     wire::Frame::Broken
                     | wire::Frame::Head(_)
-                    | wire::Frame::Go
-                    | wire::Frame::Elsewhere
+                    | wire::Frame::Continue
+                    | wire::Frame::Redirect
                     | wire::Frame::RpcRequest(_),
                 )
                 | Err(_),

@@ -14,7 +14,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::codec::FramedRead;
 use tokio_util::sync::CancellationToken;
 
-use super::body::{PeerBody, Receiver, SendHalfGuard};
+use super::body::{FrameReader, PeerBody, SendHalfGuard};
 use super::wire::{self, Frame, FrameDecoder, RequestHead, ResponseHead, WireError};
 use super::{HEAD_BUFFER_CAPACITY, PeerStallWatch, PeerStream, PeerStreamOpener};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
@@ -31,11 +31,11 @@ const GRACE: Duration = Duration::from_millis(500);
 const WRITE_BATCH_BYTES: usize = 16 * 1024;
 
 /// The result of a hop.
-pub(crate) enum Outcome {
+pub(crate) enum HopOutcome {
     /// The head of the response and the source of its body.
-    Answer(ResponseHead, ResponsePayload),
+    Response(ResponseHead, ResponsePayload),
     /// The request was not handed to any instance; it is returned here with the reason.
-    Back {
+    NotAccepted {
         request: Box<Request<Payload>>,
         reason: String,
         why: PeerRejection,
@@ -71,22 +71,22 @@ pub(crate) struct HopRequest<'a> {
     pub(crate) is_grpc: bool,
     pub(crate) is_upgrade: bool,
     /// Whether the request is safe to deliver twice.
-    pub(crate) may_repeat: bool,
+    pub(crate) is_replayable: bool,
 }
 
 impl HopRequest<'_> {
-    pub(crate) async fn send(self, request: Request<Payload>) -> Outcome {
+    pub(crate) async fn send(self, request: Request<Payload>) -> HopOutcome {
         let limit = self.remaining.saturating_add(self.end_grace + GRACE);
         tokio::time::timeout(limit, self.exchange(request))
             .await
-            .unwrap_or(Outcome::Deadline)
+            .unwrap_or(HopOutcome::Deadline)
     }
 
-    async fn exchange(self, request: Request<Payload>) -> Outcome {
-        let (stream, mut silence) = match self.peers.open(self.node).await {
+    async fn exchange(self, request: Request<Payload>) -> HopOutcome {
+        let (stream, mut stall_watch) = match self.peers.open(self.node).await {
             Ok(opened) => opened,
             Err(error) => {
-                return Outcome::Back {
+                return HopOutcome::NotAccepted {
                     request: Box::new(request),
                     reason: error.to_string(),
                     why: PeerRejection::Unreachable,
@@ -122,14 +122,14 @@ impl HopRequest<'_> {
         let mut buf = BytesMut::with_capacity(HEAD_BUFFER_CAPACITY);
         head.put(&mut buf);
         // Nothing follows: close the stream together with the head, to save a packet.
-        let is_all = !head.has_body && !head.is_upgrade;
-        if let Err(error) = write(&mut send, &mut buf, is_all).await {
+        let is_last = !head.has_body && !head.is_upgrade;
+        if let Err(error) = write(&mut send, &mut buf, is_last).await {
             let reason = format!("the stream to the other node broke: {error}");
             // Without a body the head is the whole request, and it may have arrived.
             return if head.has_body {
                 back(head, payload, reason, PeerRejection::Unreachable)
             } else {
-                Outcome::Lost(reason)
+                HopOutcome::Lost(reason)
             };
         }
         let mut frames = FramedRead::with_capacity(receive, FrameDecoder, HEAD_BUFFER_CAPACITY);
@@ -137,19 +137,21 @@ impl HopRequest<'_> {
         loop {
             // A dead peer may appear alive and connected for a few seconds. A retryable request
             // fails over without waiting for that.
-            let may_leave = self.may_repeat || (head.has_body && payload.is_some());
+            let may_fail_over = self.is_replayable || (head.has_body && payload.is_some());
             let frame = tokio::select! {
                 biased;
                 frame = frames.next() => frame,
-                () = wait_for_stall(&mut silence), if may_leave => Some(Err(WireError::Silent)),
+                () = wait_for_stall(&mut stall_watch), if may_fail_over => Some(Err(WireError::Silent)),
             };
             let reason = match frame {
-                Some(Ok(Frame::Go)) => match (payload.take_if(|_| head.has_body), hold) {
+                Some(Ok(Frame::Continue)) => match (payload.take_if(|_| head.has_body), hold) {
                     (Some(payload), SendHalfGuard::Half(send)) => {
                         hold = pump(payload, send);
                         continue;
                     }
-                    _ => return Outcome::Lost("the other node asked for a body twice".to_owned()),
+                    _ => {
+                        return HopOutcome::Lost("the other node asked for a body twice".to_owned());
+                    }
                 },
                 Some(Ok(Frame::Head(bytes))) => match ResponseHead::get(bytes) {
                     Ok(Ok(response)) => return response_outcome(response, frames, hold),
@@ -162,15 +164,15 @@ impl HopRequest<'_> {
                                 PeerRejection::of(&failure),
                             );
                         }
-                        Some(_) | None => return Outcome::Failed(failure),
+                        Some(_) | None => return HopOutcome::Failed(failure),
                     },
                     Err(error) => error.to_string(),
                 },
-                Some(Ok(Frame::Elsewhere)) => {
+                Some(Ok(Frame::Redirect)) => {
                     let reason = "its instances are on other nodes now".to_owned();
                     return match payload {
                         Some(payload) => back(head, payload, reason, PeerRejection::Redirected),
-                        None => Outcome::Failed(Failure::Upstream {
+                        None => HopOutcome::Failed(Failure::Upstream {
                             component: head.component,
                             sent: false,
                             reason,
@@ -187,30 +189,39 @@ impl HopRequest<'_> {
                 Some(payload) if head.has_body => {
                     back(head, payload, reason, PeerRejection::Unreachable)
                 }
-                Some(_) | None => Outcome::Lost(reason),
+                Some(_) | None => HopOutcome::Lost(reason),
             };
         }
     }
 }
 
-async fn wait_for_stall(silence: &mut PeerStallWatch) {
-    if silence.wait_for(|is_silent| *is_silent).await.is_err() {
+async fn wait_for_stall(stall_watch: &mut PeerStallWatch) {
+    if stall_watch.wait_for(|is_silent| *is_silent).await.is_err() {
         // Never resolve if the connection closed, because the stream's reader reports that error.
         std::future::pending().await
     }
 }
 
-fn back(head: RequestHead, payload: Payload, reason: String, why: PeerRejection) -> Outcome {
-    Outcome::Back {
+fn back(
+    head: RequestHead,
+    payload: Payload,
+    reason: String,
+    rejection: PeerRejection,
+) -> HopOutcome {
+    HopOutcome::NotAccepted {
         request: Box::new(head.into_request(payload)),
         reason,
-        why,
+        why: rejection,
     }
 }
 
-fn response_outcome(response: ResponseHead, frames: Receiver, hold: SendHalfGuard) -> Outcome {
+fn response_outcome(
+    response: ResponseHead,
+    frames: FrameReader,
+    hold: SendHalfGuard,
+) -> HopOutcome {
     if response.status != StatusCode::SWITCHING_PROTOCOLS {
-        return Outcome::Answer(
+        return HopOutcome::Response(
             response,
             ResponsePayload::Body(Box::new(PeerBody::new(frames, hold))),
         );
@@ -218,25 +229,25 @@ fn response_outcome(response: ResponseHead, frames: Receiver, hold: SendHalfGuar
     match hold {
         SendHalfGuard::Half(send) => {
             let receive = super::serve::into_raw(frames);
-            Outcome::Answer(
+            HopOutcome::Response(
                 response,
                 ResponsePayload::Switched(PeerStream { send, receive }),
             )
         }
         SendHalfGuard::Task(_) => {
-            Outcome::Lost("the protocol was changed in the middle of a body".to_owned())
+            HopOutcome::Lost("the protocol was changed in the middle of a body".to_owned())
         }
     }
 }
 
-/// Writes the buffer, and closes the stream if `is_all`.
+/// Writes the buffer, and closes the stream if `is_last`.
 pub(crate) async fn write(
     send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     buf: &mut BytesMut,
-    is_all: bool,
+    is_last: bool,
 ) -> std::io::Result<()> {
     send.write_all_buf(buf).await?;
-    if is_all {
+    if is_last {
         send.shutdown().await
     } else {
         send.flush().await

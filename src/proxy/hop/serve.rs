@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_util::codec::FramedRead;
 
-use super::body::Receiver;
+use super::body::FrameReader;
 use super::wire::{self, Frame, FrameDecoder, RequestHead, WireError};
 use crate::proxy::body::{BodyChunk, Payload};
 
@@ -25,8 +25,8 @@ const BUFFERED_FRAMES_MAX: usize = 4;
 )]
 pub(crate) enum FirstFrame {
     /// A request head and the receiver for the remaining frames.
-    Request(RequestHead, Receiver),
-    Rpc(Bytes, Receiver),
+    Request(RequestHead, FrameReader),
+    Rpc(Bytes, FrameReader),
 }
 
 /// Reads a stream's first frame: a request head or an RPC.
@@ -49,14 +49,14 @@ pub(crate) async fn read_first(
 
 /// Reads what follows the head: the body, and then the end of the stream.
 pub(crate) struct BodyReader {
-    frames: Receiver,
+    frames: FrameReader,
     pieces: Option<mpsc::Sender<BodyChunk>>,
     /// More frames are expected.
     is_open: bool,
 }
 
 impl BodyReader {
-    pub(crate) fn new(frames: Receiver, head: &RequestHead) -> (Self, Payload) {
+    pub(crate) fn new(frames: FrameReader, head: &RequestHead) -> (Self, Payload) {
         if !head.has_body {
             return (
                 Self {
@@ -92,7 +92,7 @@ impl BodyReader {
             let Some(Ok(frame)) = self.frames.next().await else {
                 return;
             };
-            let piece = match frame {
+            let chunk = match frame {
                 Frame::Data(data) => BodyChunk::Frame(http_body::Frame::data(data)),
                 Frame::Trailers(trailers) => BodyChunk::Frame(http_body::Frame::trailers(trailers)),
                 Frame::End => {
@@ -101,12 +101,12 @@ impl BodyReader {
                 }
                 // A truncated body counts as aborted.
                 Frame::Broken => break,
-                Frame::Head(_) | Frame::Go | Frame::Elsewhere | Frame::RpcRequest(_) => return,
+                Frame::Head(_) | Frame::Continue | Frame::Redirect | Frame::RpcRequest(_) => return,
             };
             let Some(pieces) = &self.pieces else { return };
             // If the instance has stopped reading, the rest is discarded, but the stream is still
             // read.
-            let _ = pieces.send(piece).await;
+            let _ = pieces.send(chunk).await;
         }
         self.pieces = None;
         std::future::pending().await
@@ -119,7 +119,7 @@ impl BodyReader {
 }
 
 /// The rest of a stream as raw bytes, including any already buffered.
-pub(crate) fn into_raw(frames: Receiver) -> Box<dyn AsyncRead + Send + Unpin> {
+pub(crate) fn into_raw(frames: FrameReader) -> Box<dyn AsyncRead + Send + Unpin> {
     let parts = frames.into_parts();
     Box::new(std::io::Cursor::new(parts.read_buf.freeze()).chain(parts.io))
 }
@@ -128,6 +128,6 @@ pub(crate) fn into_raw(frames: Receiver) -> Box<dyn AsyncRead + Send + Unpin> {
 /// disconnected, which the stream's reader detects.
 pub(crate) async fn request_body(send: &mut Box<dyn AsyncWrite + Send + Unpin>) {
     let mut buf = bytes::BytesMut::new();
-    wire::put_go(&mut buf);
+    wire::put_continue(&mut buf);
     let _ = super::call::write(send, &mut buf, false).await;
 }

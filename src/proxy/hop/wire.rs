@@ -68,9 +68,9 @@ pub(crate) enum Frame {
     /// The first frame of a request or a response.
     Head(Bytes),
     /// From the serving side: the instance is ready for the body.
-    Go,
+    Continue,
     /// From the serving side, instead of a response: another node should take the request.
-    Elsewhere,
+    Redirect,
     Data(Bytes),
     Trailers(HeaderMap),
     End,
@@ -81,13 +81,13 @@ pub(crate) enum Frame {
 }
 
 const HEAD: u8 = 0;
-const GO: u8 = 1;
+const CONTINUE: u8 = 1;
 const DATA: u8 = 2;
 const TRAILERS: u8 = 3;
 const END: u8 = 4;
 const BROKEN: u8 = 5;
 const RPC_REQUEST: u8 = 6;
-const ELSEWHERE: u8 = 7;
+const REDIRECT: u8 = 7;
 
 fn put_header(buf: &mut BytesMut, kind: u8, length: usize) {
     buf.put_u8(kind);
@@ -95,12 +95,12 @@ fn put_header(buf: &mut BytesMut, kind: u8, length: usize) {
     buf.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 }
 
-pub(crate) fn put_go(buf: &mut BytesMut) {
-    put_header(buf, GO, 0);
+pub(crate) fn put_continue(buf: &mut BytesMut) {
+    put_header(buf, CONTINUE, 0);
 }
 
-pub(crate) fn put_elsewhere(buf: &mut BytesMut) {
-    put_header(buf, ELSEWHERE, 0);
+pub(crate) fn put_redirect(buf: &mut BytesMut) {
+    put_header(buf, REDIRECT, 0);
 }
 
 pub(crate) fn put_end(buf: &mut BytesMut) {
@@ -112,9 +112,9 @@ pub(crate) fn put_broken(buf: &mut BytesMut) {
 }
 
 /// Encodes an RPC request of at most [`RPC_REQUEST_MAX`] bytes.
-pub(crate) fn put_rpc_request(buf: &mut BytesMut, question: &[u8]) {
-    put_header(buf, RPC_REQUEST, question.len());
-    buf.put_slice(question);
+pub(crate) fn put_rpc_request(buf: &mut BytesMut, request: &[u8]) {
+    put_header(buf, RPC_REQUEST, request.len());
+    buf.put_slice(request);
 }
 
 /// Encodes body data, split into as many frames as necessary.
@@ -156,7 +156,7 @@ impl Decoder for FrameDecoder {
             DATA => DATA_MAX,
             TRAILERS => TRAILERS_MAX,
             RPC_REQUEST => RPC_REQUEST_MAX,
-            GO | ELSEWHERE | END | BROKEN => 0,
+            CONTINUE | REDIRECT | END | BROKEN => 0,
             kind => return Err(WireError::Kind(kind)),
         };
         if found > limit {
@@ -176,8 +176,8 @@ impl Decoder for FrameDecoder {
                 let trailers = get_headers(&mut bytes).ok_or(WireError::Malformed("trailers"))?;
                 Frame::Trailers(trailers)
             }
-            GO => Frame::Go,
-            ELSEWHERE => Frame::Elsewhere,
+            CONTINUE => Frame::Continue,
+            REDIRECT => Frame::Redirect,
             RPC_REQUEST => Frame::RpcRequest(bytes),
             END => Frame::End,
             _ => Frame::Broken,
@@ -205,7 +205,7 @@ pub(crate) struct RequestHead {
     pub(crate) is_grpc: bool,
     /// Whether the client requests a protocol upgrade.
     pub(crate) is_upgrade: bool,
-    /// A body follows once the peer sends [`Frame::Go`].
+    /// A body follows once the peer sends [`Frame::Continue`].
     pub(crate) has_body: bool,
 }
 
@@ -501,8 +501,8 @@ mod tests {
     #[test]
     fn a_long_chunk_becomes_several_frames_and_the_rest_follows() {
         let mut buf = BytesMut::new();
-        put_go(&mut buf);
-        put_elsewhere(&mut buf);
+        put_continue(&mut buf);
+        put_redirect(&mut buf);
         put_data(&mut buf, &vec![7; DATA_MAX * 2 + 1]);
         put_trailers(&mut buf, &request_head().headers);
         put_end(&mut buf);
@@ -515,8 +515,8 @@ mod tests {
                 Frame::Trailers(trailers) => format!("trailers {}", trailers.len()),
                 Frame::RpcRequest(bytes) => format!("question {}", bytes.len()),
                 other @ (Frame::Head(_)
-                | Frame::Go
-                | Frame::Elsewhere
+                | Frame::Continue
+                | Frame::Redirect
                 | Frame::End
                 | Frame::Broken) => {
                     format!("{other:?}")

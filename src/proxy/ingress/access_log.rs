@@ -17,7 +17,7 @@ use crate::base::time::Now;
 use crate::model::component::AccessLogFormat;
 use crate::proxy::headers::REQUEST_ID;
 use crate::proxy::ingress::log_sink::LogSink;
-use crate::proxy::{Body, ByteCount, Payload};
+use crate::proxy::{Body, ByteCounter, Payload};
 
 /// Status logged if the client disconnects before the response begins, as in nginx.
 const CLIENT_LEFT: u16 = 499;
@@ -33,7 +33,7 @@ pub(super) struct AccessLogEntry {
     sink: Arc<dyn LogSink>,
     format: AccessLogFormat,
     component: ComponentName,
-    began: Now,
+    started: Now,
     client: Option<IpAddr>,
     method: Method,
     version: Version,
@@ -63,7 +63,7 @@ impl AccessLogEntry {
             .path_and_query()
             .map_or("/", |target| target.as_str());
         Some(Box::new(Self {
-            began: sink.now(),
+            started: sink.now(),
             sink,
             format,
             component: component.clone(),
@@ -111,7 +111,7 @@ impl AccessLogEntry {
                 },
                 "status": self.status,
                 "size": self.size,
-                "duration": now.mono.since(self.began.mono).as_micros() as f64 / 1e6,
+                "duration": now.mono.since(self.started.mono).as_micros() as f64 / 1e6,
                 "component": self.component,
                 "request_id": self.request_id,
             })
@@ -129,7 +129,7 @@ impl AccessLogEntry {
     }
 }
 
-impl ByteCount for AccessLogEntry {
+impl ByteCounter for AccessLogEntry {
     fn sent(&mut self, bytes: usize) {
         self.size += bytes as u64;
     }

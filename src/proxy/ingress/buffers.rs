@@ -27,18 +27,18 @@ use crate::proxy::ingress::error_response::RequestRejection;
 use crate::proxy::{Body, Payload};
 
 /// Bytes of each body buffered in memory, as (normal, reduced) limits. The reduced limit applies
-/// while more than [`FEW`] requests are waiting, and to responses, whose connections also have
+/// while more than [`BUSY_REQUESTS_THRESHOLD`] requests are waiting, and to responses, whose connections also have
 /// buffers.
-const MEMORY: (usize, usize) = (64 << 10, 4 << 10);
-const FEW: u64 = 256;
+const BODY_MEMORY_LIMITS: (usize, usize) = (64 << 10, 4 << 10);
+const BUSY_REQUESTS_THRESHOLD: u64 = 256;
 
 /// Maximum requests that are being buffered or held. Each may use a file.
 const WAITING_MAX: u64 = 8192;
 
 /// Above this many in-flight responses, each connection gets one large chunk at a time. That costs
 /// some throughput, but hyper would otherwise buffer three chunks per stalled client.
-const FEW_RESPONSES: usize = 16;
-const LARGE: usize = 8 << 10;
+const BUSY_RESPONSES_THRESHOLD: usize = 16;
+const LARGE_CHUNK_BYTES: usize = 8 << 10;
 
 /// Interval for checking in-flight responses. A response that is blocked on its client at two
 /// consecutive checks is buffered.
@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
-pub(super) struct Buffers {
+pub(super) struct BodyBuffers {
     disk: Arc<SpoolStorage>,
     waiting: Arc<Quota>,
     body_timeout: Duration,
@@ -70,13 +70,13 @@ struct InFlightResponse {
     lags: u8,
 }
 
-impl Buffers {
+impl BodyBuffers {
     pub(super) fn new(options: &Options) -> Self {
-        let folder = options.buffer_folder.clone();
+        let dir = options.buffer_dir.clone();
         Self {
             disk: Arc::new(SpoolStorage {
-                folder: folder.unwrap_or_else(|| std::env::temp_dir().into()),
-                room: Quota::new(options.buffer_max),
+                dir: dir.unwrap_or_else(|| std::env::temp_dir().into()),
+                quota: Quota::new(options.buffer_max),
                 logs: options.logs.clone(),
             }),
             waiting: Quota::new(WAITING_MAX),
@@ -92,9 +92,9 @@ impl Buffers {
     /// # Errors
     /// The client has exhausted its quota.
     pub(super) fn wait(&self, client: ClientKey) -> Result<QuotaPermit, RequestRejection> {
-        let mut place = self.waiting.open(client);
-        if place.grow(1) {
-            return Ok(place);
+        let mut permit = self.waiting.open(client);
+        if permit.grow(1) {
+            return Ok(permit);
         }
         if let Some(logs) = &self.disk.logs {
             logs.limited(client, "has its share of unfinished requests; more get 429");
@@ -117,11 +117,11 @@ impl Buffers {
         if length.is_some_and(|length| length > max) {
             return Err(RequestRejection::BodyTooLarge(max));
         }
-        let _place = self.wait(client)?;
-        let memory = if self.waiting.used() > FEW {
-            MEMORY.1
+        let _permit = self.wait(client)?;
+        let memory = if self.waiting.used() > BUSY_REQUESTS_THRESHOLD {
+            BODY_MEMORY_LIMITS.1
         } else {
-            MEMORY.0
+            BODY_MEMORY_LIMITS.0
         };
         let mut spool = Spool::new(&self.disk, client, memory);
         let (mut rest, mut read) = (Some(std::mem::take(request.body_mut())), 0);
@@ -151,13 +151,13 @@ impl Buffers {
             (request.headers_mut()).insert(header::CONTENT_LENGTH, HeaderValue::from(read));
             length = Some(read);
         }
-        let is_small = is_complete && read <= MEMORY.0 as u64;
+        let is_small = is_complete && read <= BODY_MEMORY_LIMITS.0 as u64;
         *request.body_mut() = match is_small.then(|| spool.whole()).flatten() {
             Some(bytes) => bytes.into(),
             None => {
-                let (sender, pieces) = mpsc::channel(1);
+                let (sender, chunks) = mpsc::channel(1);
                 telemetry::spawn("buffered request", spool.pump(rest, sender, Duration::MAX));
-                Payload::pieces(pieces, length)
+                Payload::pieces(chunks, length)
             }
         };
         Ok(())
@@ -208,10 +208,10 @@ impl Buffers {
             return true;
         }
         if !sending.body.is_end_stream() {
-            let (sender, pieces) = mpsc::channel(1);
-            let buffered = Body::pieces(pieces, sending.body.size_hint().exact());
+            let (sender, chunks) = mpsc::channel(1);
+            let buffered = Body::pieces(chunks, sending.body.size_hint().exact());
             let rest = std::mem::replace(&mut sending.body, buffered);
-            let spool = Spool::new(&self.disk, sending.client, MEMORY.1);
+            let spool = Spool::new(&self.disk, sending.client, BODY_MEMORY_LIMITS.1);
             telemetry::spawn(
                 "buffered response",
                 spool.pump(Some(rest), sender, WRITE_TIMEOUT),
@@ -273,7 +273,9 @@ impl HttpBody for MonitoredBody {
         sending.waits_for_instance = frame.is_pending();
         drop(sending);
         let lend = |data: Bytes| {
-            if data.len() < LARGE || Arc::strong_count(&self.in_flight) <= FEW_RESPONSES {
+            if data.len() < LARGE_CHUNK_BYTES
+                || Arc::strong_count(&self.in_flight) <= BUSY_RESPONSES_THRESHOLD
+            {
                 return data;
             }
             Bytes::from_owner(InFlightChunk(

@@ -18,14 +18,14 @@ use tokio::time::timeout;
 use tokio_util::either::Either;
 
 use super::stream::{self, ClientStream, ClientStreamState, Stream};
-use super::{Port, Routes, Server, request};
+use super::{ListenerRole, Routes, Server, request};
 use crate::base::connections::ConnectionActivity;
 use crate::base::telemetry;
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::{Body, ConnectionInfo, Origin};
 
 /// Number of checks per `head_timeout`. The timeout fires at most one check interval late.
-const CHECKS: u32 = 4;
+const CHECKS_PER_TIMEOUT: u32 = 4;
 
 /// Minimum interval between timeout checks, which prevents a busy loop with very short timeouts.
 const CHECK_MIN: Duration = Duration::from_millis(10);
@@ -33,14 +33,14 @@ const CHECK_MIN: Duration = Duration::from_millis(10);
 /// HTTP/2 flow control windows in bytes: per stream and per connection. They are replenished as a
 /// buffer or an instance consumes data. The connection window is larger, so that one blocked stream
 /// does not stall the others.
-const WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
+const FLOW_CONTROL_WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 
 /// Per-connection state shared by its requests.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) server: Arc<Server>,
     pub(super) origin: Origin,
-    pub(super) ends: ConnectionInfo,
+    pub(super) info: ConnectionInfo,
     /// Whether the remote end is a trusted proxy.
     pub(super) is_trusted: bool,
     /// Whether hosts with a certificate are redirected to https.
@@ -53,36 +53,37 @@ pub(super) struct Connection {
 pub(super) async fn serve<S: Stream>(
     server: &Arc<Server>,
     mut stream: S,
-    mut ends: ConnectionInfo,
-    port: Port,
+    mut info: ConnectionInfo,
+    port: ListenerRole,
 ) {
-    let (usage, peer) = (Arc::<ConnectionActivity>::default(), ends.client);
-    let mut seat = server.acquire_slot(peer.ip(), &usage);
+    let (usage, peer) = (Arc::<ConnectionActivity>::default(), info.client);
+    let mut slot = server.acquire_slot(peer.ip(), &usage);
     let first = usage
-        .unless_closed(pin!(first_bytes(server, &mut stream, &mut ends)))
+        .unless_closed(pin!(first_bytes(server, &mut stream, &mut info)))
         .await;
     let Some(Some(mut read)) = first else { return };
-    if ends.client != peer {
-        drop(seat);
-        seat = server.acquire_slot(ends.client.ip(), &usage);
+    if info.client != peer {
+        drop(slot);
+        slot = server.acquire_slot(info.client.ip(), &usage);
     }
     let options = &server.options;
-    let is_trusted = options.trusted_proxies.contains(ends.client.ip());
+    let is_trusted = options.trusted_proxies.contains(info.client.ip());
     let begin = async {
-        let mut stream = match options.tls.as_ref().filter(|_| port == Port::Https) {
+        let mut stream = match options.tls.as_ref().filter(|_| port == ListenerRole::Https) {
             None => Either::Left(stream),
             Some(tls) => {
-                let turn = seat
+                let handshake_lock = slot
                     .as_ref()
                     .filter(|_| !is_trusted)
-                    .map(|seat| &*seat.turn);
+                    .map(|slot| &*slot.turn);
                 // Box the large handshake future and TLS stream to keep plaintext connections
                 // small.
-                let handshake = Box::pin(tls.accept(stream, std::mem::take(&mut read), turn));
+                let handshake =
+                    Box::pin(tls.accept(stream, std::mem::take(&mut read), handshake_lock));
                 Either::Right(Box::new(timeout(options.head_timeout, handshake).await??))
             }
         };
-        if read.is_empty() && port == Port::Https {
+        if read.is_empty() && port == ListenerRole::Https {
             // Wait for the first request bytes, since a browser that preconnects may go idle after
             // the TLS handshake.
             first_read(server, &mut stream, &mut read)
@@ -96,9 +97,9 @@ pub(super) async fn serve<S: Stream>(
         .await??;
         Ok::<_, io::Error>((is_http2, stream))
     };
-    let begun = usage.unless_closed(pin!(begin)).await;
-    let (is_http2, stream) = match begun {
-        Some(Ok(begun)) => begun,
+    let established = usage.unless_closed(pin!(begin)).await;
+    let (is_http2, stream) = match established {
+        Some(Ok(established)) => established,
         Some(Err(error)) => {
             return tracing::debug!(%peer, %error, "connection ended before its first request");
         }
@@ -110,12 +111,12 @@ pub(super) async fn serve<S: Stream>(
     let connection = Arc::new(Connection {
         server: Arc::clone(server),
         origin: match &server.routes {
-            Routes::Table(_) => Origin::connection(ends, is_trusted),
-            Routes::Mesh(call) => Origin::call(ends, &call.caller),
+            Routes::Table(_) => Origin::connection(info, is_trusted),
+            Routes::Mesh(call) => Origin::call(info, &call.caller),
         },
-        ends,
+        info,
         is_trusted,
-        redirects: port == Port::Redirect,
+        redirects: port == ListenerRole::Redirect,
         head,
     });
     let service = service_fn(|request| {
@@ -159,13 +160,13 @@ async fn first_read(server: &Server, stream: &mut impl Stream, read: &mut Vec<u8
     }
 }
 
-/// Waits for the client's first bytes. A leading PROXY protocol header updates `ends`.
+/// Waits for the client's first bytes. A leading PROXY protocol header updates `info`.
 async fn first_bytes(
     server: &Server,
     stream: &mut impl Stream,
-    ends: &mut ConnectionInfo,
+    info: &mut ConnectionInfo,
 ) -> Option<Vec<u8>> {
-    let (options, peer) = (&server.options, ends.client);
+    let (options, peer) = (&server.options, info.client);
     let mut read = Vec::new();
     first_read(server, stream, &mut read).await?;
     if options.proxy_protocol && options.trusted_proxies.contains(peer.ip()) {
@@ -175,7 +176,7 @@ async fn first_bytes(
         let header =
             header.inspect_err(|error| tracing::debug!(%peer, %error, "invalid PROXY header"));
         if let Some(original) = header.ok()? {
-            (ends.client, ends.local) = original;
+            (info.client, info.local) = original;
         }
     }
     Some(read)
@@ -193,8 +194,8 @@ async fn serve_http2(
         .max_concurrent_streams(options.streams)
         .max_header_list_size(u32::try_from(options.head_max).unwrap_or(u32::MAX))
         .keep_alive_interval(options.idle_timeout)
-        .initial_stream_window_size(WINDOWS.0)
-        .initial_connection_window_size(WINDOWS.1)
+        .initial_stream_window_size(FLOW_CONTROL_WINDOWS.0)
+        .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)
         .serve_connection(io, service);
     let mut connection = pin!(connection);
     let end = async {
@@ -257,7 +258,7 @@ async fn serve_http1(
 /// Returns `false` on shutdown, or `true` on an idle or header read timeout.
 async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamState) -> bool {
     let options = &server.options;
-    let step = (options.head_timeout / CHECKS).max(CHECK_MIN);
+    let step = (options.head_timeout / CHECKS_PER_TIMEOUT).max(CHECK_MIN);
     let mut tick = tokio::time::interval(step);
     let (mut before, mut idle) = (activity.state(), Duration::ZERO);
     while server

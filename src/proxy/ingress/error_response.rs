@@ -120,7 +120,7 @@ impl ErrorFormat {
 }
 
 #[derive(Serialize)]
-struct Problem<'a> {
+struct ErrorResponseBody<'a> {
     error: String,
     code: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -210,7 +210,7 @@ pub fn failed(
         | F::Ended(_) => None,
     };
     let (error, id) = client_message(failure, component, show);
-    let problem = Problem {
+    let problem = ErrorResponseBody {
         error,
         code,
         phase,
@@ -276,19 +276,19 @@ fn set_retry_after(response: &mut Response<Body>, after: Duration) {
 /// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
 /// because the bytes that follow cannot be trusted. HTTP/2 separates requests reliably and has no
 /// such header.
-pub fn rejected(refusal: RequestRejection, format: &ErrorFormat, close: bool) -> Response<Body> {
-    let (status, code) = refusal.status();
-    let problem = Problem {
-        error: refusal.to_string(),
+pub fn rejected(rejection: RequestRejection, format: &ErrorFormat, close: bool) -> Response<Body> {
+    let (status, code) = rejection.status();
+    let problem = ErrorResponseBody {
+        error: rejection.to_string(),
         code,
         phase: None,
         component: None,
         id: None,
     };
     let mut response = build(status, &problem, format);
-    if let RequestRejection::Unauthorized(scheme) = refusal {
+    if let RequestRejection::Unauthorized(scheme) = rejection {
         (response.headers_mut()).insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
-    } else if let RequestRejection::RateLimited(after) = refusal {
+    } else if let RequestRejection::RateLimited(after) = rejection {
         set_retry_after(&mut response, after);
     }
     if close {
@@ -326,7 +326,11 @@ pub fn redirect(url: &str) -> Option<Response<Body>> {
     Some(response)
 }
 
-fn build(status: StatusCode, problem: &Problem<'_>, format: &ErrorFormat) -> Response<Body> {
+fn build(
+    status: StatusCode,
+    problem: &ErrorResponseBody<'_>,
+    format: &ErrorFormat,
+) -> Response<Body> {
     if format.grpc {
         return grpc(status, &problem.error);
     }

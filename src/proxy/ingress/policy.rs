@@ -18,7 +18,7 @@ use crate::base::id::SourceName;
 use crate::base::time::Mono;
 use crate::model::source::Rate;
 use crate::proxy::ingress::error_response::RequestRejection;
-use crate::proxy::router::Target;
+use crate::proxy::router::RouteTarget;
 
 /// Maximum number of clients tracked by the rate limiter (about 100 bytes each).
 const CLIENTS_MAX: usize = 100_000;
@@ -67,21 +67,21 @@ impl RateLimiter {
 pub(super) fn check(
     server: &Server,
     rates: Option<&RateLimiter>,
-    target: &Target,
+    target: &RouteTarget,
     address: IpAddr,
     headers: &HeaderMap,
 ) -> Result<(), RequestRejection> {
-    let Some(guards) = &target.guards else {
+    let Some(policy) = &target.guards else {
         return Ok(());
     };
-    let is_allowed = guards
+    let is_allowed = policy
         .allow
         .iter()
         .any(|network| network.contains(&address.to_canonical()));
-    if !is_allowed && !guards.allow.is_empty() {
+    if !is_allowed && !policy.allow.is_empty() {
         return Err(RequestRejection::Forbidden);
     }
-    if let Some((rate, rates)) = guards.rate.zip(rates) {
+    if let Some((rate, rates)) = policy.rate.zip(rates) {
         let (client, now) = (address.into(), server.forwarder.admission().now());
         if let Err(wait) = rates.count((client, target.source.clone()), rate, now) {
             server.limited(
@@ -96,7 +96,7 @@ pub(super) fn check(
         let known = || settings?.setting(&target.component, name?);
         sent.is_some_and(|sent| known().is_some_and(|known| has_line(&known, &sent)))
     };
-    let (basic, bearer) = (guards.basic_auth.as_ref(), guards.bearer_auth.as_ref());
+    let (basic, bearer) = (policy.basic_auth.as_ref(), policy.bearer_auth.as_ref());
     let password =
         || credentials(headers, "basic").and_then(|text| BASE64_STANDARD.decode(text).ok());
     if (basic.is_none() && bearer.is_none())

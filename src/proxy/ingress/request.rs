@@ -16,7 +16,7 @@ use super::{ClientLimits, HEALTH, policy};
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
 use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
-use crate::proxy::router::Target;
+use crate::proxy::router::RouteTarget;
 use crate::proxy::{Body, Payload, Scheme, headers};
 
 /// Interval at which a held request checks whether its event source is still on hold.
@@ -40,8 +40,8 @@ pub(super) async fn handle_request(
         let length = length.filter(|_| !headers::expects_continue(request.headers()));
         activity.uploads(request.body().progress(), length);
     }
-    if let Err(refusal) = check(&request, head.map(|activity| &**activity)) {
-        return error_response::rejected(refusal, &format, head.is_some());
+    if let Err(rejection) = check(&request, head.map(|activity| &**activity)) {
+        return error_response::rejected(rejection, &format, head.is_some());
     }
     if let Some(response) = builtin_response(connection, &request) {
         return response;
@@ -83,7 +83,7 @@ pub(super) async fn handle_request(
         }
     }
     let mut response = match admitted {
-        Err(refusal) => reject(refusal, &target, &format, head.is_some()),
+        Err(rejection) => reject(rejection, &target, &format, head.is_some()),
         Ok(()) => {
             if let Some(activity) = head.filter(|_| request.version() == Version::HTTP_11) {
                 pass_hints(&mut request, Arc::clone(activity));
@@ -102,7 +102,7 @@ pub(super) async fn handle_request(
             .watch_response(response.body_mut(), client.into());
     }
     let hsts = target.guards.as_ref().and_then(|guards| guards.hsts);
-    if let Some(age) = hsts.filter(|_| connection.ends.scheme == Scheme::Https)
+    if let Some(age) = hsts.filter(|_| connection.info.scheme == Scheme::Https)
         && let Ok(value) = HeaderValue::try_from(format!("max-age={}", age.as_secs()))
     {
         (response
@@ -119,7 +119,7 @@ pub(super) async fn handle_request(
 impl Connection {
     /// Resolves the client address, skipping trusted proxies.
     fn client(&self, request: &Request<Payload>) -> IpAddr {
-        let (peer, trusted) = (self.ends.client.ip(), &self.server.options.trusted_proxies);
+        let (peer, trusted) = (self.info.client.ip(), &self.server.options.trusted_proxies);
         if self.is_trusted {
             trusted.client_behind(peer, request.headers())
         } else {
@@ -151,7 +151,7 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
         }
         let what = "says that its visitors use https, and is redirected there; if it is your proxy, name it in \
                     --trusted-proxies";
-        server.limited(connection.ends.client.ip().into(), what);
+        server.limited(connection.info.client.ip().into(), what);
     }
     let target = request.uri().path_and_query().map(|target| target.as_str());
     let target = target.filter(|target| target.starts_with('/'))?;
@@ -163,7 +163,7 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
 async fn admit(
     connection: &Connection,
     edge: &ClientLimits,
-    (target, others): (&mut Arc<Target>, Vec<Arc<Target>>),
+    (target, others): (&mut Arc<RouteTarget>, Vec<Arc<RouteTarget>>),
     client: IpAddr,
     has_body: bool,
     request: &mut Request<Payload>,
@@ -175,7 +175,7 @@ async fn admit(
     let Some((component, _)) = &target.live else {
         return Ok(());
     };
-    let (max_body, patience) = (
+    let (max_body, hold_timeout) = (
         component.max_body.unwrap_or(u64::MAX),
         component.request_timeout,
     );
@@ -189,9 +189,9 @@ async fn admit(
         }
         taken?;
     }
-    let is_held = |target: &Target| target.guards.as_ref().is_some_and(|guards| guards.hold);
+    let is_held = |target: &RouteTarget| target.guards.as_ref().is_some_and(|guards| guards.hold);
     if is_held(target) {
-        let _place = edge.buffers.wait(client.into())?;
+        let _permit = edge.buffers.wait(client.into())?;
         let (host, uri) = (host(request).to_owned(), request.uri().clone());
         let released = async {
             while is_held(target) {
@@ -201,7 +201,7 @@ async fn admit(
             }
             Some(())
         };
-        let released = tokio::time::timeout(patience, released).await;
+        let released = tokio::time::timeout(hold_timeout, released).await;
         released.ok().flatten().ok_or(RequestRejection::Held)?;
         // Check the access policy again, since it may have changed while the request was on hold.
         for one in server
@@ -218,13 +218,13 @@ async fn admit(
 
 #[cold]
 fn reject(
-    refusal: RequestRejection,
-    target: &Target,
+    rejection: RequestRejection,
+    target: &RouteTarget,
     format: &ErrorFormat,
     is_http1: bool,
 ) -> Response<Body> {
     if let Some((_, endpoints)) = &target.live {
-        let class = if refusal == RequestRejection::Held {
+        let class = if rejection == RequestRejection::Held {
             StatusClass::Unanswered
         } else {
             StatusClass::ClientError
@@ -232,10 +232,10 @@ fn reject(
         endpoints.meter("").count(class, Duration::ZERO);
     }
     let is_unfinished = matches!(
-        refusal,
+        rejection,
         RequestRejection::BodyTimeout | RequestRejection::BrokenBody
     );
-    error_response::rejected(refusal, format, is_http1 && is_unfinished)
+    error_response::rejected(rejection, format, is_http1 && is_unfinished)
 }
 
 /// Sends the client each `103 Early Hints` of the instance.
@@ -251,13 +251,13 @@ fn pass_hints(request: &mut Request<Payload>, activity: Arc<ClientStreamState>) 
 
 /// Whether a slow client could tie up the instance with this response. SSE streams hold no permit.
 fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<ClientStreamState>>) -> bool {
-    let most = match head {
+    let limit = match head {
         Some(activity) if activity.is_slow.load(Ordering::Relaxed) => 0,
         Some(_) => UNBUFFERED_RESPONSE_MAX.0,
         None => UNBUFFERED_RESPONSE_MAX.1,
     };
     // Responses from peers have no size hint, only `Content-Length`.
-    let said = || {
+    let declared_length = || {
         response
             .headers()
             .get(header::CONTENT_LENGTH)?
@@ -266,8 +266,8 @@ fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<ClientStream
             .parse()
             .ok()
     };
-    let length = response.body().size_hint().exact().or_else(said);
-    length.is_none_or(|length| length > most) && !headers::is_event_stream(response.headers())
+    let length = response.body().size_hint().exact().or_else(declared_length);
+    length.is_none_or(|length| length > limit) && !headers::is_event_stream(response.headers())
 }
 
 /// The host as the client wrote it. The authority in the request target takes precedence over the

@@ -30,8 +30,8 @@ const CHUNK_SIZE: usize = 16 << 10;
 /// Spill directory and disk quota.
 #[derive(Debug)]
 pub(super) struct SpoolStorage {
-    pub(super) folder: Arc<Path>,
-    pub(super) room: Arc<Quota>,
+    pub(super) dir: Arc<Path>,
+    pub(super) quota: Arc<Quota>,
     pub(super) logs: Option<Arc<dyn LogSink>>,
 }
 
@@ -56,7 +56,7 @@ struct SpillFile {
     /// Read offset in the spill file; always below `written`.
     read: u64,
     written: u64,
-    room: QuotaPermit,
+    quota: QuotaPermit,
 }
 
 impl Spool {
@@ -117,9 +117,12 @@ impl Spool {
         if self.lacks_disk || at + length > FILE_MAX {
             return false;
         }
-        let mut first = self.disk.room.open(self.client);
-        let room = self.stored.as_mut().map_or(&mut first, |one| &mut one.room);
-        if !room.grow(length) {
+        let mut first = self.disk.quota.open(self.client);
+        let quota = self
+            .stored
+            .as_mut()
+            .map_or(&mut first, |one| &mut one.quota);
+        if !quota.grow(length) {
             if let Some(logs) = &self.disk.logs {
                 logs.limited(
                     self.client,
@@ -129,9 +132,9 @@ impl Spool {
             return false;
         }
         let file = self.stored.as_ref().map(|one| Arc::clone(&one.file));
-        let (folder, data) = (Arc::clone(&self.disk.folder), self.excess.clone());
+        let (dir, data) = (Arc::clone(&self.disk.dir), self.excess.clone());
         let write = move || {
-            let file = file.map_or_else(|| tempfile::tempfile_in(folder).map(Arc::new), Ok)?;
+            let file = file.map_or_else(|| tempfile::tempfile_in(dir).map(Arc::new), Ok)?;
             file.write_all_at(&data, at).map(|()| file)
         };
         let Some(Ok(file)) = on_disk(write).await else {
@@ -143,7 +146,7 @@ impl Spool {
             file,
             read: 0,
             written: 0,
-            room: first,
+            quota: first,
         });
         stored.written += length;
         true
@@ -159,15 +162,15 @@ impl Spool {
         };
         let (file, at) = (Arc::clone(&stored.file), stored.read);
         // Keep the first chunk small: it stays in memory while the request waits for an instance.
-        let most = CHUNK_SIZE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
-        let mut piece = vec![0; most.min(stored.written - at) as usize];
-        let read = on_disk(move || file.read_exact_at(&mut piece, at).map(|()| piece)).await;
-        let piece = read.ok_or(io::ErrorKind::Other)??;
-        stored.read += piece.len() as u64;
+        let limit = CHUNK_SIZE.max(if at == 0 { 0 } else { self.memory_max }) as u64;
+        let mut chunk = vec![0; limit.min(stored.written - at) as usize];
+        let read = on_disk(move || file.read_exact_at(&mut chunk, at).map(|()| chunk)).await;
+        let chunk = read.ok_or(io::ErrorKind::Other)??;
+        stored.read += chunk.len() as u64;
         if stored.read == stored.written {
             self.stored = None;
         }
-        Ok(piece.into())
+        Ok(chunk.into())
     }
 
     /// Sends the spooled data and then `rest` to `to`, reading ahead as capacity allows. The end
@@ -176,7 +179,7 @@ impl Spool {
         mut self,
         mut rest: Option<B>,
         to: mpsc::Sender<BodyChunk>,
-        patience: Duration,
+        write_timeout: Duration,
     ) where
         B: Body<Data = Bytes> + Unpin,
         B::Error: Send,
@@ -187,9 +190,9 @@ impl Spool {
             // capacity is meaningful only after the first send.
             let is_taken_now =
                 has_sent && self.stored.is_none() && !self.is_empty() && to.capacity() > 0;
-            let has_room = !is_taken_now && self.spill_if_needed().await;
+            let has_capacity = !is_taken_now && self.spill_if_needed().await;
             let next = async {
-                match rest.as_mut().filter(|_| has_room) {
+                match rest.as_mut().filter(|_| has_capacity) {
                     Some(rest) => rest.frame().await,
                     None => std::future::pending().await,
                 }
@@ -198,9 +201,9 @@ impl Spool {
                 biased;
                 () = to.closed() => return,
                 Ok(place) = to.reserve(), if !self.is_empty() => match self.pop().await {
-                    Ok(piece) => {
+                    Ok(chunk) => {
                         has_sent = true;
-                        place.send(BodyChunk::Frame(Frame::data(piece)));
+                        place.send(BodyChunk::Frame(Frame::data(chunk)));
                     }
                     Err(error) => return tracing::warn!(%error, "cannot read a buffered body"),
                 },
@@ -209,7 +212,7 @@ impl Spool {
                     Some(Err(_)) => (rest, is_broken) = (None, true),
                     None => rest = None,
                 },
-                () = tokio::time::sleep(patience), if !self.is_empty() => return,
+                () = tokio::time::sleep(write_timeout), if !self.is_empty() => return,
             }
         }
         if !is_broken {
@@ -217,9 +220,9 @@ impl Spool {
                 .trailers
                 .take()
                 .map(|all| BodyChunk::Frame(Frame::trailers(all)));
-            for piece in trailers.into_iter().chain([BodyChunk::End]) {
+            for chunk in trailers.into_iter().chain([BodyChunk::End]) {
                 // The receiver may have been dropped.
-                let _ = to.send(piece).await;
+                let _ = to.send(chunk).await;
             }
         }
     }
@@ -233,10 +236,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_first_file_chunk_is_small() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         let disk = Arc::new(SpoolStorage {
-            folder: folder.path().into(),
-            room: Quota::new(FILE_MAX),
+            dir: dir.path().into(),
+            quota: Quota::new(FILE_MAX),
             logs: None,
         });
         let (client, memory_max) = (IpAddr::from(Ipv4Addr::LOCALHOST).into(), 4 * CHUNK_SIZE);

@@ -51,14 +51,14 @@ pub(super) async fn is_http2(stream: &mut impl Stream, read: &mut Vec<u8>) -> io
 }
 
 /// The first bytes of the PROXY protocol, version 1 and 2.
-const PROXY: [&[u8]; 2] = [b"PROXY ", v2::PROTOCOL_PREFIX];
+const PROXY_SIGNATURES: [&[u8]; 2] = [b"PROXY ", v2::PROTOCOL_PREFIX];
 
 /// Maximum PROXY protocol header size in bytes. The addresses take up to 232 bytes, and load
 /// balancers add a few hundred more.
 const PROXY_MAX: usize = 4096;
 
 /// The address of a client, and the address to which it connected.
-type Addresses = (SocketAddr, SocketAddr);
+type ProxiedAddresses = (SocketAddr, SocketAddr);
 
 /// Reads an optional PROXY protocol header and returns the original addresses. `None` if there is
 /// no header or it carries no client address. Leaves the following bytes in `read`.
@@ -68,14 +68,14 @@ type Addresses = (SocketAddr, SocketAddr);
 pub(super) async fn proxied(
     stream: &mut impl Stream,
     read: &mut Vec<u8>,
-) -> io::Result<Option<Addresses>> {
+) -> io::Result<Option<ProxiedAddresses>> {
     loop {
         let begins = |prefix: &[u8]| {
             read.iter()
                 .zip(prefix)
                 .all(|(found, wanted)| found == wanted)
         };
-        if !PROXY.into_iter().any(begins) {
+        if !PROXY_SIGNATURES.into_iter().any(begins) {
             return Ok(None);
         }
         let header = HeaderResult::parse(read);
@@ -84,14 +84,16 @@ pub(super) async fn proxied(
             read.drain(..length);
             return Ok(ends);
         }
-        let room = PROXY_MAX.saturating_sub(read.len());
-        if room == 0 || stream.read_buf(&mut read.limit(room)).await? == 0 {
+        let remaining = PROXY_MAX.saturating_sub(read.len());
+        if remaining == 0 || stream.read_buf(&mut read.limit(remaining)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
 }
 
-fn proxy_header_addresses(header: &HeaderResult<'_>) -> io::Result<(usize, Option<Addresses>)> {
+fn proxy_header_addresses(
+    header: &HeaderResult<'_>,
+) -> io::Result<(usize, Option<ProxiedAddresses>)> {
     let v4 = |ip: &v2::IPv4| {
         let client = (ip.source_address, ip.source_port).into();
         Some((client, (ip.destination_address, ip.destination_port).into()))
@@ -103,21 +105,21 @@ fn proxy_header_addresses(header: &HeaderResult<'_>) -> io::Result<(usize, Optio
     let invalid = |text| io::Error::new(io::ErrorKind::InvalidData, text);
     match header {
         HeaderResult::V1(Ok(header)) => {
-            let ends = match &header.addresses {
+            let addresses = match &header.addresses {
                 v1::Addresses::Tcp4(ip) => v4(ip),
                 v1::Addresses::Tcp6(ip) => v6(ip),
                 v1::Addresses::Unknown => None,
             };
-            Ok((header.header.len(), ends))
+            Ok((header.header.len(), addresses))
         }
         HeaderResult::V2(Ok(header)) => {
-            let ends = match (&header.command, &header.addresses) {
+            let addresses = match (&header.command, &header.addresses) {
                 (v2::Command::Proxy, v2::Addresses::IPv4(ip)) => v4(ip),
                 (v2::Command::Proxy, v2::Addresses::IPv6(ip)) => v6(ip),
                 // No client address: the header describes a proxy health check or a Unix socket.
                 _ => None,
             };
-            Ok((header.len(), ends))
+            Ok((header.len(), addresses))
         }
         HeaderResult::V1(Err(error)) => Err(invalid(error.to_string())),
         HeaderResult::V2(Err(error)) => Err(invalid(error.to_string())),
@@ -152,7 +154,7 @@ pub(super) struct ClientStreamState {
 /// Informational responses (103) to be sent before the final one. hyper's server cannot send them.
 #[derive(Debug, Default)]
 struct EarlyHints {
-    is_there: AtomicBool,
+    is_pending: AtomicBool,
     bytes: Mutex<Vec<u8>>,
     /// Wakes the connection's task.
     waker: AtomicWaker,
@@ -160,7 +162,7 @@ struct EarlyHints {
 
 impl EarlyHints {
     fn take(&self) -> Vec<u8> {
-        if !self.is_there.swap(false, Ordering::AcqRel) {
+        if !self.is_pending.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
         std::mem::take(&mut self.bytes.lock())
@@ -215,9 +217,9 @@ impl ClientStreamState {
 
     /// Passes the current request's raw head to the callback, then clears the recording. The head
     /// of a pipelined request is not recorded.
-    pub(super) fn take_head<T>(&self, look: impl FnOnce(&[u8]) -> T) -> T {
+    pub(super) fn take_head<T>(&self, inspect: impl FnOnce(&[u8]) -> T) -> T {
         let mut head = self.head.lock();
-        let seen = look(&head);
+        let seen = inspect(&head);
         head.clear();
         seen
     }
@@ -236,7 +238,7 @@ impl ClientStreamState {
         }
         bytes.extend_from_slice(b"\r\n");
         drop(bytes);
-        self.hints.is_there.store(true, Ordering::Release);
+        self.hints.is_pending.store(true, Ordering::Release);
         self.hints.waker.wake();
     }
 
@@ -248,8 +250,8 @@ impl ClientStreamState {
         if head.is_empty() {
             self.usage.changes.fetch_add(1, Ordering::AcqRel);
         }
-        let room = self.head_max.saturating_sub(head.len());
-        head.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let remaining = self.head_max.saturating_sub(head.len());
+        head.extend_from_slice(&bytes[..bytes.len().min(remaining)]);
     }
 }
 

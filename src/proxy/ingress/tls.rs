@@ -84,7 +84,7 @@ impl Tls {
         &self,
         mut stream: S,
         mut read: Vec<u8>,
-        turn: Option<&Mutex<()>>,
+        handshake_lock: Option<&Mutex<()>>,
     ) -> io::Result<TlsStream<S>> {
         let mut acceptor = Acceptor::default();
         let hello = loop {
@@ -107,16 +107,16 @@ impl Tls {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         };
-        let mut has_turn = None;
-        if let Some(turn) = turn {
-            has_turn = Some(turn.lock().await);
+        let mut handshake_guard = None;
+        if let Some(handshake_lock) = handshake_lock {
+            handshake_guard = Some(handshake_lock.lock().await);
             // Yield so that other ready connections run first.
             tokio::task::yield_now().await;
         }
         // This step performs the key exchange and signature.
         let handshake =
             StartHandshake::from_parts(hello, stream).into_stream(Arc::clone(&self.config));
-        drop(has_turn);
+        drop(handshake_guard);
         handshake.await
     }
 

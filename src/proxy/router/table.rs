@@ -14,7 +14,7 @@ use crate::model::source::{AccessPolicy, Http, Source, Trigger};
 use crate::proxy::router::pattern::{self, HOST_MAX};
 
 #[derive(Debug)]
-pub struct Target {
+pub struct RouteTarget {
     /// The matching source; `None` for service mesh calls.
     pub source: Option<SourceName>,
     /// The source's target component.
@@ -44,9 +44,9 @@ pub struct RouteConflict {
 pub struct Table {
     hosts: Vec<Host>,
     routes: Vec<Route>,
-    exact: Index,
-    wild: Index,
-    paths: Index,
+    exact: HashIndex,
+    wild: HashIndex,
+    paths: HashIndex,
     /// The entry for requests that match no other host.
     any: Option<u32>,
     /// The number of labels of the longest wildcard domain: longer suffixes of a host need no
@@ -70,9 +70,9 @@ enum HostKey {
 #[derive(Debug)]
 #[repr(align(64))]
 struct Host {
-    key: Key,
+    key: InlineKey,
     /// The route of the empty prefix.
-    root: Option<Arc<Target>>,
+    root: Option<Arc<RouteTarget>>,
     /// Length in bytes of the host's longest path prefix; `depth` is the maximum segment count.
     /// Lookups ignore the path beyond these bounds.
     longest: u32,
@@ -83,27 +83,27 @@ struct Host {
 #[derive(Debug)]
 #[repr(align(64))]
 struct Route {
-    prefix: Key,
-    target: Arc<Target>,
+    prefix: InlineKey,
+    target: Arc<RouteTarget>,
     host: u32,
 }
 
 /// The bytes of a host or prefix; stored inline if they fit into the rest of the cache line.
 #[derive(Debug)]
-enum Key {
-    Short(u8, [u8; SHORT]),
+enum InlineKey {
+    Short(u8, [u8; INLINE_KEY_CAPACITY]),
     Long(Box<[u8]>),
 }
 
 /// Inline key capacity in bytes. Fills the cache line and fits nearly all hosts and prefixes.
-const SHORT: usize = 38;
+const INLINE_KEY_CAPACITY: usize = 38;
 
-impl Key {
+impl InlineKey {
     fn new(bytes: &[u8]) -> Self {
-        let mut short = [0; SHORT];
+        let mut short = [0; INLINE_KEY_CAPACITY];
         match (short.get_mut(..bytes.len()), u8::try_from(bytes.len())) {
-            (Some(room), Ok(length)) => {
-                room.copy_from_slice(bytes);
+            (Some(prefix), Ok(length)) => {
+                prefix.copy_from_slice(bytes);
                 Self::Short(length, short)
             }
             _ => Self::Long(bytes.into()),
@@ -124,14 +124,14 @@ impl Table {
     pub fn build<'s>(
         sources: impl IntoIterator<Item = (&'s Source, Option<(Arc<Component>, Arc<EndpointSet>)>)>,
     ) -> Self {
-        let mut routes: BTreeMap<(HostKey, &'s str), (&'s Source, Target)> = BTreeMap::new();
+        let mut routes: BTreeMap<(HostKey, &'s str), (&'s Source, RouteTarget)> = BTreeMap::new();
         let mut losers = Vec::new();
         for (source, live) in sources {
             let Some((http, host)) = route_of(source) else {
                 continue;
             };
             let prefix = pattern::normalize_prefix(&http.path);
-            let target = Target {
+            let target = RouteTarget {
                 source: Some(source.name.clone()),
                 component: source.component.clone(),
                 live,
@@ -173,7 +173,7 @@ impl Table {
                     HostKey::Exact(text) | HostKey::Wild(text) => text,
                 };
                 table.hosts.push(Host {
-                    key: Key::new(&text),
+                    key: InlineKey::new(&text),
                     root: None,
                     longest: 0,
                     depth: 0,
@@ -200,12 +200,12 @@ impl Table {
             }));
             table.routes.push(Route {
                 host: index(at),
-                prefix: Key::new(prefix.as_bytes()),
+                prefix: InlineKey::new(prefix.as_bytes()),
                 target,
             });
         }
-        table.exact = Index::sized(hosts.len());
-        table.wild = Index::sized(hosts.len());
+        table.exact = HashIndex::sized(hosts.len());
+        table.wild = HashIndex::sized(hosts.len());
         for (at, key) in hosts.iter().enumerate() {
             match key {
                 HostKey::Any => table.any = Some(index(at)),
@@ -216,7 +216,7 @@ impl Table {
                 }
             }
         }
-        table.paths = Index::sized(table.routes.len());
+        table.paths = HashIndex::sized(table.routes.len());
         for (at, &sum) in sums.iter().enumerate() {
             table.paths.insert(sum, index(at));
         }
@@ -225,7 +225,7 @@ impl Table {
 
     /// Finds the target of a request. `host` is as the client wrote it, including the port; `path`
     /// is without the query.
-    pub fn lookup(&self, host: &str, path: &str) -> Option<&Arc<Target>> {
+    pub fn lookup(&self, host: &str, path: &str) -> Option<&Arc<RouteTarget>> {
         if !path.starts_with('/') {
             return None;
         }
@@ -249,7 +249,7 @@ impl Table {
     /// Returns other protected targets that the path matches once normalized. Their access policies
     /// also apply, or `//admin` and `/%61dmin` would bypass that of `/admin`. Prefixes that match
     /// the raw path lost to a longer prefix and are ignored.
-    pub fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<Target>> {
+    pub fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<RouteTarget>> {
         if self.guarded_paths.is_empty() {
             return Vec::new();
         }
@@ -260,10 +260,10 @@ impl Table {
         });
         let own = self.lookup(host, path);
         let targets = alike.filter_map(|(prefix, _)| self.lookup(host, prefix));
-        let is_other = |target: &&Arc<Target>| own.is_none_or(|own| !Arc::ptr_eq(own, target));
+        let is_other = |target: &&Arc<RouteTarget>| own.is_none_or(|own| !Arc::ptr_eq(own, target));
         // Exclude the root route: a protected prefix that belongs to another host falls through to
         // it.
-        let is_root = |target: &Arc<Target>| {
+        let is_root = |target: &Arc<RouteTarget>| {
             self.lookup(host, "/")
                 .is_some_and(|root| Arc::ptr_eq(root, target))
         };
@@ -290,7 +290,7 @@ impl Table {
     }
 
     /// Looks up the target among wildcard hosts, longest domain first.
-    fn by_wildcard(&self, host: &[u8], path: &str) -> Option<&Arc<Target>> {
+    fn by_wildcard(&self, host: &[u8], path: &str) -> Option<&Arc<RouteTarget>> {
         let mut left = labels(host);
         for (dot, _) in host
             .iter()
@@ -311,12 +311,12 @@ impl Table {
         None
     }
 
-    fn host(&self, index: &Index, host: &[u8]) -> Option<u32> {
+    fn host(&self, index: &HashIndex, host: &[u8]) -> Option<u32> {
         index.find(hash(SEED, host), |at| self.hosts[at as usize].key.is(host))
     }
 
     /// Finds the longest prefix that covers the path, in one pass with one lookup per segment.
-    fn longest_prefix(&self, at: u32, path: &str) -> Option<&Arc<Target>> {
+    fn longest_prefix(&self, at: u32, path: &str) -> Option<&Arc<RouteTarget>> {
         let host = &self.hosts[at as usize];
         let mut best = host.root.as_ref();
         let path = path.as_bytes();
@@ -430,12 +430,12 @@ fn path_seed(host: u32) -> u64 {
 /// An open-addressing hash index that maps a hash to a position in an external vector. Fixed in
 /// size and at most half full.
 #[derive(Debug, Default)]
-struct Index {
+struct HashIndex {
     /// The upper half of the hash, and the position + 1 (0 means free).
     cells: Vec<(u32, u32)>,
 }
 
-impl Index {
+impl HashIndex {
     fn sized(entries: usize) -> Self {
         Self {
             cells: if entries == 0 {

@@ -25,13 +25,13 @@ thread_local! {
 
 /// Activity tracking for a proxied connection.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct TrafficState {
     chunks: AtomicU64,
     awaits_response: AtomicBool,
     is_behind: AtomicBool,
 }
 
-impl Traffic {
+impl TrafficState {
     /// Counter incremented on every transfer.
     pub(super) fn chunks(&self) -> u64 {
         self.chunks.load(Ordering::Relaxed)
@@ -61,9 +61,9 @@ impl Traffic {
 pub(super) async fn copy(
     mut client: impl AsyncRead + AsyncWrite + Unpin,
     mut server: impl AsyncRead + AsyncWrite + Unpin,
-    traffic: &Traffic,
+    traffic: &TrafficState,
 ) -> io::Result<()> {
-    let (mut up, mut down) = (Direction::default(), Direction::default());
+    let (mut up, mut down) = (CopyHalf::default(), CopyHalf::default());
     let (mut check, timer) = (None, || Box::pin(tokio::time::sleep(HALF_CLOSED_CHECK)));
     poll_fn(|cx| {
         _ = up.poll(cx, &mut client, &mut server, || traffic.note(true))?;
@@ -91,14 +91,14 @@ pub(super) async fn copy(
 }
 
 #[derive(Debug, Default)]
-struct Direction {
+struct CopyHalf {
     /// Bytes read but not yet written.
     rest: Bytes,
     has_read_all: bool,
     is_done: bool,
 }
 
-impl Direction {
+impl CopyHalf {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -166,7 +166,7 @@ mod tests {
     async fn a_half_closed_connection_ends_when_its_client_is_gone() {
         let ((client, near), (far, _silent_server)) = (duplex(8), duplex(8));
         drop(client);
-        assert!(copy(near, far, &Traffic::default()).await.is_err());
+        assert!(copy(near, far, &TrafficState::default()).await.is_err());
     }
 
     #[tokio::test]
@@ -181,7 +181,7 @@ mod tests {
             server.write_all(b"the answer").await.expect("room");
             got
         };
-        let traffic = Traffic::default();
+        let traffic = TrafficState::default();
         let (copied, got) = tokio::join!(copy(near, far, &traffic), serve);
         copied.expect("no error");
         let mut answer = String::new();

@@ -12,21 +12,21 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::proxy::PeerStream;
 
 /// Size of the length prefix in bytes.
-const HEAD: usize = 4;
+const LENGTH_PREFIX_LEN: usize = 4;
 
 /// A peer stream with length-prefixed framing. After a partial write, the next write must start
 /// with the remaining bytes.
 #[derive(Debug)]
 pub(in crate::proxy) struct Framed {
     peer: PeerStream,
-    sent: Chunk,
-    received: Chunk,
+    sent: ChunkProgress,
+    received: ChunkProgress,
 }
 
 /// State of the in-flight chunk in one direction.
 #[derive(Debug, Default)]
-struct Chunk {
-    head: [u8; HEAD],
+struct ChunkProgress {
+    head: [u8; LENGTH_PREFIX_LEN],
     /// Number of header bytes transferred. `left` counts the remaining payload bytes.
     passed: usize,
     left: usize,
@@ -49,7 +49,7 @@ impl Framed {
             let length = u32::try_from(length).unwrap_or(u32::MAX);
             (chunk.head, chunk.left) = (length.to_be_bytes(), length as usize);
         }
-        while chunk.passed < HEAD {
+        while chunk.passed < LENGTH_PREFIX_LEN {
             let rest = &chunk.head[chunk.passed..];
             chunk.passed += ready!(Pin::new(&mut self.peer.send).poll_write(cx, rest))?;
         }
@@ -101,7 +101,7 @@ impl AsyncRead for Framed {
                 count => Ok(count),
             })
         };
-        while received.passed < HEAD {
+        while received.passed < LENGTH_PREFIX_LEN {
             received.passed += ready!(read(&mut received.head[received.passed..]))?;
             received.left = u32::from_be_bytes(received.head) as usize;
         }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
 
-use super::copy::{Traffic, copy};
+use super::copy::{TrafficState, copy};
 use crate::base::id::ComponentName;
 
 /// Initial and minimum idle time required to close a connection. Starts above typical pauses within
@@ -37,17 +37,18 @@ enum ShutdownStage {
 pub struct TcpConnections {
     stage: watch::Sender<ShutdownStage>,
     /// Connections still awaiting a response that was pending when shutdown was announced.
-    asking: TaskTracker,
+    awaiting_response: TaskTracker,
     /// Cross-node connections.
     remote: TaskTracker,
     local: TaskTracker,
-    turns: parking_lot::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
+    connect_locks: parking_lot::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
 }
 
 impl TcpConnections {
     /// Waits for responses to the current in-flight requests without closing any connection.
     pub async fn responses_completed(&self) {
-        self.advance(ShutdownStage::Announced, &self.asking).await;
+        self.advance(ShutdownStage::Announced, &self.awaiting_response)
+            .await;
     }
 
     /// Closes cross-node connections as they become idle, and waits for completion.
@@ -63,8 +64,8 @@ impl TcpConnections {
 
     /// Returns the per-component lock that new connections hold while waiting for an instance.
     pub(in crate::proxy) fn connect_lock(&self, component: &ComponentName) -> Arc<Mutex<()>> {
-        let mut all = self.turns.lock();
-        all.retain(|name, turn| name == component || Arc::strong_count(turn) > 1);
+        let mut all = self.connect_locks.lock();
+        all.retain(|name, lock| name == component || Arc::strong_count(lock) > 1);
         Arc::clone(all.entry(component.clone()).or_default())
     }
 
@@ -89,8 +90,9 @@ impl TcpConnections {
         } else {
             (self.local.token(), ShutdownStage::ClosingAll)
         };
-        let (traffic, mut stage) = (Traffic::default(), self.stage.subscribe());
-        let asking = (*stage.borrow() == ShutdownStage::Serving).then(|| self.asking.token());
+        let (traffic, mut stage) = (TrafficState::default(), self.stage.subscribe());
+        let awaiting_response =
+            (*stage.borrow() == ShutdownStage::Serving).then(|| self.awaiting_response.token());
         let closed = async {
             // Cannot fail: the watch sender lives as long as `self`.
             _ = stage
@@ -100,7 +102,7 @@ impl TcpConnections {
             while traffic.awaits_response() && traffic.chunks() == chunks {
                 tokio::time::sleep(RESPONSE_POLL_INTERVAL).await;
             }
-            drop(asking);
+            drop(awaiting_response);
             _ = stage.wait_for(|stage| *stage >= closing).await;
             wait_until_idle(&traffic).await
         };
@@ -120,15 +122,15 @@ impl TcpConnections {
 
 /// Waits until the connection is idle. Returns whether it was idle from the start; a shorter pause
 /// may be a gap in a download.
-async fn wait_until_idle(traffic: &Traffic) -> bool {
-    let mut silence = IDLE_THRESHOLD.0;
+async fn wait_until_idle(traffic: &TrafficState) -> bool {
+    let mut idle_time = IDLE_THRESHOLD.0;
     loop {
         let chunks = traffic.chunks();
-        tokio::time::sleep(silence).await;
+        tokio::time::sleep(idle_time).await;
         if traffic.chunks() == chunks && !traffic.awaits_response() && !traffic.is_behind() {
-            return silence == IDLE_THRESHOLD.0;
+            return idle_time == IDLE_THRESHOLD.0;
         }
-        silence = IDLE_THRESHOLD.1.max(silence / 2);
+        idle_time = IDLE_THRESHOLD.1.max(idle_time / 2);
     }
 }
 

@@ -58,8 +58,8 @@ pub(crate) fn seal(
     name: &str,
     secret: &[u8],
 ) -> Result<String, CertificateError> {
-    let place = CertificateRows::key(&name.to_owned())?;
-    key.seal(&place, secret).map_err(CertificateError::Secret)
+    let row_key = CertificateRows::key(&name.to_owned())?;
+    key.seal(&row_key, secret).map_err(CertificateError::Secret)
 }
 
 /// Decrypts a private key or ACME order that was encrypted by [`seal`].
@@ -68,8 +68,8 @@ pub(crate) fn unseal(
     name: &str,
     sealed: &str,
 ) -> Result<Vec<u8>, CertificateError> {
-    let place = CertificateRows::key(&name.to_owned())?;
-    key.decrypt(&place, &row_of(sealed))
+    let row_key = CertificateRows::key(&name.to_owned())?;
+    key.decrypt(&row_key, &row_of(sealed))
         .map_err(CertificateError::Secret)
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &CertificateRe
     let both = CertificateRows::key(name)
         .ok()
         .zip(record.certificate.as_ref());
-    both.is_some_and(|(place, certificate)| key.is_exposed(&place, &row_of(&certificate.key)))
+    both.is_some_and(|(row_key, certificate)| key.is_exposed(&row_key, &row_of(&certificate.key)))
 }
 
 /// Stores a user-supplied certificate.
@@ -121,7 +121,7 @@ pub(crate) fn save(
         if definitions.certificates.0.get(&name) != before.as_ref() {
             return Err(EditError::Conflict);
         }
-        let edited =
+        let edit_outcome =
             EditOutcome::of([CertificateRows::write(&name, after.as_ref().map(json_row))?]);
         let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
         let [old, new] = [before.failures, after.failures].map(|all| all.map(|all| all.reason));
@@ -131,16 +131,16 @@ pub(crate) fn save(
         Ok(match (issued, new) {
             (Some(one), _) => {
                 let text = format!("issued by {}, valid until {}", one.issuer, one.not_after);
-                edited.logged(audit(EventKind::Ready, &name, &text))
+                edit_outcome.logged(audit(EventKind::Ready, &name, &text))
             }
             (None, Some(new)) if Some(&new) != old.as_ref() => {
-                edited.logged(audit(EventKind::Failed, &name, &new))
+                edit_outcome.logged(audit(EventKind::Failed, &name, &new))
             }
-            (None, _) => edited,
+            (None, _) => edit_outcome,
         })
     })
 }
 
-fn audit(what: EventKind, name: &str, text: &str) -> AuditEntry {
-    AuditEntry::new(what, Subject::Certificate(name.to_owned()), None, text)
+fn audit(kind: EventKind, name: &str, text: &str) -> AuditEntry {
+    AuditEntry::new(kind, Subject::Certificate(name.to_owned()), None, text)
 }

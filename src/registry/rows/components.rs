@@ -190,9 +190,9 @@ impl Definitions {
         let all = self.components.0.iter();
         let named = all.filter_map(|(name, lazy)| Some((name, lazy.named_node.as_deref()?)));
         let without = named.filter(move |(name, node)| {
-            let home = self.node_bindings.own(name);
-            let home = home.filter(|home| home.named.as_deref() == Some(*node));
-            home.is_none_or(|home| is_lost(home.node))
+            let binding = self.node_bindings.own(name);
+            let binding = binding.filter(|binding| binding.named.as_deref() == Some(*node));
+            binding.is_none_or(|binding| is_lost(binding.node))
         });
         without.map(|(name, _)| name)
     }

@@ -9,7 +9,7 @@ use crate::base::id::ComponentName;
 use crate::crdt::{Kind, Register};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-use crate::pki::keyring::{Generation, Keyring, ROW};
+use crate::pki::keyring::{Keyring, ROW, SecretGeneration};
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
@@ -17,18 +17,18 @@ use crate::transport::token::Secret;
 
 /// Secret generations from all siblings of the row.
 #[derive(Debug, Default)]
-pub(crate) struct KeyringRows(pub(crate) Vec<Generation>);
+pub(crate) struct KeyringRows(pub(crate) Vec<SecretGeneration>);
 
 impl Rows for KeyringRows {
     const KIND: Kind = Kind::KEYRING;
     type Name = String;
-    type Value = Vec<Generation>;
+    type Value = Vec<SecretGeneration>;
 
-    fn read(_: &String, register: &Register) -> Option<Vec<Generation>> {
+    fn read(_: &String, register: &Register) -> Option<Vec<SecretGeneration>> {
         Some(generations(register))
     }
 
-    fn set(definitions: &mut Definitions, _: String, all: Option<Vec<Generation>>) {
+    fn set(definitions: &mut Definitions, _: String, all: Option<Vec<SecretGeneration>>) {
         definitions.keyring.0 = all.unwrap_or_default();
     }
 
@@ -69,17 +69,17 @@ pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> E
 
 fn save(
     keyring: &Keyring,
-    what: EventKind,
-    about: &Generation,
+    kind: EventKind,
+    generation: &SecretGeneration,
     text: &str,
 ) -> Result<EditOutcome, EditError> {
     let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(keyring)))?;
-    let subject = Subject::Secret(about.number.to_string());
-    Ok(EditOutcome::of([write]).logged(AuditEntry::new(what, subject, None, text)))
+    let subject = Subject::Secret(generation.number.to_string());
+    Ok(EditOutcome::of([write]).logged(AuditEntry::new(kind, subject, None, text)))
 }
 
 /// Collects the generations from all siblings of the keyring row.
-pub(crate) fn generations(register: &Register) -> Vec<Generation> {
-    let siblings = super::decode_siblings::<Vec<Generation>>(register);
+pub(crate) fn generations(register: &Register) -> Vec<SecretGeneration> {
+    let siblings = super::decode_siblings::<Vec<SecretGeneration>>(register);
     siblings.flatten().collect()
 }

@@ -46,8 +46,8 @@ impl Rows for NodeBindingRows {
             .and_then(|_| NodeBinding::read(values(register)))
     }
 
-    fn set(definitions: &mut Definitions, name: ComponentName, home: Option<NodeBinding>) {
-        for name in definitions.node_bindings.insert(name, home) {
+    fn set(definitions: &mut Definitions, name: ComponentName, binding: Option<NodeBinding>) {
+        for name in definitions.node_bindings.insert(name, binding) {
             definitions.components.invalidate(&name);
             definitions.node_bindings.changed.insert(name);
         }
@@ -59,26 +59,26 @@ impl Rows for NodeBindingRows {
 }
 
 /// Binds a component to a node, provided that its currently bound node is still `from`.
-pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: NodeBinding) -> Edit {
+pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBinding) -> Edit {
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
-        if component.home.as_ref().map(|home| home.node) != from {
+        if component.home.as_ref().map(|binding| binding.node) != from {
             // Lost the race to another node, or the definition changed.
             return Ok(EditOutcome::default());
         }
-        let mut writes = volume_claims::follow(definitions, component, home.node)?;
-        writes.extend(definitions.node_bindings.replaced(&name, &home)?);
-        let edited = EditOutcome::of(writes);
+        let mut writes = volume_claims::follow(definitions, component, binding.node)?;
+        writes.extend(definitions.node_bindings.replaced(&name, &binding)?);
+        let edit_outcome = EditOutcome::of(writes);
         let text = match from {
             // No audit entry: the user chose this node with a constraint.
-            _ if home.volumes.is_empty() => return Ok(edited),
+            _ if binding.volumes.is_empty() => return Ok(edit_outcome),
             Some(from) => format!(
                 "it stays on node {}, the machine of the removed node {from}: its volume is there",
-                home.name
+                binding.name
             ),
-            None => format!("it stays on node {}, which has its volume", home.name),
+            None => format!("it stays on node {}, which has its volume", binding.name),
         };
-        Ok(edited.logged(AuditEntry::put(definitions, &name, text)))
+        Ok(edit_outcome.logged(AuditEntry::put(definitions, &name, text)))
     })
 }
 
@@ -87,30 +87,31 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, home: NodeBinding)
 pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
     let node_bindings = definitions.node_bindings.iter();
     let writes = node_bindings
-        .filter(|(_, home)| home.volumes.is_empty())
-        .map(|(name, home)| {
+        .filter(|(_, binding)| binding.volumes.is_empty())
+        .map(|(name, binding)| {
             let volumes = definitions
                 .component(name)
                 .into_iter()
                 .flat_map(|entry| entry.value.writable_volumes())
-                .filter(|volume| definitions.volume_claims.is_bound(home.node, volume))
+                .filter(|volume| definitions.volume_claims.is_bound(binding.node, volume))
                 .collect();
-            let home = NodeBinding {
+            let binding = NodeBinding {
                 volumes,
-                ..home.clone()
+                ..binding.clone()
             };
-            write(name, (!home.volumes.is_empty()).then_some(&home))
+            write(name, (!binding.volumes.is_empty()).then_some(&binding))
         });
     writes.collect()
 }
 
 /// Name infix of rows that record the location of volumes a component no longer mounts.
-const FORMER: &str = "-former-";
+const FORMER_VOLUMES_INFIX: &str = "-former-";
 
 /// Extracts the component name from a row name.
 pub(crate) fn component_of(row: &ComponentName) -> &str {
     let name = row.as_str();
-    name.rsplit_once(FORMER).map_or(name, |(name, _)| name)
+    name.rsplit_once(FORMER_VOLUMES_INFIX)
+        .map_or(name, |(name, _)| name)
 }
 
 impl NodeBindingRows {
@@ -119,21 +120,23 @@ impl NodeBindingRows {
     pub(super) fn replaced(
         &self,
         name: &ComponentName,
-        home: &NodeBinding,
+        binding: &NodeBinding,
     ) -> Result<Vec<Write>, EditError> {
-        let mut writes = vec![write(name, Some(home))?];
+        let mut writes = vec![write(name, Some(binding))?];
         if let Some(before) = self
             .own(name)
-            .filter(|one| !one.volumes.is_subset(&home.volumes))
+            .filter(|one| !one.volumes.is_subset(&binding.volumes))
         {
             let former = NodeBinding {
                 named: None,
-                volumes: &before.volumes - &home.volumes,
+                volumes: &before.volumes - &binding.volumes,
                 ..before.clone()
             };
             let hash = hash64(&json_row(&former).bytes) as u32;
             // Truncate the component name to keep the row name within 60 bytes.
-            if let Ok(row) = format!("{:.44}{FORMER}{hash:08x}", name.as_str()).parse() {
+            if let Ok(row) =
+                format!("{:.44}{FORMER_VOLUMES_INFIX}{hash:08x}", name.as_str()).parse()
+            {
                 writes.push(write(&row, Some(&former))?);
             }
         }
@@ -154,20 +157,20 @@ impl NodeBindingRows {
     fn insert(
         &mut self,
         name: ComponentName,
-        home: Option<NodeBinding>,
+        binding: Option<NodeBinding>,
     ) -> BTreeSet<ComponentName> {
         let before = self.all.remove(&name);
-        let before = before.iter().flat_map(|home| &home.volumes);
-        let after = home.iter().flat_map(|home| &home.volumes);
+        let before = before.iter().flat_map(|binding| &binding.volumes);
+        let after = binding.iter().flat_map(|binding| &binding.volumes);
         replace(&mut self.having, &name, before.clone(), after.clone());
         let mounting = before.chain(after);
         let mounting = mounting.filter_map(|volume| self.mounting.get(volume));
-        let mut concerned: BTreeSet<ComponentName> = mounting.flatten().cloned().collect();
-        if let Some(home) = home {
-            self.all.insert(name.clone(), Arc::new(home));
+        let mut affected: BTreeSet<ComponentName> = mounting.flatten().cloned().collect();
+        if let Some(binding) = binding {
+            self.all.insert(name.clone(), Arc::new(binding));
         }
-        concerned.insert(name);
-        concerned
+        affected.insert(name);
+        affected
     }
 
     /// Replaces the volumes that the definition of a component mounts.
@@ -181,12 +184,12 @@ impl NodeBindingRows {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &NodeBinding)> {
-        self.all.iter().map(|(name, home)| (name, &**home))
+        self.all.iter().map(|(name, binding)| (name, &**binding))
     }
 
     /// Returns the component's own binding, ignoring inherited ones.
     pub(super) fn own(&self, name: &ComponentName) -> Option<&NodeBinding> {
-        self.all.get(name).map(|home| &**home)
+        self.all.get(name).map(|binding| &**binding)
     }
 
     /// Iterates over the bindings that include `volume`, with their row names.
@@ -205,32 +208,37 @@ impl NodeBindingRows {
 
     /// Returns the nodes holding volumes, with their recorded names.
     pub(crate) fn by_node(&self) -> BTreeMap<NodeId, String> {
-        let node_bindings = self.all.values().filter(|home| !home.volumes.is_empty());
+        let node_bindings = self
+            .all
+            .values()
+            .filter(|binding| !binding.volumes.is_empty());
         node_bindings
-            .map(|home| (home.node, home.name.clone()))
+            .map(|binding| (binding.node, binding.name.clone()))
             .collect()
     }
 
     /// Returns the components that may be bound to `nodes`, directly or through a shared volume.
     pub(crate) fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
-        let there = self.iter().filter(|(_, home)| nodes.contains(&home.node));
-        let concerned = there.flat_map(|(name, home)| {
-            let volumes = home.volumes.iter();
+        let on_node = self
+            .iter()
+            .filter(|(_, binding)| nodes.contains(&binding.node));
+        let affected = on_node.flat_map(|(name, binding)| {
+            let volumes = binding.volumes.iter();
             let mounting = volumes.filter_map(move |volume| self.mounting.get(volume));
             mounting.flatten().chain([name])
         });
-        concerned.cloned().collect()
+        affected.cloned().collect()
     }
 
     /// Builds the writes that move all bindings from `from` to `to`.
     pub(crate) fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
-        let there = self.iter().filter(|(_, home)| home.node == from);
-        let moved = there.map(|(name, home)| {
-            let home = NodeBinding {
+        let on_node = self.iter().filter(|(_, binding)| binding.node == from);
+        let moved = on_node.map(|(name, binding)| {
+            let binding = NodeBinding {
                 node: to,
-                ..home.clone()
+                ..binding.clone()
             };
-            write(name, Some(&home))
+            write(name, Some(&binding))
         });
         moved.collect()
     }
@@ -238,13 +246,13 @@ impl NodeBindingRows {
     /// Builds the writes that remove `volume` from bindings to `node`. Other bindings remain, since
     /// a down node may still hold the data.
     pub(super) fn without(&self, volume: &str, node: NodeId) -> Result<Vec<Write>, EditError> {
-        let there = self.iter().filter(|(_, home)| home.node == node);
-        let having = there.filter(|(_, home)| home.volumes.contains(volume));
-        let writes = having.map(|(name, home)| {
-            let mut home = home.clone();
-            home.volumes.remove(volume);
-            let is_bound = !home.volumes.is_empty() || home.named.is_some();
-            write(name, is_bound.then_some(&home))
+        let on_node = self.iter().filter(|(_, binding)| binding.node == node);
+        let having = on_node.filter(|(_, binding)| binding.volumes.contains(volume));
+        let writes = having.map(|(name, binding)| {
+            let mut binding = binding.clone();
+            binding.volumes.remove(volume);
+            let is_bound = !binding.volumes.is_empty() || binding.named.is_some();
+            write(name, is_bound.then_some(&binding))
         });
         writes.collect()
     }
@@ -252,9 +260,9 @@ impl NodeBindingRows {
     /// Returns a component's effective binding: its own, or one inherited through a shared volume
     /// known to exist on only one node.
     pub(crate) fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
-        let is_home = |home: &&Arc<NodeBinding>| component.matches_binding(home);
+        let matches_binding = |binding: &&Arc<NodeBinding>| component.matches_binding(binding);
         let own = self.all.get(&component.name);
-        if let Some(own) = own.filter(is_home) {
+        if let Some(own) = own.filter(matches_binding) {
             return Some(Arc::clone(own));
         }
         if component.volumes.is_empty() || component.named_node().is_some() {
@@ -263,7 +271,7 @@ impl NodeBindingRows {
         let volumes = component.named_volumes();
         let having = volumes.filter_map(|volume| self.having.get(&volume.source));
         let node_bindings = having.flatten().filter_map(|name| self.all.get(name));
-        let mut shared = node_bindings.filter(is_home);
+        let mut shared = node_bindings.filter(matches_binding);
         let first = shared.next()?;
         let is_only = shared.all(|other| other.node == first.node);
         is_only.then(|| Arc::clone(first))
@@ -292,8 +300,11 @@ fn replace<'a>(
 }
 
 /// Builds the write for a component's binding. `None` deletes it.
-pub(super) fn write(name: &ComponentName, home: Option<&NodeBinding>) -> Result<Write, EditError> {
-    NodeBindingRows::write(name, home.map(json_row))
+pub(super) fn write(
+    name: &ComponentName,
+    binding: Option<&NodeBinding>,
+) -> Result<Write, EditError> {
+    NodeBindingRows::write(name, binding.map(json_row))
 }
 
 #[cfg(test)]
@@ -333,7 +344,11 @@ mod tests {
         }
         for (volume, node) in [("old:/data", 1), ("new:/data", 2)] {
             let found = node_bindings.of(&component("db", &json!({"volumes": [volume]})));
-            assert_eq!(found.map(|home| home.node), Some(NodeId(node)), "{volume}");
+            assert_eq!(
+                found.map(|binding| binding.node),
+                Some(NodeId(node)),
+                "{volume}"
+            );
         }
     }
 
@@ -344,7 +359,7 @@ mod tests {
         let of = |node_bindings: &NodeBindingRows, name: &str, more: &Value| {
             node_bindings
                 .of(&component(name, more))
-                .map(|home| home.node.0)
+                .map(|binding| binding.node.0)
         };
         let written = json!({"volumes": ["data:/data"]});
         let read = json!({"volumes": ["data:/data:ro"], "kind": "job"});
@@ -406,8 +421,8 @@ mod tests {
         let moved = node_bindings.moved(NodeId(1), NodeId(3)).expect("rows");
         let rows = moved.iter().map(|write| {
             let bytes = &write.row.as_ref().expect("a home").bytes;
-            let home: NodeBinding = serde_json::from_slice(bytes).expect("a home");
-            (write.key.name().to_owned(), home.node)
+            let binding: NodeBinding = serde_json::from_slice(bytes).expect("a home");
+            (write.key.name().to_owned(), binding.node)
         });
         assert_eq!(rows.collect::<Vec<_>>(), [("db".to_owned(), NodeId(3))]);
     }

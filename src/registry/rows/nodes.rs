@@ -116,7 +116,7 @@ pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: 
             let problem = format!("node {node} was removed from the cluster");
             return Err(EditError::Rejected(problem));
         }
-        let (what, text) = match mode {
+        let (kind, text) = match mode {
             NodeMode::Draining if keeps_bound => (
                 EventKind::Drain,
                 "its instances move to other nodes; what no other node can run stays",
@@ -125,7 +125,7 @@ pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: 
             NodeMode::Cordoned => (EventKind::Cordon, "it gets no new instances"),
             NodeMode::Active => (EventKind::Uncordon, "it can get new instances again"),
         };
-        let entry = AuditEntry::new(what, Subject::Node(name), None, text);
+        let entry = AuditEntry::new(kind, Subject::Node(name), None, text);
         Ok(EditOutcome::of([NodeRows::write(&node, mode_row(mode, keeps_bound))?]).logged(entry))
     })
 }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_drains_is_not_removed_and_is_active_again_when_its_row_is_gone() {
+    fn drain_does_not_remove_node_and_deleting_row_reactivates_it() {
         let mut registry = registry();
         let name = NodeId(7).to_string();
         let row = mode_row(NodeMode::Draining, true).expect("a row");

@@ -20,8 +20,8 @@ impl Rows for NotificationLogRows {
         super::decode_siblings(register).reduce(NotificationLog::merge)
     }
 
-    fn set(definitions: &mut Definitions, name: AlertName, ledger: Option<NotificationLog>) {
-        super::set(&mut definitions.notification_logs.0, name, ledger);
+    fn set(definitions: &mut Definitions, name: AlertName, log: Option<NotificationLog>) {
+        super::set(&mut definitions.notification_logs.0, name, log);
     }
 }
 

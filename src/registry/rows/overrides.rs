@@ -21,8 +21,8 @@ impl Rows for OverrideRows {
     type Value = OperatorOverrides;
 
     fn read(_: &ComponentName, register: &Register) -> Option<OperatorOverrides> {
-        let copies = register.siblings().iter();
-        OperatorOverrides::read(copies.map(|copy| copy.row.as_ref().map(|row| &*row.bytes)))
+        let siblings = register.siblings().iter();
+        OperatorOverrides::read(siblings.map(|copy| copy.row.as_ref().map(|row| &*row.bytes)))
     }
 
     fn set(
@@ -59,13 +59,13 @@ pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
         if overrides.is_stopped == is_stopped {
             return Ok(EditOutcome::default());
         }
-        let (what, text) = if is_stopped {
+        let (kind, text) = if is_stopped {
             (EventKind::Disabled, "stopped until it is started again")
         } else {
             (EventKind::Enabled, "started")
         };
         let write = write(&name, overrides.stop(is_stopped))?;
-        Ok(EditOutcome::of([write]).logged(AuditEntry::component(what, &name, text)))
+        Ok(EditOutcome::of([write]).logged(AuditEntry::component(kind, &name, text)))
     })
 }
 

@@ -27,7 +27,7 @@ use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// The owner of a release: a project or a single component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub(crate) enum ReleaseOwner {
     Project(ProjectName),
     /// A single component with a `before` job, updated by `maelctl comp put` or `maelctl comp set`.
     Component(ComponentName),
@@ -35,7 +35,7 @@ pub(crate) enum Owner {
 
 /// Formats the registry row name. Components are prefixed with `@`, which cannot occur in a project
 /// name.
-impl fmt::Display for Owner {
+impl fmt::Display for ReleaseOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Project(name) => write!(f, "{name}"),
@@ -44,7 +44,7 @@ impl fmt::Display for Owner {
     }
 }
 
-impl FromStr for Owner {
+impl FromStr for ReleaseOwner {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
@@ -63,23 +63,23 @@ pub(crate) struct ProjectRows {
 }
 
 impl ProjectRows {
-    pub(crate) fn of(&self, owner: &Owner) -> Option<&Arc<Project>> {
+    pub(crate) fn of(&self, owner: &ReleaseOwner) -> Option<&Arc<Project>> {
         match owner {
-            Owner::Project(name) => self.projects.get(name),
-            Owner::Component(name) => self.components.get(name),
+            ReleaseOwner::Project(name) => self.projects.get(name),
+            ReleaseOwner::Component(name) => self.components.get(name),
         }
     }
 
     /// The rows with a release in progress.
-    pub(crate) fn open(&self) -> impl Iterator<Item = (Owner, &Arc<Project>)> {
+    pub(crate) fn open(&self) -> impl Iterator<Item = (ReleaseOwner, &Arc<Project>)> {
         let projects = self
             .projects
             .iter()
-            .map(|(name, row)| (Owner::Project(name.clone()), row));
+            .map(|(name, row)| (ReleaseOwner::Project(name.clone()), row));
         let components = self
             .components
             .iter()
-            .map(|(name, row)| (Owner::Component(name.clone()), row));
+            .map(|(name, row)| (ReleaseOwner::Component(name.clone()), row));
         projects
             .chain(components)
             .filter(|(_, row)| row.release.is_open())
@@ -88,7 +88,7 @@ impl ProjectRows {
     pub(crate) fn lock_holder(
         &self,
         components: &BTreeSet<ComponentName>,
-    ) -> Option<(Owner, &Project)> {
+    ) -> Option<(ReleaseOwner, &Project)> {
         Project::lock_holder(self.open().map(|(owner, row)| (owner, &**row)), components)
     }
 }
@@ -103,19 +103,19 @@ impl Deref for ProjectRows {
 
 impl Rows for ProjectRows {
     const KIND: Kind = Kind(16);
-    type Name = Owner;
+    type Name = ReleaseOwner;
     type Value = Arc<Project>;
 
-    fn read(_: &Owner, register: &Register) -> Option<Arc<Project>> {
-        let copies = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
-        Project::merge(copies).map(Arc::new)
+    fn read(_: &ReleaseOwner, register: &Register) -> Option<Arc<Project>> {
+        let siblings = values(register).filter_map(|bytes| serde_json::from_slice(bytes).ok());
+        Project::merge(siblings).map(Arc::new)
     }
 
-    fn set(definitions: &mut Definitions, owner: Owner, project: Option<Arc<Project>>) {
+    fn set(definitions: &mut Definitions, owner: ReleaseOwner, project: Option<Arc<Project>>) {
         let rows = &mut definitions.projects;
         match owner {
-            Owner::Project(name) => super::set(&mut rows.projects, name, project),
-            Owner::Component(name) => super::set(&mut rows.components, name, project),
+            ReleaseOwner::Project(name) => super::set(&mut rows.projects, name, project),
+            ReleaseOwner::Component(name) => super::set(&mut rows.components, name, project),
         };
     }
 }
@@ -173,7 +173,7 @@ impl Definitions {
 /// A release that is about to begin.
 #[derive(Debug)]
 pub(crate) struct BeginRelease {
-    pub(crate) name: Owner,
+    pub(crate) name: ReleaseOwner,
     pub(crate) release: Release,
     pub(crate) target: ProjectSnapshot,
     /// The project snapshot that the plan was computed from.
@@ -198,7 +198,7 @@ impl From<BeginRelease> for Edit {
             {
                 return Err(EditError::Conflict);
             }
-            if matches!(name, Owner::Component(_)) {
+            if matches!(name, ReleaseOwner::Component(_)) {
                 // Lock the jobs too, so that components sharing a migration job do not run it
                 // concurrently.
                 members.components.extend(target.jobs.iter().cloned());
@@ -257,7 +257,7 @@ impl From<BeginRelease> for Edit {
 /// advanced.
 #[derive(Debug, Clone)]
 pub(crate) struct ObservedRelease {
-    pub(crate) name: Owner,
+    pub(crate) name: ReleaseOwner,
     pub(crate) project: Arc<Project>,
 }
 
@@ -276,18 +276,20 @@ impl ObservedRelease {
             };
             let found = definitions.projects.of(&name).filter(is_same);
             let mut project = Project::clone(found.ok_or(EditError::Conflict)?);
-            let edited = edit.map(|edit| edit.check(definitions, now));
-            let mut edited = edited.transpose()?.unwrap_or_default();
+            let edit_outcome = edit.map(|edit| edit.check(definitions, now));
+            let mut edit_outcome = edit_outcome.transpose()?.unwrap_or_default();
             change(definitions, &mut project);
-            project.release.generation += u64::from(!edited.writes.is_empty());
-            if matches!(name, Owner::Component(_)) && !project.release.is_open() {
+            project.release.generation += u64::from(!edit_outcome.writes.is_empty());
+            if matches!(name, ReleaseOwner::Component(_)) && !project.release.is_open() {
                 // A finished single-component release keeps only its outcome; the component's
                 // revisions hold the history.
                 project.members = ProjectResources::default();
-                edited.writes.extend(remove_contents(definitions, &name)?);
+                edit_outcome
+                    .writes
+                    .extend(remove_contents(definitions, &name)?);
             }
-            (edited.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
-            Ok(edited)
+            (edit_outcome.writes).push(ProjectRows::write(&name, Some(json_row(&project)))?);
+            Ok(edit_outcome)
         })
     }
 
@@ -300,20 +302,23 @@ impl ObservedRelease {
     ) -> Edit {
         let (name, members) = (component.clone(), self.project.members.clone());
         let both = Edit::new(move |definitions, now| {
-            let mut edited = put.check(definitions, now)?;
+            let mut edit_outcome = put.check(definitions, now)?;
             let present = definitions.member_settings(&name, &members);
             if present != wanted.settings
                 && let Some(write) = revisions::recorded(definitions, &name)?
-                && edited.writes.iter().all(|other| other.key != write.key)
+                && edit_outcome
+                    .writes
+                    .iter()
+                    .all(|other| other.key != write.key)
             {
-                edited.writes.push(write);
+                edit_outcome.writes.push(write);
             }
             let names = BTreeSet::from_iter(present.keys().chain(wanted.settings.keys()));
             for setting in names {
                 let row = wanted.settings.get(setting).map(|row| row.row());
-                (edited.writes).push(SettingRows::write(&format!("{name}/{setting}"), row)?);
+                (edit_outcome.writes).push(SettingRows::write(&format!("{name}/{setting}"), row)?);
             }
-            Ok(edited)
+            Ok(edit_outcome)
         });
         self.with(Some(both), |_, project| {
             project.release.put.insert(component);
@@ -335,8 +340,8 @@ impl ObservedRelease {
                 format!("release {number} was taken back"),
             ),
         };
-        let edited = logged(Vec::new(), what, &self.name, text);
-        let note = Edit::new(|_, _| Ok(edited));
+        let edit_outcome = logged(Vec::new(), what, &self.name, text);
+        let note = Edit::new(|_, _| Ok(edit_outcome));
         self.with(Some(note), |definitions, project| {
             let release = &mut project.release;
             if stage == Stage::Done {
@@ -400,14 +405,18 @@ pub(super) fn roll_back(
     {
         project.members.extend(before.members());
     }
-    ProjectRows::write(&Owner::Project(name.clone()), Some(json_row(&project))).map(Some)
+    ProjectRows::write(
+        &ReleaseOwner::Project(name.clone()),
+        Some(json_row(&project)),
+    )
+    .map(Some)
 }
 
 /// Removes a project's rows but not its members.
 pub(crate) fn remove(name: ProjectName) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_project(&name)?;
-        let owner = Owner::Project(name);
+        let owner = ReleaseOwner::Project(name);
         Ok(logged(
             remove_rows(definitions, &owner)?,
             EventKind::Removed,
@@ -419,29 +428,32 @@ pub(crate) fn remove(name: ProjectName) -> Edit {
 
 pub(super) fn remove_rows(
     definitions: &Definitions,
-    owner: &Owner,
+    owner: &ReleaseOwner,
 ) -> Result<Vec<Write>, EditError> {
     let mut writes = remove_contents(definitions, owner)?;
     writes.push(ProjectRows::write(owner, None)?);
     Ok(writes)
 }
 
-fn remove_contents(definitions: &Definitions, owner: &Owner) -> Result<Vec<Write>, EditError> {
+fn remove_contents(
+    definitions: &Definitions,
+    owner: &ReleaseOwner,
+) -> Result<Vec<Write>, EditError> {
     let rows = definitions.releases.of(owner);
     rows.map(|row| ReleaseRows::write(row, None)).collect()
 }
 
 /// Builds the edit outcome, with an audit entry for project releases only. A single-component
 /// release is already logged as a component change.
-fn logged(writes: Vec<Write>, what: EventKind, owner: &Owner, text: String) -> EditOutcome {
-    let edited = EditOutcome::of(writes);
+fn logged(writes: Vec<Write>, what: EventKind, owner: &ReleaseOwner, text: String) -> EditOutcome {
+    let edit_outcome = EditOutcome::of(writes);
     match owner {
-        Owner::Project(name) => edited.logged(AuditEntry::new(
+        ReleaseOwner::Project(name) => edit_outcome.logged(AuditEntry::new(
             what,
             Subject::Project(name.to_string()),
             None,
             text,
         )),
-        Owner::Component(_) => edited,
+        ReleaseOwner::Component(_) => edit_outcome,
     }
 }

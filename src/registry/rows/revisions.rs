@@ -43,8 +43,8 @@ impl Definitions {
     /// readable definition.
     pub(crate) fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
         let entry = self.component(name)?;
-        let copies = self.revisions.0.get(name).into_iter().flat_map(values);
-        let kept = Revisions::merge(copies.filter_map(Revisions::parse));
+        let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
+        let kept = Revisions::merge(siblings.filter_map(Revisions::parse));
         // Include the settings' update times, because a setting change starts a revision without
         // writing the component's row.
         let settings = self.settings.resolve(&entry.value).into_iter();
@@ -86,7 +86,7 @@ fn write(name: &ComponentName, revisions: &Revisions) -> Result<Write, EditError
 pub(crate) fn replaced(
     definitions: &Definitions,
     new: &Component,
-    why: ChangeReason,
+    reason: ChangeReason,
     serves: bool,
     now: Wall,
 ) -> Result<Option<Write>, EditError> {
@@ -103,12 +103,12 @@ pub(crate) fn replaced(
     let Some(mut revisions) = definitions.revisions(&new.name) else {
         return Ok(None);
     };
-    revisions.conclude(&before, &why, serves);
+    revisions.conclude(&before, &reason, serves);
     revisions.push(
         (&before, &current.value.to_doc()),
         after,
         now,
-        why,
+        reason,
         new.to_doc(),
     );
     write(&new.name, &revisions).map(Some)
@@ -141,7 +141,7 @@ pub(crate) fn current_revision(
 
 /// Whether `revision` differs from the current definition, whose fingerprint is `now`, in more than
 /// its settings.
-pub(crate) fn is_other(
+pub(crate) fn has_different_definition(
     definitions: &Definitions,
     name: &ComponentName,
     revision: &Revision,
@@ -158,7 +158,7 @@ pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Opti
     let all = definitions.revisions(name)?;
     let found = all
         .iter()
-        .rfind(|one| !is_other(definitions, name, one, &fingerprint))?;
+        .rfind(|one| !has_different_definition(definitions, name, one, &fingerprint))?;
     Some(found.number)
 }
 
@@ -190,7 +190,9 @@ pub(crate) fn rollback_target(
              one with --to N"
         )));
     }
-    let is_other = |revision: &Revision| is_other(definitions, name, revision, &now.fingerprint);
+    let is_other = |revision: &Revision| {
+        has_different_definition(definitions, name, revision, &now.fingerprint)
+    };
     let found = match to {
         None => revisions.before(now.number, is_other),
         Some(number) => revisions.get(number),

@@ -54,13 +54,13 @@ impl RunRows {
 impl Definitions {
     /// The recorded runs of a schedule, if there are any.
     pub(crate) fn run_history(&self, name: &SourceName) -> Option<RunHistory> {
-        let copies = values(self.runs.0.get(name)?);
-        Some(RunHistory::merge(copies.filter_map(RunHistory::parse)))
+        let siblings = values(self.runs.0.get(name)?);
+        Some(RunHistory::merge(siblings.filter_map(RunHistory::parse)))
     }
 }
 
-fn write(name: &SourceName, ledger: Option<&RunHistory>) -> Result<Write, EditError> {
-    RunRows::write(name, ledger.map(|ledger| row(ledger.encode())))
+fn write(name: &SourceName, history: Option<&RunHistory>) -> Result<Write, EditError> {
+    RunRows::write(name, history.map(|history| row(history.encode())))
 }
 
 /// Builds the history write for a new, re-enabled or rescheduled source, so that earlier times are
@@ -82,24 +82,24 @@ pub(crate) fn reset_catch_up(
             cron.jitter,
         )
     };
-    let is_as_before = definitions.sources.get(&new.name).is_some_and(|old| {
+    let is_unchanged = definitions.sources.get(&new.name).is_some_and(|old| {
         let Trigger::Cron(old_cron) = &old.value.trigger else {
             return false;
         };
         (old.value.enabled || !new.enabled) && times(old_cron) == times(cron)
     });
-    if is_as_before {
+    if is_unchanged {
         return Ok(None);
     }
     // Discard history left by a removed schedule of the same name, which can happen if a run
     // started during the removal.
     let is_known = definitions.sources.contains_key(&new.name);
-    let mut ledger = definitions
+    let mut history = definitions
         .run_history(&new.name)
         .filter(|_| is_known)
         .unwrap_or_default();
-    ledger.since = ledger.since.max(now);
-    write(&new.name, Some(&ledger)).map(Some)
+    history.since = history.since.max(now);
+    write(&new.name, Some(&history)).map(Some)
 }
 
 /// Updates a schedule's run history. Writes no audit entry.
@@ -110,14 +110,14 @@ pub(crate) fn change(
     Edit::new(move |definitions, now| {
         definitions.sources.require(&name)?;
         let before = definitions.run_history(&name);
-        let mut ledger = before
+        let mut history = before
             .clone()
             .unwrap_or_else(|| RunHistory::starting_at(now));
-        change(&mut ledger);
-        if before.as_ref() == Some(&ledger) {
+        change(&mut history);
+        if before.as_ref() == Some(&history) {
             return Ok(EditOutcome::default());
         }
-        Ok(EditOutcome::of([write(&name, Some(&ledger))?]))
+        Ok(EditOutcome::of([write(&name, Some(&history))?]))
     })
 }
 
@@ -142,17 +142,17 @@ pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write
         let Trigger::Cron(cron) = &source.value.trigger else {
             continue;
         };
-        let mut ledger = definitions.run_history(name).unwrap_or_default();
-        let before = ledger.clone();
+        let mut history = definitions.run_history(name).unwrap_or_default();
+        let before = history.clone();
         if cron.delivery == DeliveryGuarantee::AtMostOnce {
-            ledger.since = ledger.since.max(now);
+            history.since = history.since.max(now);
         }
         for run in before.open().iter().filter(|run| run.held.is_some()) {
             let problem = "it was under way when the backup was made";
-            ledger.end(run, now, Outcome::with_problem(Status::Lost, problem));
+            history.end(run, now, Outcome::with_problem(Status::Lost, problem));
         }
-        if ledger != before {
-            writes.push(write(name, Some(&ledger))?);
+        if history != before {
+            writes.push(write(name, Some(&history))?);
         }
     }
     Ok(writes)
@@ -174,7 +174,7 @@ fn grant_key(source: &SourceName, is_manual: bool) -> String {
 /// later scheduled time was already granted.
 pub(crate) fn grant(
     store: &mut Store,
-    ledger: &RunHistory,
+    history: &RunHistory,
     claim: &RunClaim,
     now: Wall,
 ) -> Result<bool, StoreError> {
@@ -186,7 +186,7 @@ pub(crate) fn grant(
             .try_into()
             .map_or(now, |bytes| Wall(u64::from_be_bytes(bytes)))
     });
-    let is_granted = claim::may_grant(ledger, granted, claim.planned, now);
+    let is_granted = claim::may_grant(history, granted, claim.planned, now);
     if is_granted {
         store.set_metadata(&name, Some(&claim.planned.0.to_be_bytes()))?;
     }
@@ -255,7 +255,7 @@ mod tests {
             Wall(1),
         );
         source.expect("written");
-        let (planned, mut ledger) = (Wall(86_400_000), RunHistory::starting_at(Wall(1)));
+        let (planned, mut history) = (Wall(86_400_000), RunHistory::starting_at(Wall(1)));
         let id = RunId {
             planned,
             is_manual: false,
@@ -268,18 +268,18 @@ mod tests {
             },
             planned,
         ));
-        ledger.set(run);
-        let begun = vec![write(&name, Some(&ledger)).expect("a write")];
+        history.set(run);
+        let begun = vec![write(&name, Some(&history)).expect("a write")];
         registry.write(begun, planned).expect("written");
         let now = Wall(planned.0 + 1000);
         let writes = restored(&Definitions::of(&registry), now).expect("possible");
         registry.write(writes, now).expect("written");
-        let ledger = Definitions::of(&registry)
+        let history = Definitions::of(&registry)
             .run_history(&name)
             .expect("a ledger");
         assert!(
-            ledger.open().is_empty() && ledger.ended().len() == 1,
-            "{ledger:?}"
+            history.open().is_empty() && history.ended().len() == 1,
+            "{history:?}"
         );
     }
 }

@@ -138,9 +138,9 @@ pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edi
         let settings = &definitions.settings;
         if settings.get(&key).is_none() {
             let known: Vec<CfgKey> = settings.iter().map(|(known, _)| known).collect();
-            let alike = known.iter().filter(|one| one.component == key.component);
-            let alike = alike.map(|one| one.name.as_str());
-            return Err(not_found("setting", key.name.as_str(), alike));
+            let same_scope = known.iter().filter(|one| one.component == key.component);
+            let same_scope = same_scope.map(|one| one.name.as_str());
+            return Err(not_found("setting", key.name.as_str(), same_scope));
         }
         let users = settings.needed_by(&key);
         if !force && !users.is_empty() {
@@ -151,9 +151,9 @@ pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edi
     })
 }
 
-fn audit(what: EventKind, key: &CfgKey, text: String) -> AuditEntry {
+fn audit(kind: EventKind, key: &CfgKey, text: String) -> AuditEntry {
     let subject = Subject::Setting(key.name.to_string());
-    AuditEntry::new(what, subject, key.component.as_ref(), text)
+    AuditEntry::new(kind, subject, key.component.as_ref(), text)
 }
 
 impl SettingRows {

@@ -136,10 +136,10 @@ pub(crate) fn put(source: Source, expect: WritePrecondition) -> Edit {
         let created = before.is_none();
         let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(&source)));
         let text = format!("{}{}", verb(created), fields.unwrap_or_default());
-        let edited = replaced(definitions, &source, expect, now)?;
+        let edit_outcome = replaced(definitions, &source, expect, now)?;
         Ok(EditOutcome {
             created,
-            ..edited.logged(audit(EventKind::Put, &source, &text))
+            ..edit_outcome.logged(audit(EventKind::Put, &source, &text))
         })
     })
 }
@@ -159,13 +159,13 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
     Edit::new(move |definitions, now| {
         let mut source = definitions.sources.require(&name)?.clone();
         source.enabled = enabled;
-        let (what, text) = if enabled {
+        let (kind, text) = if enabled {
             (EventKind::Enabled, "switched on")
         } else {
             (EventKind::Disabled, "switched off")
         };
         Ok(replaced(definitions, &source, WritePrecondition::Any, now)?
-            .logged(audit(what, &source, text)))
+            .logged(audit(kind, &source, text)))
     })
 }
 
@@ -206,9 +206,9 @@ fn replaced(
     check_port(definitions, source)?;
     check_tcp(definitions, source)?;
     check_logins(definitions, source)?;
-    let begun = runs::reset_catch_up(definitions, source, now)?;
+    let history_reset = runs::reset_catch_up(definitions, source, now)?;
     let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
-    Ok(EditOutcome::of(begun.into_iter().chain([put])))
+    Ok(EditOutcome::of(history_reset.into_iter().chain([put])))
 }
 
 /// Rejects undeclared ports on the host network, where they could belong to any process.
@@ -286,7 +286,7 @@ fn check_tcp(definitions: &Definitions, source: &Source) -> Result<(), EditError
     ))
 }
 
-fn audit(what: EventKind, source: &Source, text: &str) -> AuditEntry {
+fn audit(kind: EventKind, source: &Source, text: &str) -> AuditEntry {
     let subject = Subject::Source(source.name.to_string());
-    AuditEntry::new(what, subject, Some(&source.component), text)
+    AuditEntry::new(kind, subject, Some(&source.component), text)
 }

@@ -38,11 +38,11 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
     /// replaced.
     fn load(catalog: &Catalog) -> Option<Self> {
         let row = catalog.read().tls_keys.0.get(Self::NAME)?.clone();
-        let place = TlsKeyRows::key(&Self::NAME.to_owned()).ok()?;
-        if catalog.cluster_key.is_exposed(&place, &row) {
+        let row_key = TlsKeyRows::key(&Self::NAME.to_owned()).ok()?;
+        if catalog.cluster_key.is_exposed(&row_key, &row) {
             return None;
         }
-        serde_json::from_slice(&catalog.cluster_key.decrypt(&place, &row).ok()?).ok()
+        serde_json::from_slice(&catalog.cluster_key.decrypt(&row_key, &row).ok()?).ok()
     }
 
     /// Returns an edit that stores the key.
@@ -51,8 +51,8 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
             Self::NAME.to_owned(),
             serde_json::to_vec(self).unwrap_or_default(),
         );
-        let write = TlsKeyRows::key(&name).and_then(|place| {
-            let row = catalog.cluster_key.encrypt(&place, &plain);
+        let write = TlsKeyRows::key(&name).and_then(|row_key| {
+            let row = catalog.cluster_key.encrypt(&row_key, &plain);
             let row = row.map_err(|error| EditError::Rejected(format!("the key {error}")))?;
             TlsKeyRows::write(&name, Some(row))
         });

@@ -123,8 +123,8 @@ pub(crate) fn revoke(name: String) -> Edit {
             .iter()
             .chain([&name])
             .map(|name| TokenRows::write(name, None));
-        let edited = EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?);
-        Ok(edited.logged(AuditEntry::new(
+        let edit_outcome = EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?);
+        Ok(edit_outcome.logged(AuditEntry::new(
             EventKind::Removed,
             Subject::Token(name),
             None,

@@ -41,15 +41,15 @@ pub(crate) fn redeem(ticket: JoinTicket) -> Edit {
         } else if used.contains_key(&ticket.id) {
             "the join token is for one machine, and was used".to_owned()
         } else {
-            let over = used
+            let expired = used
                 .iter()
                 .filter(|(_, expires)| expires.after(RETENTION) < now);
-            let over = over.map(|(id, _)| UsedTicketRows::write(id, None));
+            let expired = expired.map(|(id, _)| UsedTicketRows::write(id, None));
             let new = ticket
                 .is_single_use
                 .then(|| UsedTicketRows::write(&ticket.id, Some(json_row(&ticket.expires))));
             return Ok(EditOutcome::of(
-                over.chain(new).collect::<Result<Vec<_>, _>>()?,
+                expired.chain(new).collect::<Result<Vec<_>, _>>()?,
             ));
         };
         Err(EditError::Rejected(problem))

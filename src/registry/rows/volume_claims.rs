@@ -17,7 +17,7 @@ use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::runtime::VolumeState;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Claim {
+pub(crate) struct VolumeClaim {
     node: NodeId,
     volume: String,
     /// Whether the last component using the volume was removed, in which case another program may
@@ -30,33 +30,33 @@ pub(crate) struct Claim {
     expected: VolumeState,
 }
 
-impl Claim {
+impl VolumeClaim {
     fn write(&self) -> Result<Write, EditError> {
-        ClaimRows::write(&row_name(self.node, &self.volume), Some(json_row(self)))
+        VolumeClaimRows::write(&row_name(self.node, &self.volume), Some(json_row(self)))
     }
 }
 
 /// All volume claims, with one row per node and volume so that same-named volumes on different
 /// nodes never conflict.
 #[derive(Debug, Default)]
-pub(crate) struct ClaimRows(BTreeMap<String, Claim>);
+pub(crate) struct VolumeClaimRows(BTreeMap<String, VolumeClaim>);
 
-impl Rows for ClaimRows {
+impl Rows for VolumeClaimRows {
     const KIND: Kind = Kind(26);
     type Name = String;
-    type Value = Claim;
+    type Value = VolumeClaim;
 
-    fn read(_: &String, register: &Register) -> Option<Claim> {
+    fn read(_: &String, register: &Register) -> Option<VolumeClaim> {
         super::decode_winner(register)
     }
 
-    fn set(definitions: &mut Definitions, name: String, claim: Option<Claim>) {
+    fn set(definitions: &mut Definitions, name: String, claim: Option<VolumeClaim>) {
         super::set(&mut definitions.volume_claims.0, name, claim);
     }
 }
 
-impl ClaimRows {
-    fn get(&self, node: NodeId, volume: &str) -> Option<&Claim> {
+impl VolumeClaimRows {
+    fn get(&self, node: NodeId, volume: &str) -> Option<&VolumeClaim> {
         self.0.get(&row_name(node, volume))
     }
 
@@ -90,7 +90,7 @@ impl ClaimRows {
         for volume in BTreeSet::from_iter(volumes) {
             if let (Some(claim), None) = (self.get(from, volume), self.get(to, volume)) {
                 writes.push(
-                    Claim {
+                    VolumeClaim {
                         node: to,
                         ..claim.clone()
                     }
@@ -134,7 +134,7 @@ pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
         let Some(claim) = definitions.volume_claims.get(node, &volume) else {
             return Err(EditError::Conflict);
         };
-        let accepted = Claim {
+        let accepted = VolumeClaim {
             expected: VolumeState::Absent,
             ..claim.clone()
         };
@@ -161,13 +161,13 @@ pub(super) fn follow(
     component: &Component,
     to: NodeId,
 ) -> Result<Vec<Write>, EditError> {
-    let Some(home) = definitions.node_bindings.of(component) else {
+    let Some(binding) = definitions.node_bindings.of(component) else {
         return Ok(Vec::new());
     };
     let mounted = component.named_volumes().map(|volume| &volume.source);
     definitions
         .volume_claims
-        .transfer(mounted.chain(&home.volumes), home.node, to)
+        .transfer(mounted.chain(&binding.volumes), binding.node, to)
 }
 
 /// The writes that orphan the claims whose only user is a component that is being removed.
@@ -179,7 +179,7 @@ pub(super) fn orphan(
     claims
         .filter(|claim| definitions.users(&claim.volume).iter().eq([removed]))
         .map(|claim| {
-            Claim {
+            VolumeClaim {
                 is_orphaned: true,
                 ..claim.clone()
             }
@@ -189,7 +189,7 @@ pub(super) fn orphan(
 }
 
 pub(super) fn write(node: NodeId, volume: &str, expected: VolumeState) -> Result<Write, EditError> {
-    let claim = Claim {
+    let claim = VolumeClaim {
         node,
         volume: volume.to_owned(),
         is_orphaned: false,

@@ -19,12 +19,12 @@ use crate::runtime::VolumeState;
 
 /// The latest move of each volume, if one was ever attempted.
 #[derive(Debug, Default)]
-pub(crate) struct MoveRows(BTreeMap<String, Arc<VolumeMove>>);
+pub(crate) struct VolumeMoveRows(BTreeMap<String, Arc<VolumeMove>>);
 
 /// Identifies one move of a volume group: maps each volume name to its move sequence number.
 pub(crate) type MoveSequenceNumbers = BTreeMap<String, u64>;
 
-impl Rows for MoveRows {
+impl Rows for VolumeMoveRows {
     const KIND: Kind = Kind::MOVE;
     type Name = String;
     type Value = VolumeMove;
@@ -46,7 +46,7 @@ impl Rows for MoveRows {
     }
 }
 
-impl MoveRows {
+impl VolumeMoveRows {
     pub(crate) fn get(&self, volume: &str) -> Option<&VolumeMove> {
         self.0.get(volume).map(|last| &**last)
     }
@@ -82,7 +82,8 @@ pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit
     Edit::new(move |definitions, _| {
         let writes = volumes.iter().map(|volume| {
             let first = VolumeMove::begin(definitions.volume_moves.get(volume), from, to);
-            let first = first.map_err(|why| EditError::Rejected(format!("volume {volume} {why}")));
+            let first =
+                first.map_err(|reason| EditError::Rejected(format!("volume {volume} {reason}")));
             write(volume, &first?)
         });
         Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
@@ -92,11 +93,12 @@ pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit
 /// Advances a move past `stage`. The final step rebinds the components to the node named `target`.
 pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Edit {
     Edit::new(move |definitions, _| {
-        let refused = |why: &str| EditError::Rejected(why.to_owned());
+        let refused = |reason: &str| EditError::Rejected(reason.to_owned());
         let moves = &definitions.volume_moves;
-        let is_it = |last: &VolumeMove, number| (last.number, last.stage) == (number, stage);
+        let is_expected_move =
+            |last: &VolumeMove, number| (last.number, last.stage) == (number, stage);
         let last = numbers.keys().find_map(|volume| moves.get(volume));
-        let last = last.filter(|_| moves.all(&numbers, is_it));
+        let last = last.filter(|_| moves.all(&numbers, is_expected_move));
         let last = last.ok_or_else(|| refused("another node has ended the move"))?;
         let group = definitions.group(numbers.keys().cloned());
         if !group.volumes.iter().eq(numbers.keys()) || group.nodes() != [last.from].into() {
@@ -143,7 +145,7 @@ pub(crate) fn repair(
                 late.node_bindings
                     .extend(definitions.node_bindings.having(volume));
                 late.node_bindings
-                    .retain(|_, home| last.corrects(me, home.node));
+                    .retain(|_, binding| last.corrects(me, binding.node));
                 new = rebind(&late, me, &name)?;
             }
             writes.extend(new.into_iter().map(|write| (write.key.clone(), write)));
@@ -161,13 +163,14 @@ pub(crate) fn repair(
 pub(super) fn revived(
     definitions: &Definitions,
     component: &Component,
-    home: &NodeBinding,
+    binding: &NodeBinding,
 ) -> Result<Vec<Write>, EditError> {
     let volumes = component.named_volumes().map(|volume| &volume.source);
     let mut writes = Vec::new();
     for volume in volumes.collect::<BTreeSet<_>>() {
         let last = definitions.volume_moves.get(volume);
-        let Some(last) = last.filter(|last| last.access(home.node) == VolumeAccess::Stale) else {
+        let Some(last) = last.filter(|last| last.access(binding.node) == VolumeAccess::Stale)
+        else {
             continue;
         };
         let removed = definitions.nodes.removed();
@@ -176,12 +179,12 @@ pub(super) fn revived(
             return Err(EditError::Rejected(format!(
                 "constraints: the data of volume {volume} are on node {}; `maelctl volume move \
                  {volume} {}` moves them",
-                other.name, home.name
+                other.name, binding.name
             )));
         }
         let mut next = last.failed("its node was removed");
         next.number = next.number.saturating_add(1);
-        next.stale.remove(&home.node);
+        next.stale.remove(&binding.node);
         writes.push(write(volume, &next)?);
     }
     Ok(writes)
@@ -189,17 +192,17 @@ pub(super) fn revived(
 
 /// Builds the writes that rebind a volume group to another node.
 fn rebind(group: &VolumeGroup, node: NodeId, name: &str) -> Result<Vec<Write>, EditError> {
-    let writes = group.node_bindings.iter().map(|(row, home)| {
-        let home = NodeBinding {
+    let writes = group.node_bindings.iter().map(|(row, binding)| {
+        let binding = NodeBinding {
             node,
             name: name.to_owned(),
-            ..NodeBinding::clone(home)
+            ..NodeBinding::clone(binding)
         };
-        node_bindings::write(row, Some(&home))
+        node_bindings::write(row, Some(&binding))
     });
     writes.collect()
 }
 
 fn write(volume: &String, last: &VolumeMove) -> Result<Write, EditError> {
-    MoveRows::write(volume, Some(json_row(last)))
+    VolumeMoveRows::write(volume, Some(json_row(last)))
 }

@@ -14,7 +14,9 @@ use crate::crdt::row::{Key, Register};
 use crate::crdt::row::{KeyError, RowError};
 use crate::crdt::tree;
 use crate::registry::store::error::StoreError;
-use crate::registry::store::{FORMAT, LoadedState, OLD_CHECKSUM_FORMAT, QuarantinedRow, SYNCED};
+use crate::registry::store::{
+    FORMAT, LoadedState, OLD_CHECKSUM_FORMAT, QuarantinedRow, SYNC_WATERMARK_KEY,
+};
 
 type Bytes = &'static [u8];
 
@@ -28,22 +30,22 @@ const QUARANTINE: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("quar
 
 /// The size of redb's cache in bytes. All rows are in memory anyway, so only the inner pages that a
 /// commit visits are worth caching: about 1 % of 40 MB with 100,000 rows. redb's default is 1 GiB.
-const CACHE: usize = 4 << 20;
+const CACHE_BYTES: usize = 4 << 20;
 
 /// The cause of a failed database operation.
-pub(super) enum Failure {
+pub(super) enum DatabaseFailure {
     Engine(redb::Error),
     Damaged(String),
     Format(u64),
 }
 
-impl<E: Into<redb::Error>> From<E> for Failure {
+impl<E: Into<redb::Error>> From<E> for DatabaseFailure {
     fn from(error: E) -> Self {
         Self::Engine(error.into())
     }
 }
 
-impl Failure {
+impl DatabaseFailure {
     /// Converts the failure to an error for the operator.
     pub(super) fn at(self, path: &Path, doing: &'static str) -> StoreError {
         let owned = path.to_owned();
@@ -75,17 +77,17 @@ fn builder() -> Builder {
     // Without the integrity check, redb trusts a cleanly closed file even if it is corrupt, and may
     // later panic or return wrong rows.
     builder
-        .set_cache_size(CACHE)
+        .set_cache_size(CACHE_BYTES)
         .set_check_integrity_on_open(true);
     builder
 }
 
 /// Opens an existing database. An empty file is rejected.
-pub(super) fn open(path: &Path) -> Result<Database, Failure> {
+pub(super) fn open(path: &Path) -> Result<Database, DatabaseFailure> {
     Ok(builder().open(path)?)
 }
 
-pub(super) fn create(path: &Path, node: NodeId, cluster: ClusterId) -> Result<(), Failure> {
+pub(super) fn create(path: &Path, node: NodeId, cluster: ClusterId) -> Result<(), DatabaseFailure> {
     let database = builder().create(path)?;
     let transaction = database.begin_write()?;
     create_tables(&transaction, node, cluster, 0)?;
@@ -99,7 +101,7 @@ fn create_tables(
     node: NodeId,
     cluster: ClusterId,
     hlc: u64,
-) -> Result<(), Failure> {
+) -> Result<(), DatabaseFailure> {
     let mut meta = transaction.open_table(META)?;
     for (name, number) in [
         ("format", FORMAT),
@@ -116,7 +118,7 @@ fn create_tables(
 }
 
 /// Opens a read transaction as a consistent snapshot.
-pub(super) fn freeze(database: &Database) -> Result<ReadTransaction, Failure> {
+pub(super) fn freeze(database: &Database) -> Result<ReadTransaction, DatabaseFailure> {
     use redb::ReadableDatabase as _;
     Ok(database.begin_read()?)
 }
@@ -127,8 +129,8 @@ pub(super) fn copy(
     from: &ReadTransaction,
     to: &Path,
     node: impl FnOnce(NodeId) -> NodeId,
-    notes: &[&str],
-) -> Result<(), Failure> {
+    metadata_keys: &[&str],
+) -> Result<(), DatabaseFailure> {
     let meta = from.open_table(META)?;
     check_format(&meta)?;
     let node = node(NodeId(number(&meta, "node")?));
@@ -139,7 +141,7 @@ pub(super) fn copy(
     create_tables(&transaction, node, cluster, hlc)?;
     {
         let mut new_meta = transaction.open_table(META)?;
-        for name in notes {
+        for name in metadata_keys {
             let bytes = read_metadata(&meta, name)?;
             write_metadata(&mut new_meta, name, bytes.as_deref())?;
         }
@@ -147,7 +149,7 @@ pub(super) fn copy(
         for entry in from.open_table(ROWS)?.iter()? {
             let (key, value) = entry?;
             read_row(key.value(), value.value())
-                .map_err(|error| Failure::Damaged(error.to_string()))?;
+                .map_err(|error| DatabaseFailure::Damaged(error.to_string()))?;
             rows.insert(key.value(), value.value())?;
         }
     }
@@ -157,14 +159,14 @@ pub(super) fn copy(
 }
 
 /// Rejects other formats, so that they are not mistaken for corruption and moved aside.
-fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), Failure> {
+fn check_format(meta: &impl ReadableTable<&'static str, Bytes>) -> Result<(), DatabaseFailure> {
     let stored = meta.get("format")?;
-    let is_last =
+    let has_old_checksum =
         stored.is_some_and(|bytes| bytes.value().ends_with(&OLD_CHECKSUM_FORMAT.to_le_bytes()));
     match number(meta, "format") {
         Ok(FORMAT) => Ok(()),
-        Ok(found) => Err(Failure::Format(found)),
-        Err(_) if is_last => Err(Failure::Format(OLD_CHECKSUM_FORMAT)),
+        Ok(found) => Err(DatabaseFailure::Format(found)),
+        Err(_) if has_old_checksum => Err(DatabaseFailure::Format(OLD_CHECKSUM_FORMAT)),
         Err(damage) => Err(damage),
     }
 }
@@ -175,7 +177,7 @@ pub(super) fn load(
     database: &Database,
     now: Wall,
     is_durable: bool,
-) -> Result<LoadedState, Failure> {
+) -> Result<LoadedState, DatabaseFailure> {
     let transaction = database.begin_write()?;
     let loaded = {
         let mut meta = transaction.open_table(META)?;
@@ -198,7 +200,7 @@ pub(super) fn load(
             quarantined.push(QuarantinedRow { key, why });
         }
         if !quarantined.is_empty() {
-            write_metadata(&mut meta, SYNCED, None)?;
+            write_metadata(&mut meta, SYNC_WATERMARK_KEY, None)?;
         }
         LoadedState {
             node: NodeId(number(&meta, "node")?),
@@ -238,7 +240,7 @@ enum CorruptRow {
 /// each corrupt row.
 type RowScan = (Vec<(Key, Register)>, Vec<(Vec<u8>, Vec<u8>, CorruptRow)>);
 
-fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<RowScan, Failure> {
+fn read_rows(rows: &Table<'_, Bytes, Bytes>) -> Result<RowScan, DatabaseFailure> {
     let (mut registers, mut damaged) = (Vec::new(), Vec::new());
     for entry in rows.iter()? {
         let (table_key, value) = entry?;
@@ -276,8 +278,8 @@ pub(super) fn commit(
     changes: &[Change],
     removed: &[Key],
     hlc: Hlc,
-    note: Option<(&str, &[u8])>,
-) -> Result<(), Failure> {
+    metadata_entry: Option<(&str, &[u8])>,
+) -> Result<(), DatabaseFailure> {
     // If a key was changed twice, the later change must win: the sort is stable.
     let mut sorted: Vec<_> = changes
         .iter()
@@ -298,14 +300,14 @@ pub(super) fn commit(
         // decrease.
         let mark = number(&meta, "hlc")?.max(hlc.0);
         set_number(&mut meta, "hlc", mark)?;
-        if let Some((name, bytes)) = note {
+        if let Some((name, bytes)) = metadata_entry {
             write_metadata(&mut meta, name, Some(bytes))?;
         }
     }
     Ok(transaction.commit()?)
 }
 
-pub(super) fn set_cluster(database: &Database, cluster: ClusterId) -> Result<(), Failure> {
+pub(super) fn set_cluster(database: &Database, cluster: ClusterId) -> Result<(), DatabaseFailure> {
     let transaction = database.begin_write()?;
     set_number(&mut transaction.open_table(META)?, "cluster", cluster.0)?;
     Ok(transaction.commit()?)
@@ -316,7 +318,7 @@ pub(super) fn set_metadata(
     database: &Database,
     name: &str,
     bytes: Option<&[u8]>,
-) -> Result<(), Failure> {
+) -> Result<(), DatabaseFailure> {
     let transaction = database.begin_write()?;
     write_metadata(&mut transaction.open_table(META)?, name, bytes)?;
     Ok(transaction.commit()?)
@@ -326,7 +328,7 @@ fn write_metadata(
     meta: &mut Table<'_, &'static str, Bytes>,
     name: &str,
     bytes: Option<&[u8]>,
-) -> Result<(), Failure> {
+) -> Result<(), DatabaseFailure> {
     let name = format!("note/{name}");
     match bytes {
         Some(bytes) => meta.insert(&name[..], &add_checksum(name.as_bytes(), bytes)[..])?,
@@ -335,14 +337,17 @@ fn write_metadata(
     Ok(())
 }
 
-pub(super) fn get_metadata(database: &Database, name: &str) -> Result<Option<Vec<u8>>, Failure> {
+pub(super) fn get_metadata(
+    database: &Database,
+    name: &str,
+) -> Result<Option<Vec<u8>>, DatabaseFailure> {
     read_metadata(&freeze(database)?.open_table(META)?, name)
 }
 
 fn read_metadata(
     meta: &impl ReadableTable<&'static str, Bytes>,
     name: &str,
-) -> Result<Option<Vec<u8>>, Failure> {
+) -> Result<Option<Vec<u8>>, DatabaseFailure> {
     let name = format!("note/{name}");
     let Some(value) = meta.get(&name[..])? else {
         return Ok(None);
@@ -350,25 +355,28 @@ fn read_metadata(
     let bytes = strip_checksum(name.as_bytes(), value.value());
     bytes
         .map(|bytes| Some(bytes.to_vec()))
-        .ok_or_else(|| Failure::Damaged(format!("the checksum of {name} is wrong")))
+        .ok_or_else(|| DatabaseFailure::Damaged(format!("the checksum of {name} is wrong")))
 }
 
-fn number(meta: &impl ReadableTable<&'static str, Bytes>, name: &str) -> Result<u64, Failure> {
+fn number(
+    meta: &impl ReadableTable<&'static str, Bytes>,
+    name: &str,
+) -> Result<u64, DatabaseFailure> {
     let value = meta
         .get(name)?
-        .ok_or_else(|| Failure::Damaged(format!("{name} is missing")))?;
+        .ok_or_else(|| DatabaseFailure::Damaged(format!("{name} is missing")))?;
     let bytes =
         strip_checksum(name.as_bytes(), value.value()).and_then(|bytes| bytes.try_into().ok());
     bytes
         .map(u64::from_le_bytes)
-        .ok_or_else(|| Failure::Damaged(format!("the checksum of {name} is wrong")))
+        .ok_or_else(|| DatabaseFailure::Damaged(format!("the checksum of {name} is wrong")))
 }
 
 fn set_number(
     meta: &mut Table<'_, &'static str, Bytes>,
     name: &str,
     number: u64,
-) -> Result<(), Failure> {
+) -> Result<(), DatabaseFailure> {
     meta.insert(
         name,
         &add_checksum(name.as_bytes(), &number.to_le_bytes())[..],

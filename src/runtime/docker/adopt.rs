@@ -127,7 +127,7 @@ async fn take_over(
         let running =
             known.is_started() && !known.is_ended() && known.container() == Some(container);
         return if running {
-            Some(*known.frozen.lock().await != FreezeState::No)
+            Some(*known.frozen.lock().await != FreezeState::Thawed)
         } else {
             None
         };
@@ -166,9 +166,9 @@ async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paus
     } else if let Some(freezer) = shared.freezer(instance.pid(), container)
         && freezer.is_frozen()
     {
-        *frozen = FreezeState::File(freezer);
+        *frozen = FreezeState::Cgroup(freezer);
     }
-    *frozen != FreezeState::No
+    *frozen != FreezeState::Thawed
 }
 
 /// Logs the final output of a container that exited while the daemon was down, then removes it.

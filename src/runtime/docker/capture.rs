@@ -19,11 +19,11 @@ use crate::base::time::{Backoff, Wall};
 use crate::runtime::logs::{Line, Stream};
 
 /// Maximum lines per log store write. Bounds memory (16 KiB per line); batches never wait to fill.
-const BATCH: usize = 64;
+const BATCH_LINES_MAX: usize = 64;
 
 /// Stored lines scanned for the resume position. More lines than this within one millisecond would
 /// cause duplicates.
-const LOOK_BACK: usize = 1000;
+const RESUME_SCAN_LINES: usize = 1000;
 
 /// Backoff for reopening the log stream. The initial delay also bounds how late the capture task
 /// detects a container exit.
@@ -52,7 +52,7 @@ struct LogCursors([LogCursor; 2]);
 impl LogCursors {
     async fn from_log_store(shared: &Shared, id: &InstanceId) -> Self {
         let (logs, id) = (Arc::clone(&shared.logs), id.clone());
-        let lines = on_disk(move || logs.tail(&id.component(), LOOK_BACK, Some(&id))).await;
+        let lines = on_disk(move || logs.tail(&id.component(), RESUME_SCAN_LINES, Some(&id))).await;
         let lines = lines.unwrap_or_default();
         let lines = lines.iter().filter(|line| line.stream != Stream::System);
         Self::of(lines.map(|line| (line.stream, line.at)))
@@ -129,8 +129,10 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
             ReadOutcome::Closed if last => break,
             ReadOutcome::Closed => {}
             ReadOutcome::Gone => break,
-            ReadOutcome::Impossible(reason) => {
-                shared.logs.system(at, &instance.id, impossible(&reason));
+            ReadOutcome::Unsupported(reason) => {
+                shared
+                    .logs
+                    .system(at, &instance.id, unreadable_log_message(&reason));
                 break;
             }
         }
@@ -158,7 +160,7 @@ pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str)
     let _: ReadOutcome = read(shared, id, container, false, &mut position).await;
 }
 
-fn impossible(reason: &str) -> String {
+fn unreadable_log_message(reason: &str) -> String {
     format!(
         "the output of this instance cannot be shown here, because its log driver does not allow \
          reading ({reason})"
@@ -171,7 +173,7 @@ enum ReadOutcome {
     /// The container no longer exists.
     Gone,
     /// The log driver does not support reading.
-    Impossible(String),
+    Unsupported(String),
 }
 
 async fn read(
@@ -191,7 +193,9 @@ async fn read(
         .since(since)
         .build();
     let docker = shared.client.docker();
-    let mut chunks = docker.logs(container, Some(options)).ready_chunks(BATCH);
+    let mut chunks = docker
+        .logs(container, Some(options))
+        .ready_chunks(BATCH_LINES_MAX);
     let component = id.component();
     let mut skip = DuplicateFilter {
         until: *position,
@@ -210,7 +214,7 @@ async fn read(
                         // Docker returns 409 while removing a container, and 5xx if the log driver
                         // cannot be read.
                         Some(409) => ReadOutcome::Closed,
-                        Some(_) => ReadOutcome::Impossible(call.message),
+                        Some(_) => ReadOutcome::Unsupported(call.message),
                         None => ReadOutcome::Closed,
                     });
                     break;

@@ -13,7 +13,7 @@ use crate::base::time::Backoff;
 use crate::runtime::CheckError;
 
 /// Backoff for polling the command's exit status.
-const POLL: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// Runs the health check once, for at most `limit`. The error says how it failed.
 pub(super) async fn run(
@@ -51,7 +51,7 @@ async fn exit_code(shared: &Shared, container: &str, config: ExecConfig) -> Resu
             docker.start_exec(&id, Some(options)).await
         })
         .await?;
-    let mut retry = RetryBackoff::new(POLL);
+    let mut retry = RetryBackoff::new(POLL_BACKOFF);
     loop {
         retry.wait().await;
         let found = shared

@@ -28,7 +28,7 @@ const SOCKET: &str = "/var/run/docker.sock";
 /// The Docker API version requested first: that of Docker 20.10, the oldest still in a Debian
 /// release. If a newer engine rejects it, the client switches to the engine's minimum supported
 /// version.
-const API: ClientVersion = ClientVersion {
+const API_VERSION: ClientVersion = ClientVersion {
     major_version: 1,
     minor_version: 41,
 };
@@ -158,8 +158,8 @@ impl Client {
     pub(super) async fn hangs(&self) -> String {
         let is_silent = async || {
             let docker = self.docker();
-            let answer = tokio::time::timeout(HEARTBEAT_TIMEOUT, docker.ping()).await;
-            answer.is_err()
+            let response = tokio::time::timeout(HEARTBEAT_TIMEOUT, docker.ping()).await;
+            response.is_err()
         };
         loop {
             tokio::time::sleep(HEARTBEAT).await;
@@ -180,10 +180,10 @@ impl Client {
         self.docker.load_full()
     }
 
-    /// Makes one call with a deadline. `what` names the call in errors.
+    /// Makes one call with a deadline. `operation` names the call in errors.
     pub(super) async fn call<T, F, Fut>(
         &self,
-        what: &str,
+        operation: &str,
         deadline: Duration,
         call: F,
     ) -> Result<T, CallError>
@@ -191,14 +191,14 @@ impl Client {
         F: FnOnce(Arc<Docker>) -> Fut,
         Fut: Future<Output = Result<T, Error>>,
     {
-        let answer = tokio::select! {
-            answer = tokio::time::timeout(deadline, call(self.docker())) => answer,
+        let response = tokio::select! {
+            response = tokio::time::timeout(deadline, call(self.docker())) => response,
             lost = self.lost() => return Err(lost),
         };
-        match answer {
+        match response {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(self.explain(what, &error)),
-            Err(_) => Err(timeout_error(what, deadline)),
+            Ok(Err(error)) => Err(self.explain(operation, &error)),
+            Err(_) => Err(timeout_error(operation, deadline)),
         }
     }
 
@@ -238,25 +238,25 @@ impl Client {
     }
 
     /// Converts a bollard error into a `CallError` with an actionable message.
-    pub(super) fn explain(&self, what: &str, error: &Error) -> CallError {
-        explain(&self.host, what, error)
+    pub(super) fn explain(&self, operation: &str, error: &Error) -> CallError {
+        explain(&self.host, operation, error)
     }
 }
 
 /// The error for a timed-out call. Docker still counts as available, since only this call may be
 /// stuck.
-fn timeout_error(what: &str, deadline: Duration) -> CallError {
+fn timeout_error(operation: &str, deadline: Duration) -> CallError {
     CallError {
         status: None,
         message: format!(
-            "Docker did not answer `{what}` within {deadline:?}; `journalctl -u docker` may say why"
+            "Docker did not answer `{operation}` within {deadline:?}; `journalctl -u docker` may say why"
         ),
         unavailable: false,
     }
 }
 
 async fn negotiate(host: &str) -> Result<Docker, CallError> {
-    let docker = open(host, &API)?;
+    let docker = open(host, &API_VERSION)?;
     let Err(error) = ping(host, &docker).await else {
         return Ok(docker);
     };
@@ -323,8 +323,8 @@ fn url_safe_auth(mut request: BollardRequest) -> BollardRequest {
     request
 }
 
-fn explain(host: &str, what: &str, error: &Error) -> CallError {
-    let place = host.strip_prefix("unix://").unwrap_or(host);
+fn explain(host: &str, operation: &str, error: &Error) -> CallError {
+    let location = host.strip_prefix("unix://").unwrap_or(host);
     let (mut status, mut unavailable) = (None, true);
     let message = if let Error::DockerResponseServerError {
         status_code,
@@ -332,10 +332,10 @@ fn explain(host: &str, what: &str, error: &Error) -> CallError {
     } = error
     {
         (status, unavailable) = (Some(*status_code), false);
-        format!("Docker refused `{what}`: {}", message.trim())
+        format!("Docker refused `{operation}`: {}", message.trim())
     } else if io_kind(error) == Some(io::ErrorKind::PermissionDenied) {
         format!(
-            "no permission to use Docker on {place}: add the user of maelstromd to the group docker"
+            "no permission to use Docker on {location}: add the user of maelstromd to the group docker"
         )
     } else if matches!(
         error,
@@ -345,10 +345,10 @@ fn explain(host: &str, what: &str, error: &Error) -> CallError {
             | Error::IOError { .. }
             | Error::RequestTimeoutError
     ) {
-        format!("Docker does not answer on {place}: is it running? (systemctl status docker)")
+        format!("Docker does not answer on {location}: is it running? (systemctl status docker)")
     } else {
         unavailable = false;
-        format!("`{what}` failed: {error}")
+        format!("`{operation}` failed: {error}")
     };
     CallError {
         status,
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_in_progress_ends_when_docker_no_longer_answers() {
+    async fn in_flight_call_fails_when_docker_stops_responding() {
         let engine = engine::Engine::start(|line| {
             let is_ping = line.contains("/_ping");
             async move {
@@ -467,8 +467,8 @@ mod tests {
         assert!(result.expect_err("it has no answer").unavailable);
         assert!(call().await.expect_err("it is lost").unavailable);
         client.reconnect().await.expect("it answers");
-        let answer = tokio::time::timeout(Duration::from_millis(100), call()).await;
-        assert!(answer.is_err(), "Docker is asked again");
+        let response = tokio::time::timeout(Duration::from_millis(100), call()).await;
+        assert!(response.is_err(), "Docker is asked again");
     }
 
     #[test]

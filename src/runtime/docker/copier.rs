@@ -27,11 +27,11 @@ use crate::model::component::{Image, PullPolicy};
 use crate::runtime::{ProgressCallback, RuntimeError};
 
 /// Empty image for helper containers.
-const EMPTY: &str = "maelstrom-empty:1";
+const EMPTY_IMAGE: &str = "maelstrom-empty:1";
 
 /// Labels of helper containers. The value is the node ID.
-const EXPORT: &str = "maelstrom.export";
-const IMPORT: &str = "maelstrom.import";
+const LABEL_EXPORT: &str = "maelstrom.export";
+const LABEL_IMPORT: &str = "maelstrom.import";
 
 /// Import timeout, sized for terabytes over a slow network. The caller detects stalls.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -115,14 +115,13 @@ impl VolumeCopier {
         &self,
         names: &[String],
     ) -> Result<impl Stream<Item = Result<Bytes, CopyError>> + use<>, CopyError> {
-        let helper = self.create_helper(EXPORT, names).await?;
-        let folders = self.mounted_dirs(&helper).await?;
+        let helper = self.create_helper(LABEL_EXPORT, names).await?;
+        let dirs = self.mounted_dirs(&helper).await?;
         // Skip directories that require root to read.
         let walk = move || {
-            folders
-                .iter()
-                .filter(|folder| fs::read_dir(folder).is_ok())
-                .try_for_each(|folder| walk(folder.into()))
+            dirs.iter()
+                .filter(|dir| fs::read_dir(dir).is_ok())
+                .try_for_each(|dir| walk(dir.into()))
         };
         on_disk(walk).await.unwrap_or(Ok(()))?;
         let options = DownloadFromContainerOptionsBuilder::new().path(&format!("/{VOLUMES}"));
@@ -145,7 +144,7 @@ impl VolumeCopier {
         if !client.is_local() {
             return Err(CopyError::RemoteEngine);
         }
-        let helper = self.create_helper(IMPORT, names).await?;
+        let helper = self.create_helper(LABEL_IMPORT, names).await?;
         let options = UploadToContainerOptionsBuilder::new().path("/").build();
         let call = client.call("write volumes", IMPORT_TIMEOUT, async |docker| {
             let docker = bollard::Docker::clone(&docker).with_timeout(IMPORT_TIMEOUT);
@@ -181,7 +180,7 @@ impl VolumeCopier {
     /// # Errors
     /// Docker fails to remove them.
     pub async fn clear(&self) -> Result<(), CopyError> {
-        for label in [EXPORT, IMPORT] {
+        for label in [LABEL_EXPORT, LABEL_IMPORT] {
             let filter = vec![format!("{label}={}", self.0.owner.node)];
             for helper in events::list_labelled(&self.0, filter).await? {
                 // If a concurrent `keep` already removed the helper, this call fails and the
@@ -189,7 +188,7 @@ impl VolumeCopier {
                 self.remove_helper(&helper.id.unwrap_or_default()).await?;
                 let mounts = helper.mounts.into_iter().flatten();
                 let names = mounts.filter_map(|mount| mount.name);
-                for name in names.filter(|_| label == IMPORT) {
+                for name in names.filter(|_| label == LABEL_IMPORT) {
                     volumes::remove(&self.0.client, &name).await?;
                 }
             }
@@ -204,12 +203,12 @@ impl VolumeCopier {
             target: Some(format!("/{VOLUMES}/{name}")),
             source: Some(name.clone()),
             typ: Some(MountType::VOLUME),
-            read_only: Some(label == EXPORT),
-            volume_options: (label == IMPORT).then(marker::label),
+            read_only: Some(label == LABEL_EXPORT),
+            volume_options: (label == LABEL_IMPORT).then(marker::label),
             ..Mount::default()
         };
         let body = ContainerCreateBody {
-            image: Some(EMPTY.to_owned()),
+            image: Some(EMPTY_IMAGE.to_owned()),
             cmd: Some(vec!["never-started".to_owned()]),
             labels: Some([(label.to_owned(), self.0.owner.node.to_string())].into()),
             host_config: Some(HostConfig {
@@ -230,12 +229,14 @@ impl VolumeCopier {
         const NOTHING: Bytes = Bytes::from_static(&[0; 1024]);
         let client = &self.0.client;
         let found = client.call("inspect", SHORT_TIMEOUT, async |docker| {
-            docker.inspect_image(EMPTY).await
+            docker.inspect_image(EMPTY_IMAGE).await
         });
         if found.await.is_ok() {
             return Ok(());
         }
-        let options = CreateImageOptionsBuilder::new().from_src("-").repo(EMPTY);
+        let options = CreateImageOptionsBuilder::new()
+            .from_src("-")
+            .repo(EMPTY_IMAGE);
         let call = client.call("import", LONG_TIMEOUT, async |docker| {
             let files = Some(bollard::body_full(NOTHING));
             let steps = docker.create_image(Some(options.build()), files, None);
@@ -256,13 +257,13 @@ impl VolumeCopier {
 /// Checks that every entry under `root` is accessible. Docker silently omits unreadable entries
 /// from its archive.
 fn walk(root: PathBuf) -> Result<(), CopyError> {
-    let mut folders = vec![root];
-    while let Some(folder) = folders.pop() {
-        let failed = |error| CopyError::Unreadable(folder.clone(), error);
-        for entry in fs::read_dir(&folder).map_err(failed)? {
+    let mut dirs = vec![root];
+    while let Some(dir) = dirs.pop() {
+        let failed = |error| CopyError::Unreadable(dir.clone(), error);
+        for entry in fs::read_dir(&dir).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             if path.symlink_metadata().map_err(failed)?.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             }
         }
     }
@@ -270,9 +271,9 @@ fn walk(root: PathBuf) -> Result<(), CopyError> {
 }
 
 /// Syncs the file systems containing these directories.
-async fn flush(folders: Vec<String>) -> Result<(), CopyError> {
-    let flush = |folder: &String| match File::open(folder) {
-        Ok(folder) => rustix::fs::syncfs(folder).map_err(io::Error::from),
+async fn flush(dirs: Vec<String>) -> Result<(), CopyError> {
+    let flush = |dir: &String| match File::open(dir) {
+        Ok(dir) => rustix::fs::syncfs(dir).map_err(io::Error::from),
         // Opening the directory requires root. Fall back to a global `sync`, which reports no
         // errors.
         Err(_) => {
@@ -280,7 +281,7 @@ async fn flush(folders: Vec<String>) -> Result<(), CopyError> {
             Ok(())
         }
     };
-    let flushed = on_disk(move || folders.iter().try_for_each(flush)).await;
+    let flushed = on_disk(move || dirs.iter().try_for_each(flush)).await;
     let flushed = flushed.unwrap_or_else(|| Err(io::Error::other("see the log of maelstromd")));
     flushed.map_err(CopyError::Flush)
 }
@@ -290,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_that_is_too_long_for_the_archive_is_found() {
+    fn walk_detects_path_too_long_to_archive() {
         let root = tempfile::tempdir().expect("a folder");
         // Each step nests the tree in a new directory, so no system call needs the full path.
         let (top, new) = (root.path().join("top"), root.path().join("new"));

@@ -16,7 +16,7 @@ use super::super::{InstanceOwner, InstanceSpec, RuntimeError, supervisor};
 use super::image::ImageMetadata;
 use super::marker;
 use crate::base::id::InstanceId;
-use crate::model::cfg::DIRECTORY;
+use crate::model::cfg::DIRECTORY_VARIABLE;
 use crate::model::component::{
     Component, ContainerOptions, Image, Kind, Volume, VolumeKind, ulimit,
 };
@@ -43,7 +43,7 @@ const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOC
 
 /// The mount point for settings files without an explicit path. It is under `/run`, where images
 /// store nothing.
-const FILES: &str = "/run/maelstrom/cfg";
+const SETTINGS_MOUNT_PATH: &str = "/run/maelstrom/cfg";
 
 /// Directory of Lambda extensions in an image.
 const EXTENSIONS: &str = "/opt/extensions";
@@ -53,7 +53,7 @@ pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
 
 /// In-container mount point of the directory with the daemon's service mesh socket, to which the
 /// supervisor connects.
-const CALLS: &str = "/run/maelstrom/calls";
+const MESH_MOUNT_PATH: &str = "/run/maelstrom/calls";
 
 /// The smallest memory reservation that Docker accepts. A smaller one is left out, as it would
 /// reserve next to nothing.
@@ -65,7 +65,7 @@ const PROCESSES_MAX: i64 = 4096;
 
 /// Rotation limits for Docker's otherwise unbounded log files. The log store has its own copy, so
 /// these only serve `docker logs`.
-const LOG_FILE: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "2")];
+const LOG_ROTATION_OPTIONS: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "2")];
 
 pub(super) fn container_name(id: &InstanceId) -> String {
     format!("maelstrom-{id}")
@@ -207,7 +207,7 @@ fn options(container: &ContainerOptions) -> HostConfig {
         pids_limit: Some(
             container
                 .pids_limit
-                .map_or(PROCESSES_MAX, |most| most.get().into()),
+                .map_or(PROCESSES_MAX, |limit| limit.get().into()),
         ),
         extra_hosts: given(container.extra_hosts.clone()),
         devices: given(devices),
@@ -243,13 +243,13 @@ fn names(component: &Component) -> Option<NetworkingConfig> {
 }
 
 /// Adds service mesh names to a container. Returns the supervisor's mesh configuration, if any.
-pub(super) fn add_names(
+pub(super) fn add_mesh_names(
     body: &mut ContainerCreateBody,
     spec: &InstanceSpec,
-    placed: &SettingsFiles,
+    settings_files: &SettingsFiles,
     port: u16,
 ) -> Option<Value> {
-    let (names, folder) = placed.calls.as_ref()?;
+    let (names, dir) = settings_files.calls.as_ref()?;
     let variables = names.variables(spec, port).into_iter();
     let env = body.env.get_or_insert_default();
     env.extend(variables.map(|(name, value)| format!("{name}={value}")));
@@ -263,19 +263,23 @@ pub(super) fn add_names(
     // Mount the socket's directory instead of the socket itself, because the socket is recreated
     // whenever the daemon restarts.
     let mounts = host_config.mounts.get_or_insert_default();
-    mounts.push(read_only(folder, CALLS));
-    Some(supervisor::calls(names, Some(Path::new(CALLS)), None))
+    mounts.push(read_only(dir, MESH_MOUNT_PATH));
+    Some(supervisor::calls(
+        names,
+        Some(Path::new(MESH_MOUNT_PATH)),
+        None,
+    ))
 }
 
-/// Wraps the command in the supervisor. `program` is the binary's host path, and `calls` comes from
-/// [`add_names`].
+/// Wraps the command in the supervisor. `binary` is the binary's host path, and `mesh_config` comes from
+/// [`add_mesh_names`].
 pub(super) fn add_supervisor(
     body: &mut ContainerCreateBody,
-    program: &Path,
+    binary: &Path,
     spec: &InstanceSpec,
-    facts: ImageMetadata,
+    metadata: ImageMetadata,
     port: u16,
-    calls: Option<Value>,
+    mesh_config: Option<Value>,
 ) {
     let component = &*spec.component;
     // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
@@ -288,12 +292,12 @@ pub(super) fn add_supervisor(
     let own_entrypoint = body.entrypoint.take();
     let command = match &own_entrypoint {
         Some(words) if !words.is_empty() => own_command.unwrap_or_default(),
-        Some(_) | None => own_command.unwrap_or(facts.command),
+        Some(_) | None => own_command.unwrap_or(metadata.command),
     };
-    let entrypoint = own_entrypoint.unwrap_or(facts.entrypoint);
+    let entrypoint = own_entrypoint.unwrap_or(metadata.entrypoint);
     body.entrypoint = Some(vec![SUPERVISOR.to_owned()]);
     body.cmd = Some(entrypoint.into_iter().chain(command).collect());
-    let place = supervisor::LaunchOptions {
+    let launch_options = supervisor::LaunchOptions {
         listen: (Ipv4Addr::UNSPECIFIED, port).into(),
         is_listening: false,
         exit_file: None,
@@ -301,15 +305,15 @@ pub(super) fn add_supervisor(
         extensions: Some(EXTENSIONS),
     };
     let host_config = body.host_config.get_or_insert_default();
-    let config = match &calls {
-        Some(calls) if !supervisor::is_needed(component) || spec.is_temporary() => {
-            supervisor::exec_config(calls, None)
+    let config = match &mesh_config {
+        Some(mesh_config) if !supervisor::is_needed(component) || spec.is_temporary() => {
+            supervisor::exec_config(mesh_config, None)
         }
-        calls => {
+        mesh_config => {
             // Disable Docker's init process: the supervisor already forwards signals and reaps
             // children.
             host_config.init = None;
-            supervisor::config(component, place, calls.as_ref())
+            supervisor::config(component, launch_options, mesh_config.as_ref())
         }
     };
     body.env
@@ -323,26 +327,29 @@ pub(super) fn add_supervisor(
             .get_or_insert_default()
             .extend(names);
     }
-    mount_supervisor(body, program);
+    mount_supervisor(body, binary);
 }
 
 /// Mounts the supervisor, unless it is mounted already.
-pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, program: &Path) {
+pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, binary: &Path) {
     let host_config = body.host_config.get_or_insert_default();
     let mounts = host_config.mounts.get_or_insert_default();
     if mounts
         .iter()
         .all(|one| one.target.as_deref() != Some(SUPERVISOR))
     {
-        mounts.push(read_only(program, SUPERVISOR));
+        mounts.push(read_only(binary, SUPERVISOR));
     }
 }
 
 /// Mounts an instance's settings files. Files without an explicit path share one directory.
-pub(super) fn add_settings(body: &mut ContainerCreateBody, placed: &SettingsFiles) {
-    let files = placed.files.iter();
+pub(super) fn add_settings(body: &mut ContainerCreateBody, settings_files: &SettingsFiles) {
+    let files = settings_files.files.iter();
     let files = files.map(|(file, path)| read_only(file, path));
-    let dir = placed.dir.iter().map(|dir| read_only(dir, FILES));
+    let dir = settings_files
+        .dir
+        .iter()
+        .map(|dir| read_only(dir, SETTINGS_MOUNT_PATH));
     let mounts = body
         .host_config
         .get_or_insert_default()
@@ -350,12 +357,17 @@ pub(super) fn add_settings(body: &mut ContainerCreateBody, placed: &SettingsFile
         .get_or_insert_default();
     mounts.extend(files.chain(dir));
     let env = body.env.get_or_insert_default();
-    env.extend(placed.dir.iter().map(|_| format!("{DIRECTORY}={FILES}")));
-    env.extend(placed.variables.iter().map(|(variable, path)| {
+    env.extend(
+        settings_files
+            .dir
+            .iter()
+            .map(|_| format!("{DIRECTORY_VARIABLE}={SETTINGS_MOUNT_PATH}")),
+    );
+    env.extend(settings_files.variables.iter().map(|(variable, path)| {
         if path.starts_with('/') {
             format!("{variable}={path}")
         } else {
-            format!("{variable}={FILES}/{path}")
+            format!("{variable}={SETTINGS_MOUNT_PATH}/{path}")
         }
     }));
 }
@@ -460,7 +472,7 @@ fn log_config(component: &Component, default_driver: &str) -> Option<HostConfigL
     let driver = log.driver.as_deref().unwrap_or(default_driver);
     let mut options = log.options.clone();
     if matches!(driver, "json-file" | "local") {
-        for (name, value) in LOG_FILE {
+        for (name, value) in LOG_ROTATION_OPTIONS {
             options
                 .entry(name.to_owned())
                 .or_insert_with(|| value.to_owned());

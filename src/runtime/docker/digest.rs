@@ -8,7 +8,7 @@ use bollard::auth::DockerCredentials;
 use super::client::Client;
 use super::local_image;
 use super::login;
-use super::pull::{Reference, is_denied, is_unreachable};
+use super::pull::{ImageReferenceParts, is_denied, is_unreachable};
 use crate::model::component::Image;
 use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
@@ -21,8 +21,8 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Resolves an image's digest. The error explains why resolution failed.
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
-    let reference = Reference::of(name);
-    let ask = |login: Option<DockerCredentials>| {
+    let reference = ImageReferenceParts::of(name);
+    let query = |login: Option<DockerCredentials>| {
         client.call(
             "inspect the image in its registry",
             REGISTRY_TIMEOUT,
@@ -30,14 +30,14 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         )
     };
     let login = login::find(image, &reference).await;
-    let mut answer = ask(login.clone().map(|login| login.credentials)).await;
-    if login.is_some_and(|login| login.is_of_node)
-        && (answer.as_ref()).is_err_and(|error| is_denied(&error.message))
+    let mut response = query(login.clone().map(|login| login.credentials)).await;
+    if login.is_some_and(|login| login.is_from_node)
+        && (response.as_ref()).is_err_and(|error| is_denied(&error.message))
     {
         // Retry anonymously, as pulls do.
-        answer = ask(None).await;
+        response = query(None).await;
     }
-    let why = match answer {
+    let why = match response {
         Ok(found) => match found.descriptor.digest.filter(|digest| is_digest(digest)) {
             Some(digest) => return Ok(of_registry(digest)),
             None => format!("registry {} has no digest for it", reference.registry),
@@ -88,7 +88,7 @@ fn fetched(name: &str, digests: &[String]) -> Option<String> {
 
 /// The name without tag and digest, in Docker's short form.
 fn repository(text: &str) -> &str {
-    let name = Reference::of(text).name;
+    let name = ImageReferenceParts::of(text).name;
     let name = name
         .strip_prefix("docker.io/")
         .or_else(|| name.strip_prefix("index.docker.io/"))
@@ -112,12 +112,12 @@ mod tests {
 
     async fn resolve(registry: (u16, String), local: (u16, String)) -> Result<String, String> {
         let engine = Engine::start(move |line| {
-            let answer = match line {
+            let response = match line {
                 line if line.contains("/distribution/team/app:1/json") => registry.clone(),
                 line if line.contains("/images/team/app:1/json") => local.clone(),
                 _ => (200, "OK".to_owned()),
             };
-            async { answer }
+            async { response }
         });
         let client = Client::connect(engine.host()).await.expect("it answers");
         let spec = InstanceSpec::example("team/app:1");
@@ -145,42 +145,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_registry_resolves_a_tag_whatever_image_this_node_has() {
+    async fn registry_digest_takes_precedence_over_local_image() {
         let body = format!(r#"{{"Descriptor":{{"digest":"{ONE}"}},"Platforms":[]}}"#);
         let local = local_image(&format!(r#"["team/app@{TWO}"]"#));
         assert_eq!(resolve((200, body), local).await, Ok(ONE.to_owned()));
     }
 
     #[tokio::test]
-    async fn without_a_registry_only_a_digest_fetched_from_it_counts() {
+    async fn unreachable_registry_falls_back_to_pulled_digest() {
         let local = local_image(&format!(
             r#"["mirror.example/team/app@{ONE}","team/app@{TWO}"]"#
         ));
         assert_eq!(resolve(registry_down(), local).await, Ok(TWO.to_owned()));
-        let why = resolve(registry_down(), local_image("[]"))
+        let reason = resolve(registry_down(), local_image("[]"))
             .await
             .expect_err("an image that was loaded has none");
         assert!(
-            why.contains("cannot be reached") && why.contains("other nodes need it too"),
-            "{why}"
+            reason.contains("cannot be reached") && reason.contains("other nodes need it too"),
+            "{reason}"
         );
         let built = (200, format!(r#"{{"Id":"{ONE}","RepoDigests":[]}}"#));
         assert_eq!(resolve(registry_down(), built).await, Ok(ONE.to_owned()));
-        let why = resolve(
+        let reason = resolve(
             registry_down(),
             (404, r#"{"message":"no such image"}"#.to_owned()),
         )
         .await
         .expect_err("it is not there");
         assert!(
-            why.contains("registry docker.io cannot be reached")
-                && why.contains("does not have the image"),
-            "{why}"
+            reason.contains("registry docker.io cannot be reached")
+                && reason.contains("does not have the image"),
+            "{reason}"
         );
     }
 
     #[test]
-    fn every_spelling_of_an_image_name_is_recognised() {
+    fn equivalent_image_names_are_recognized() {
         let digests = [format!("nginx@{ONE}")];
         for name in [
             "nginx:1",

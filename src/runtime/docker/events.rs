@@ -21,10 +21,10 @@ use crate::runtime::{InstanceOwner, RuntimeEvent};
 
 /// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
 /// costs about 1 ms per ten containers.
-const RECONCILE: Duration = Duration::from_secs(30);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Delay before the first reconciliation, to let the subscription take effect.
-const FIRST_RECONCILE: Duration = Duration::from_millis(100);
+const FIRST_RECONCILE_DELAY: Duration = Duration::from_millis(100);
 
 /// Reconnect backoff. Docker takes 1-10 s to restart.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -61,7 +61,7 @@ async fn report_lost(shared: &Shared, reason: &str, error: CallError) -> bool {
     // Thaw all containers: on startup Docker kills them (unless live-restore is enabled) and would
     // hang on frozen ones. Survivors keep running until they are frozen again.
     for instance in shared.table.running() {
-        thaw_to_end(instance).await;
+        thaw_for_termination(instance).await;
     }
     let lost = RuntimeEvent::Disconnected(error.message);
     shared.events.send(lost).await.is_ok()
@@ -101,9 +101,9 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
         .build();
     let docker = shared.client.docker();
     let mut events = Box::pin(docker.events(Some(options)));
-    let mut reconciling = Box::pin(tokio::time::sleep(FIRST_RECONCILE));
+    let mut reconciling = Box::pin(tokio::time::sleep(FIRST_RECONCILE_DELAY));
     let (done, mut checked) = tokio::sync::mpsc::channel::<Result<(), CallError>>(1);
-    let mut is_back = false;
+    let mut is_reconnected = false;
     loop {
         tokio::select! {
             event = events.next() => match event {
@@ -124,17 +124,17 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
             }
             // Wait for channel capacity in its own `select!` branch, so that Docker events are
             // still read. Docker drops unread events.
-            Ok(room) = shared.events.reserve(), if *lost && is_back => {
+            Ok(permit) = shared.events.reserve(), if *lost && is_reconnected => {
                 tracing::info!("connected to Docker again");
-                room.send(RuntimeEvent::Reconnected);
+                permit.send(RuntimeEvent::Reconnected);
                 *lost = false;
             }
             Some(result) = checked.recv() => {
-                reconciling = Box::pin(tokio::time::sleep(RECONCILE));
+                reconciling = Box::pin(tokio::time::sleep(RECONCILE_INTERVAL));
                 match result {
                     Ok(()) => {
                         retry.reset();
-                        is_back = true;
+                        is_reconnected = true;
                     }
                     Err(error) if error.unavailable => return error.message,
                     Err(error) => tracing::warn!(%error, "cannot list containers"),
@@ -169,7 +169,7 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
         Some("destroy") => ended(shared, instance, None),
         Some("kill") if !instance.is_stopping() => drop(crate::base::telemetry::spawn(
             "docker-thaw",
-            thaw_to_end(instance),
+            thaw_for_termination(instance),
         )),
         Some("pause" | "unpause") => paused(shared, instance),
         _ => {}
@@ -185,11 +185,11 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
 /// Thaws an instance that was signaled externally (`docker stop`, `docker rm -f`, or Docker's own
 /// shutdown). Docker is unaware of the cgroup freeze and would hang waiting for the container to
 /// exit.
-async fn thaw_to_end(instance: Arc<Instance>) {
+async fn thaw_for_termination(instance: Arc<Instance>) {
     let mut frozen = instance.frozen.lock().await;
-    if let FreezeState::File(freezer) = &*frozen {
+    if let FreezeState::Cgroup(freezer) = &*frozen {
         match freezer.thaw() {
-            Ok(()) => *frozen = FreezeState::No,
+            Ok(()) => *frozen = FreezeState::Thawed,
             Err(error) => {
                 tracing::debug!(instance = %instance.id, %error, "cannot thaw a container")
             }
@@ -211,8 +211,8 @@ fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
         };
         let paused = found.state.and_then(|state| state.paused).unwrap_or(false);
         match (&*frozen, paused) {
-            (FreezeState::No, true) => *frozen = FreezeState::Paused,
-            (FreezeState::Paused, false) => *frozen = FreezeState::No,
+            (FreezeState::Thawed, true) => *frozen = FreezeState::Paused,
+            (FreezeState::Paused, false) => *frozen = FreezeState::Thawed,
             _ => {}
         }
     });

@@ -24,7 +24,7 @@ use crate::runtime::{ExecError, RuntimeError};
 
 /// File name of the supervisor binary, which is copied to the container's root directory because
 /// any other directory may be a mount.
-const PROGRAM: &str = ".maelstrom-exec";
+const SUPERVISOR_FILE_NAME: &str = ".maelstrom-exec";
 
 pub(super) async fn start(
     shared: &Shared,
@@ -74,7 +74,7 @@ async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, Exe
         (docker.upload_to_container(container, Some(options), body)).await
     });
     match copied.await {
-        Ok(()) => Ok(format!("/{PROGRAM}")),
+        Ok(()) => Ok(format!("/{SUPERVISOR_FILE_NAME}")),
         Err(error) if error.message.contains("marked read-only") => Ok(SUPERVISOR.to_owned()),
         Err(error) => Err(ExecError::Runtime(error.into())),
     }
@@ -88,6 +88,6 @@ fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
     header.set_gid(0);
     header.set_mtime(0);
     header.set_size(program.len() as u64);
-    archive.append_data(&mut header, PROGRAM, program)?;
+    archive.append_data(&mut header, SUPERVISOR_FILE_NAME, program)?;
     archive.into_inner()
 }

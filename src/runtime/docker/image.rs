@@ -57,23 +57,23 @@ impl ImageCache {
         let known = |cache: &BTreeMap<String, ImageMetadata>| cache.get(&name).cloned();
         // Tags are mutable, so images referenced by tag are inspected every time.
         let is_fixed = name.contains('@');
-        if is_fixed && let Some(facts) = known(&self.0.lock()) {
-            return Ok(facts);
+        if is_fixed && let Some(metadata) = known(&self.0.lock()) {
+            return Ok(metadata);
         }
         let found = client
             .call("inspect", SHORT_TIMEOUT, async |docker| {
                 docker.inspect_image(&name).await
             })
             .await?;
-        let facts = read(&found);
+        let metadata = read(&found);
         if is_fixed {
             let mut cache = self.0.lock();
             if cache.len() >= CACHE_MAX {
                 cache.clear();
             }
-            cache.insert(name, facts.clone());
+            cache.insert(name, metadata.clone());
         }
-        Ok(facts)
+        Ok(metadata)
     }
 }
 

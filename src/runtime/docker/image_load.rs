@@ -31,8 +31,9 @@ pub(super) async fn load(
     image: &Image,
     progress: ProgressCallback,
 ) -> Result<(), RuntimeError> {
-    let failed =
-        |why: String| RuntimeError::new(Phase::Pull, format!("image {}: {why}", image.reference));
+    let failed = |reason: String| {
+        RuntimeError::new(Phase::Pull, format!("image {}: {reason}", image.reference))
+    };
     let pinned = image.pinned.as_deref().unwrap_or_default();
     let (Ok(digest), Some(tag)) = (pinned.parse::<Digest>(), local_image::kept(image, pinned))
     else {

@@ -16,9 +16,9 @@ use crate::base::id::InstanceId;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) enum FreezeState {
     #[default]
-    No,
+    Thawed,
     /// Frozen directly through the cgroup, bypassing Docker.
-    File(Freezer),
+    Cgroup(Freezer),
     /// Paused through Docker, by this daemon or externally.
     Paused,
 }
@@ -37,10 +37,10 @@ pub(super) struct Instance {
     /// The command and timeout of the image's health check.
     pub(super) check: OnceLock<(Vec<String>, Duration)>,
     /// Image and host CPU architectures, if they differ.
-    pub(super) processors: OnceLock<(String, String)>,
+    pub(super) architectures: OnceLock<(String, String)>,
     /// In-container path of the exec supervisor, set by the first session.
     pub(super) supervisor: tokio::sync::OnceCell<String>,
-    state: Mutex<State>,
+    state: Mutex<LifecycleState>,
     /// Canceled once the process has exited.
     pub(super) ended: CancellationToken,
     /// Canceled once all output is in the log store.
@@ -50,7 +50,7 @@ pub(super) struct Instance {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LifecycleState {
     /// Whether the instance was started or adopted, so its exit must be reported.
     started: bool,
     ended: bool,
@@ -70,7 +70,7 @@ impl Instance {
             pid: OnceLock::new(),
             host_port: OnceLock::new(),
             check: OnceLock::new(),
-            processors: OnceLock::new(),
+            architectures: OnceLock::new(),
             supervisor: tokio::sync::OnceCell::new(),
             state: Mutex::default(),
             ended: CancellationToken::new(),
@@ -145,13 +145,13 @@ impl Instance {
         InstanceExit {
             code: state.code,
             out_of_memory: state.out_of_memory && killed && !state.stopping,
-            is_machine_full: false,
-            processors: self.processors.get().cloned(),
+            is_host_oom: false,
+            architectures: self.architectures.get().cloned(),
         }
     }
 }
 
-impl State {
+impl LifecycleState {
     fn take_report(&mut self) -> bool {
         let report = self.started && self.ended && !self.reported;
         self.reported |= report;

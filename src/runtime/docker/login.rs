@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::pull::Reference;
+use super::pull::ImageReferenceParts;
 use crate::base::disk::on_disk;
 use crate::model::component::Image;
 
 /// The name under which `docker login` stores the login for Docker Hub.
-const HUB: &str = "https://index.docker.io/v1/";
+const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 
 /// Timeout for a credential helper. Fetching a new password from a cloud provider takes about a
 /// second.
@@ -35,12 +35,15 @@ static LOOKUPS: Mutex<BTreeMap<String, Arc<Semaphore>>> = Mutex::new(BTreeMap::n
 pub(super) struct RegistryAuth {
     pub(super) credentials: DockerCredentials,
     /// Whether the credentials come from the node rather than the component.
-    pub(super) is_of_node: bool,
+    pub(super) is_from_node: bool,
 }
 
 /// Finds the credentials for an image's registry: the component's if set, otherwise the node's.
-pub(super) async fn find(image: &Image, reference: &Reference<'_>) -> Option<RegistryAuth> {
-    let (credentials, is_of_node) = match &image.credentials {
+pub(super) async fn find(
+    image: &Image,
+    reference: &ImageReferenceParts<'_>,
+) -> Option<RegistryAuth> {
+    let (credentials, is_from_node) = match &image.credentials {
         Some(own) => (login(&own.username, &own.password), false),
         None => (of_node(&config_dir()?, reference.registry).await?, true),
     };
@@ -50,7 +53,7 @@ pub(super) async fn find(image: &Image, reference: &Reference<'_>) -> Option<Reg
     };
     Some(RegistryAuth {
         credentials,
-        is_of_node,
+        is_from_node,
     })
 }
 
@@ -107,7 +110,7 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
 /// Looks up a registry in Docker's `config.json`. Blocks while a credential helper runs.
 fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
     let server = if registry == "docker.io" {
-        HUB
+        DOCKER_HUB_SERVER
     } else {
         registry
     };
@@ -153,7 +156,7 @@ mod tests {
     #[tokio::test]
     async fn credential_lookup_matches_docker_cli() {
         let config = json!({"auths": {
-            HUB: {"auth": "aHViOnB3"},
+            DOCKER_HUB_SERVER: {"auth": "aHViOnB3"},
             "r.example:5000": {"auth": "bWU6YTpi", "identitytoken": ""},
             "https://old.example/v2/": {"auth": "b2xkOnB3"},
             "t.example": {"auth": "", "identitytoken": "long"},
@@ -173,7 +176,7 @@ mod tests {
         }
         // A registry's helper takes precedence over its inline login, even if the helper fails.
         let mut config = config;
-        config["credHelpers"] = json!({HUB: "not-installed"});
+        config["credHelpers"] = json!({DOCKER_HUB_SERVER: "not-installed"});
         assert_eq!(stored(config.to_string().as_bytes(), "docker.io"), None);
         config["credsStore"] = json!("not-installed");
         assert_eq!(stored(config.to_string().as_bytes(), "old.example"), None);

@@ -30,7 +30,7 @@ const POLL_POLICY: (u32, Backoff) = (
 #[derive(Debug, Default)]
 pub(super) struct PrivateNetwork {
     /// Serializes network creation.
-    making: Mutex<()>,
+    creation_lock: Mutex<()>,
     has_warned: AtomicBool,
 }
 
@@ -48,22 +48,22 @@ impl PrivateNetwork {
         };
         let mut found = find().await;
         if found.as_ref().is_err_and(CallError::is_missing) {
-            let _making = self.making.lock().await;
+            let _guard = self.creation_lock.lock().await;
             found = find().await;
             if found.is_err() {
-                let made = make(client).await;
+                let created = make(client).await;
                 found = find().await;
                 // Another node on this engine may be creating the network concurrently.
-                let is_taken = made
+                let is_taken = created
                     .as_ref()
                     .is_err_and(|error| error.message.contains("conflicts with network"));
-                for looks in 1..=POLL_POLICY.0 {
+                for attempt in 1..=POLL_POLICY.0 {
                     if is_taken && found.is_err() {
-                        tokio::time::sleep(POLL_POLICY.1.pause(looks, fastrand::u64(..))).await;
+                        tokio::time::sleep(POLL_POLICY.1.pause(attempt, fastrand::u64(..))).await;
                         found = find().await;
                     }
                 }
-                found = found.map_err(|error| made.err().unwrap_or(error));
+                found = found.map_err(|error| created.err().unwrap_or(error));
             }
         }
         let why = match found.map(|network| network.options.unwrap_or_default()) {

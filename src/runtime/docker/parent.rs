@@ -9,7 +9,7 @@ use std::{fs, io};
 use crate::base::id::NodeId;
 use crate::runtime::freezer::write;
 
-const HIERARCHIES: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// The parent cgroup, by its name at the root of each hierarchy.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl ParentCgroup {
     /// Sets the memory limit in bytes (cgroup v1 or v2).
     pub(super) fn limit(&self, bytes: u64) -> io::Result<()> {
         let (name, bytes) = (self.0.trim_start_matches('/'), bytes.to_string());
-        let set = |file: String| write(&Path::new(HIERARCHIES).join(file), &bytes);
+        let set = |file: String| write(&Path::new(CGROUP_ROOT).join(file), &bytes);
         set(format!("memory/{name}/memory.limit_in_bytes"))
             .or_else(|_| set(format!("{name}/memory.max")))
     }
@@ -45,10 +45,10 @@ impl ParentCgroup {
         let Some(name) = self.0.strip_prefix('/') else {
             return;
         };
-        let hierarchies = fs::read_dir(HIERARCHIES).into_iter().flatten().flatten();
+        let hierarchies = fs::read_dir(CGROUP_ROOT).into_iter().flatten().flatten();
         for hierarchy in hierarchies
             .map(|entry| entry.path())
-            .chain([HIERARCHIES.into()])
+            .chain([CGROUP_ROOT.into()])
         {
             _ = fs::remove_dir(hierarchy.join(name));
         }

@@ -29,7 +29,7 @@ const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(120);
 type PullKey = (String, Option<(String, String)>);
 
 #[derive(Debug, Clone, Default)]
-struct State {
+struct PullState {
     done: u64,
     total: Option<u64>,
     result: Option<Result<(), RuntimeError>>,
@@ -38,7 +38,7 @@ struct State {
 /// Pulls images, coalescing concurrent pulls of the same image.
 #[derive(Debug, Default)]
 pub(super) struct ImagePuller {
-    running: Arc<Mutex<BTreeMap<PullKey, watch::Receiver<State>>>>,
+    running: Arc<Mutex<BTreeMap<PullKey, watch::Receiver<PullState>>>>,
     pub(super) blobs: OnceLock<Weak<dyn BlobFetcher>>,
 }
 
@@ -80,7 +80,12 @@ impl ImagePuller {
         self.blobs.get().and_then(Weak::upgrade).ok_or_else(missing)
     }
 
-    fn join(&self, client: &Arc<Client>, image: &Image, key: PullKey) -> watch::Receiver<State> {
+    fn join(
+        &self,
+        client: &Arc<Client>,
+        image: &Image,
+        key: PullKey,
+    ) -> watch::Receiver<PullState> {
         let mut pulls = self.running.lock();
         // Share an in-flight pull of the same image, unless its task died without a result.
         if let Some(state) = pulls.get(&key)
@@ -88,7 +93,7 @@ impl ImagePuller {
         {
             return state.clone();
         }
-        let (sender, state) = watch::channel(State::default());
+        let (sender, state) = watch::channel(PullState::default());
         pulls.insert(key.clone(), state.clone());
         drop(pulls);
         let (all, client, image) = (Arc::clone(&self.running), Arc::clone(client), image.clone());
@@ -119,14 +124,15 @@ impl ImagePuller {
 async fn fetch(
     client: &Client,
     image: &Image,
-    state: &watch::Sender<State>,
+    state: &watch::Sender<PullState>,
 ) -> Result<(), RuntimeError> {
-    let login = login::find(image, &Reference::of(&image.reference)).await;
+    let login = login::find(image, &ImageReferenceParts::of(&image.reference)).await;
     let result = fetch_with(client, image, login.as_ref(), state).await;
     match result {
         // Retry anonymously: the image may be public and the node's credentials expired.
         Err(error)
-            if is_denied(&error.reason) && login.as_ref().is_some_and(|login| login.is_of_node) =>
+            if is_denied(&error.reason)
+                && login.as_ref().is_some_and(|login| login.is_from_node) =>
         {
             let result = fetch_with(client, image, None, state).await;
             result.map_err(|_| error)
@@ -139,10 +145,10 @@ async fn fetch_with(
     client: &Client,
     image: &Image,
     login: Option<&RegistryAuth>,
-    state: &watch::Sender<State>,
+    state: &watch::Sender<PullState>,
 ) -> Result<(), RuntimeError> {
     let exact = image.resolved_reference();
-    let reference = Reference::of(&exact);
+    let reference = ImageReferenceParts::of(&exact);
     let options = CreateImageOptionsBuilder::new()
         .from_image(reference.name)
         .tag(reference.tag)
@@ -204,7 +210,7 @@ pub(super) fn missing_image_error(image: &Image) -> RuntimeError {
 fn explain(
     client: &Client,
     image: &Image,
-    reference: &Reference<'_>,
+    reference: &ImageReferenceParts<'_>,
     login: Option<&RegistryAuth>,
     error: &Error,
 ) -> RuntimeError {
@@ -226,8 +232,8 @@ fn explain(
 /// Converts Docker's error into an actionable message. Wording varies across registries and Docker
 /// releases, so unrecognized errors pass through unchanged.
 fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str) -> String {
-    let low = text.to_lowercase();
-    let has = |words: &[&str]| words.iter().any(|word| low.contains(word));
+    let lowercase = text.to_lowercase();
+    let has = |words: &[&str]| words.iter().any(|word| lowercase.contains(word));
     if is_unreachable(text) {
         return format!(
             "image {image} is not on this node and registry {registry} cannot be reached; check the network, or load \
@@ -251,8 +257,8 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
         );
     }
     if is_denied(text) {
-        let what = match login {
-            Some(login) if login.is_of_node => {
+        let hint = match login {
+            Some(login) if login.is_from_node => {
                 "does not accept the login that `docker login` has stored on this node; repeat it, \
                  or set credentials on the component"
             }
@@ -262,14 +268,14 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
                  use `docker login` on each node"
             }
         };
-        return format!("cannot pull image {image}: registry {registry} {what} (Docker: {text})");
+        return format!("cannot pull image {image}: registry {registry} {hint} (Docker: {text})");
     }
     format!("cannot pull image {image} from registry {registry}: {text}")
 }
 
 /// Whether the error is a registry authentication or authorization failure.
 pub(super) fn is_denied(text: &str) -> bool {
-    let low = text.to_lowercase();
+    let lowercase = text.to_lowercase();
     [
         "unauthorized",
         "authentication required",
@@ -278,7 +284,7 @@ pub(super) fn is_denied(text: &str) -> bool {
         "denied",
     ]
     .iter()
-    .any(|sign| low.contains(sign))
+    .any(|pattern| lowercase.contains(pattern))
 }
 
 /// Whether the error is a transient registry outage. An unknown host is more likely a typo.
@@ -288,7 +294,7 @@ fn is_transient_outage(text: &str) -> bool {
 
 /// Whether a Docker error indicates an unreachable registry.
 pub(super) fn is_unreachable(text: &str) -> bool {
-    let low = text.to_lowercase();
+    let lowercase = text.to_lowercase();
     [
         "no such host",
         "connection refused",
@@ -304,19 +310,19 @@ pub(super) fn is_unreachable(text: &str) -> bool {
         "awaiting headers",
     ]
     .iter()
-    .any(|sign| low.contains(sign))
+    .any(|pattern| lowercase.contains(pattern))
 }
 
 /// The parts of an image reference that a pull needs.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Reference<'a> {
+pub(super) struct ImageReferenceParts<'a> {
     pub(super) name: &'a str,
     /// Tag or digest. Never empty, or Docker would pull all tags.
     tag: &'a str,
     pub(super) registry: &'a str,
 }
 
-impl<'a> Reference<'a> {
+impl<'a> ImageReferenceParts<'a> {
     pub(super) fn of(text: &'a str) -> Self {
         let (name, tag) = if let Some((name, digest)) = text.split_once('@') {
             // A tag next to a digest has no effect.
@@ -419,8 +425,8 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                Reference::of(text),
-                Reference {
+                ImageReferenceParts::of(text),
+                ImageReferenceParts {
                     name,
                     tag,
                     registry

@@ -16,7 +16,7 @@ use crate::runtime::process::tree;
 const PROCESSES_MAX: usize = 1000;
 
 /// Poll interval while waiting for signaled processes to exit.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Syscall numbers of `rt_sigtimedwait`, native and 32-bit.
 const SIGWAIT_SYSCALLS: [&str; 3] = [
@@ -33,42 +33,42 @@ const SIGWAIT_SYSCALLS: [&str; 3] = [
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SignalTargets {
     /// The container's PID 1 handles the signal. This is also assumed for a remote Docker engine.
-    First,
+    Init,
     /// These descendants of PID 1, but not PID 1 itself.
-    Others(Vec<i32>),
-    Nobody,
+    Descendants(Vec<i32>),
+    Unhandled,
 }
 
-/// Finds the processes in a container that would handle `signal`. `first` is the host PID of its
+/// Finds the processes in a container that would handle `signal`. `init_pid` is the host PID of its
 /// PID 1.
-pub(super) async fn listeners(first: i64, signal: &str) -> SignalTargets {
+pub(super) async fn listeners(init_pid: i64, signal: &str) -> SignalTargets {
     let signal = signal.to_owned();
-    let found = tokio::task::spawn_blocking(move || find_listeners(first, &signal));
-    found.await.unwrap_or(SignalTargets::First)
+    let found = tokio::task::spawn_blocking(move || find_listeners(init_pid, &signal));
+    found.await.unwrap_or(SignalTargets::Init)
 }
 
-fn find_listeners(first: i64, signal: &str) -> SignalTargets {
-    let (Ok(first), Some(signal)) = (i32::try_from(first), tree::signal(signal)) else {
-        return SignalTargets::First;
+fn find_listeners(init_pid: i64, signal: &str) -> SignalTargets {
+    let (Ok(init_pid), Some(signal)) = (i32::try_from(init_pid), tree::signal(signal)) else {
+        return SignalTargets::Init;
     };
-    let is_deaf = |process: Process| process.is_first && !process.notices;
-    if !Process::read(first, signal).is_some_and(is_deaf) {
-        return SignalTargets::First;
+    let drops_signal = |process: SignalDisposition| process.is_init && !process.handles_signal;
+    if !SignalDisposition::read(init_pid, signal).is_some_and(drops_signal) {
+        return SignalTargets::Init;
     }
-    let (mut found, mut next) = (Vec::new(), tree::children(first));
+    let (mut found, mut next) = (Vec::new(), tree::children(init_pid));
     for _ in 0..PROCESSES_MAX {
         let Some(pid) = next.pop() else { break };
-        match Process::read(pid, signal) {
+        match SignalDisposition::read(pid, signal) {
             // A process that handles the signal is responsible for stopping its own children.
-            Some(process) if process.notices => found.push(pid),
+            Some(process) if process.handles_signal => found.push(pid),
             Some(_) => next.extend(tree::children(pid)),
             None => {}
         }
     }
     if found.is_empty() {
-        SignalTargets::Nobody
+        SignalTargets::Unhandled
     } else {
-        SignalTargets::Others(found)
+        SignalTargets::Descendants(found)
     }
 }
 
@@ -84,18 +84,18 @@ pub(super) async fn end(pids: &[i32], signal: &str) {
     }
     let is_running = |pid: &i32| tree::stat(*pid).is_some_and(|stat| stat.state != 'Z');
     while pids.iter().any(is_running) {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// A process's disposition toward one signal.
-struct Process {
+struct SignalDisposition {
     /// Whether the process is PID 1 of a nested PID namespace.
-    is_first: bool,
-    notices: bool,
+    is_init: bool,
+    handles_signal: bool,
 }
 
-impl Process {
+impl SignalDisposition {
     /// Reads a process's disposition toward `signal` from `/proc`. Returns `None` if the process no
     /// longer exists.
     fn read(pid: i32, signal: Signal) -> Option<Self> {
@@ -105,8 +105,8 @@ impl Process {
         let status = Status::from_file(format!("/proc/{pid}/status")).ok()?;
         let waits = waited || waits_for_signals(pid);
         Some(Self {
-            is_first: is_first(&status),
-            notices: waits || handles(&status, signal),
+            is_init: is_init(&status),
+            handles_signal: waits || handles(&status, signal),
         })
     }
 }
@@ -124,7 +124,7 @@ fn waits_for_signals(pid: i32) -> bool {
 
 /// Whether a process is PID 1 of a nested namespace. Guards against mistaking a remote engine's PID
 /// for a local one.
-fn is_first(status: &Status) -> bool {
+fn is_init(status: &Status) -> bool {
     matches!(status.nspid.as_deref(), Some([_, .., 1]))
 }
 
@@ -170,15 +170,15 @@ mod tests {
         while !is_asleep() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let process = Process::read(pid, Signal::TERM).expect("it runs");
-        assert!(!process.notices && !process.is_first);
+        let process = SignalDisposition::read(pid, Signal::TERM).expect("it runs");
+        assert!(!process.handles_signal && !process.is_init);
         sleeping.kill().expect("killed");
         sleeping.wait().expect("ended");
     }
 
     #[test]
     fn detects_container_pid_1() {
-        let is = |ids: &str| is_first(&status_of(ids, 0, 0, 0));
+        let is = |ids: &str| is_init(&status_of(ids, 0, 0, 0));
         assert_eq!(
             [
                 is("812\t1"),

@@ -85,13 +85,13 @@ pub(super) async fn start(
 
 /// Writes an instance's settings and service mesh files. `ports` are the ports that the instance
 /// listens on.
-fn place(
+fn write_instance_files(
     shared: &Shared,
     spec: &InstanceSpec,
     ports: &[u16],
 ) -> Result<SettingsFiles, RuntimeError> {
-    let placed = shared.files.write_files(spec, FileAccess::Anyone, ports)?;
-    let has_files = placed.dir.is_some() || !placed.files.is_empty();
+    let settings_files = shared.files.write_files(spec, FileAccess::Anyone, ports)?;
+    let has_files = settings_files.dir.is_some() || !settings_files.files.is_empty();
     if has_files && !shared.client.is_local() {
         let reason = format!(
             "component {} needs settings as files, but Docker runs on another machine, which \
@@ -100,15 +100,15 @@ fn place(
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     }
-    Ok(placed)
+    Ok(settings_files)
 }
 
 /// Locates the supervisor binary to mount into job containers and service mesh clients.
 fn find_supervisor(shared: &Shared, spec: &InstanceSpec) -> Result<PathBuf, RuntimeError> {
     let reason = if !shared.client.is_local() {
         "Docker runs on another machine"
-    } else if let Some(program) = supervisor::installed() {
-        return Ok(program);
+    } else if let Some(binary) = supervisor::installed() {
+        return Ok(binary);
     } else {
         "the program maelstrom-supervisor is not installed beside maelstromd"
     };
@@ -181,10 +181,10 @@ async fn add_files(
 ) -> Result<(), RuntimeError> {
     let volumes = spec.component.volumes.iter();
     for volume in volumes.filter(|volume| volume.kind == VolumeKind::Files) {
-        let failed = |why: String| {
+        let failed = |reason: String| {
             RuntimeError::new(
                 Phase::Pull,
-                format!("the files for {}: {why}", volume.target),
+                format!("the files for {}: {reason}", volume.target),
             )
         };
         if !shared.client.is_local() {
@@ -228,9 +228,9 @@ async fn run(
     if fetched {
         fetch(shared, spec, &image, progress, reply).await?;
     }
-    let facts = loop {
+    let metadata = loop {
         match shared.images.metadata(&shared.client, &image).await {
-            Ok(facts) => break facts,
+            Ok(metadata) => break metadata,
             Err(error) if error.is_missing() && image.pull == PullPolicy::Never => {
                 return Err(pull::missing_image_error(&image));
             }
@@ -241,7 +241,7 @@ async fn run(
             Err(error) => return Err(to_runtime_error(&image, error)),
         }
     };
-    let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &facts.volumes);
+    let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &metadata.volumes);
     if !undeclared.is_empty() {
         let reason = format!(
             "the cluster does not know the volumes of image {}",
@@ -255,28 +255,28 @@ async fn run(
     let is_supervised = supervisor::is_needed(&spec.component) && !spec.is_temporary();
     // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
     // the image's user.
-    let usual = if is_supervised {
+    let default_port = if is_supervised {
         // Move the supervisor off the default port 8080 if the component has service mesh
         // dependencies, which may need that port.
         (!spec.component.uses.is_empty()).then_some(CALL_PORT + 1)
     } else if spec.component.port_variable {
-        facts.port()
+        metadata.port()
     } else {
         // Without `PORT`, expect the server on one of the image's exposed ports.
-        facts.ports.iter().min().copied()
+        metadata.ports.iter().min().copied()
     };
-    let port = create::port(&spec.component, usual);
-    if let Some(check) = facts.check.clone().filter(|_| !is_supervised) {
+    let port = create::port(&spec.component, default_port);
+    if let Some(check) = metadata.check.clone().filter(|_| !is_supervised) {
         // This is the only writer, so `set` cannot fail.
         _ = instance.check.set(check);
     }
     // Record an architecture mismatch for the exit message, but do not fail: the image may run
     // under emulation.
-    if let Some(processor) = &facts.processor
+    if let Some(processor) = &metadata.processor
         && ![processor.as_str(), ""].contains(&shared.processor)
     {
         _ = instance
-            .processors
+            .architectures
             .set((processor.clone(), shared.processor.to_owned()));
     }
     let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
@@ -294,21 +294,21 @@ async fn run(
         body.host_config.get_or_insert_default().network_mode = network;
     }
     let own_ports = match spec.component.kind {
-        Kind::Service => [&facts.ports[..], &[port]].concat(),
+        Kind::Service => [&metadata.ports[..], &[port]].concat(),
         Kind::Job | Kind::Function => vec![port],
         Kind::Worker => Vec::new(),
     };
-    let placed = place(shared, spec, &own_ports)?;
-    create::add_settings(&mut body, &placed);
-    let calls = create::add_names(&mut body, spec, &placed, port);
-    if is_supervised || calls.is_some() {
-        let program = find_supervisor(shared, spec)?;
-        create::add_supervisor(&mut body, &program, spec, facts, port, calls);
+    let settings_files = write_instance_files(shared, spec, &own_ports)?;
+    create::add_settings(&mut body, &settings_files);
+    let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
+    if is_supervised || mesh_config.is_some() {
+        let binary = find_supervisor(shared, spec)?;
+        create::add_supervisor(&mut body, &binary, spec, metadata, port, mesh_config);
     } else if image.container.read_only
-        && let Ok(program) = find_supervisor(shared, spec)
+        && let Ok(binary) = find_supervisor(shared, spec)
     {
         // Mount the supervisor for `maelctl exec`, which cannot copy it into a read-only container.
-        create::mount_supervisor(&mut body, &program);
+        create::mount_supervisor(&mut body, &binary);
     }
     progress(Progress::Creating);
     let container = loop {

@@ -37,7 +37,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff for container removal. Busy devices and networks clear within seconds. After an hour,
 /// removal is left to an operator or the next daemon start.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
-const TRIES: usize = 64;
+const REMOVE_ATTEMPTS_MAX: usize = 64;
 
 /// Reports an instance's exit and removes it. Call only if [`Instance::set_ended`] or
 /// [`Instance::set_started`] returned true.
@@ -198,12 +198,12 @@ async fn stop_gracefully(
     let signal = own
         .filter(|_| signal == STOP_SIGNAL)
         .unwrap_or_else(|| signal.to_owned());
-    let first = found.state.and_then(|state| state.pid);
-    let first = first.filter(|_| shared.client.is_local()).unwrap_or(0);
-    let others = match signals::listeners(first, &signal).await {
-        SignalTargets::Nobody => return Ok(false),
-        SignalTargets::Others(pids) => pids,
-        SignalTargets::First => match kill(shared, container, &signal).await {
+    let init_pid = found.state.and_then(|state| state.pid);
+    let init_pid = init_pid.filter(|_| shared.client.is_local()).unwrap_or(0);
+    let descendants = match signals::listeners(init_pid, &signal).await {
+        SignalTargets::Unhandled => return Ok(false),
+        SignalTargets::Descendants(pids) => pids,
+        SignalTargets::Init => match kill(shared, container, &signal).await {
             Ok(true) => Vec::new(),
             Ok(false) => return Ok(true),
             Err(error) if error.unavailable => return Err(error),
@@ -221,7 +221,7 @@ async fn stop_gracefully(
     let ended = async {
         tokio::select! {
             () = wait(shared, instance, container) => true,
-            () = signals::end(&others, &signal), if !others.is_empty() => false,
+            () = signals::end(&descendants, &signal), if !descendants.is_empty() => false,
         }
     };
     Ok(tokio::time::timeout(grace, ended).await.unwrap_or(false))
@@ -337,7 +337,7 @@ async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), Ca
 /// Tries to remove a container until that succeeds, the daemon stops, or about an hour has passed.
 pub(super) async fn remove_with_retries(shared: &Shared, container: &str) {
     let mut retry = RetryBackoff::new(RETRY);
-    for _ in 0..TRIES {
+    for _ in 0..REMOVE_ATTEMPTS_MAX {
         match remove(shared, container).await {
             Ok(()) => return,
             Err(error) => tracing::debug!(container, %error, "cannot remove the container yet"),

@@ -16,7 +16,7 @@ use crate::model::Component;
 use crate::runtime::VolumeWriter;
 
 /// Length of an anonymous volume's name, in hex digits.
-const ANONYMOUS: usize = 64;
+const ANONYMOUS_NAME_LEN: usize = 64;
 
 /// The maximum length of the path part of a volume name. Longer paths are truncated.
 const PATH_MAX: usize = 100;
@@ -154,7 +154,7 @@ fn volume_name(cluster: ClusterId, component: &ComponentName, path: &str) -> Str
 
 /// Whether `name` is a Docker-generated volume name.
 fn is_anonymous(name: &str) -> bool {
-    name.len() == ANONYMOUS && name.bytes().all(|b| b.is_ascii_hexdigit())
+    name.len() == ANONYMOUS_NAME_LEN && name.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
 #[cfg(test)]
@@ -163,8 +163,8 @@ mod tests {
 
     #[test]
     fn detects_anonymous_volume_names() {
-        assert!(is_anonymous(&"0af".repeat(22)[..ANONYMOUS]));
-        assert!(!is_anonymous("shop_pgdata") && !is_anonymous(&"z".repeat(ANONYMOUS)));
+        assert!(is_anonymous(&"0af".repeat(22)[..ANONYMOUS_NAME_LEN]));
+        assert!(!is_anonymous("shop_pgdata") && !is_anonymous(&"z".repeat(ANONYMOUS_NAME_LEN)));
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_paths_of_a_component_get_one_volume() {
+    fn distinct_paths_get_distinct_volume_names() {
         let name = |path: &str| volume_name(ClusterId(1), &"db".parse().expect("a name"), path);
         let long = format!("/{}", "a".repeat(300));
         let paths = ["/a/b", "/a.b", "/a b", &long, &long[1..]];

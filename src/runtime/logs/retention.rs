@@ -16,17 +16,17 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 
 /// File storing the cumulative uptime in milliseconds.
-const RUNNING_TIME: &str = "running-time.ms";
+const UPTIME_FILE: &str = "running-time.ms";
 
 /// Minimum number of log rotations per retention period, so that lines are kept at most one seventh
 /// longer than configured.
-const PARTS: u32 = 7;
+const ROTATIONS_PER_PERIOD: u32 = 7;
 
 /// Free disk percentage to maintain; matches Kubernetes' image GC threshold.
 const FREE_PERCENT: u64 = 15;
 
 /// Cap on the free-space target in bytes, since pruning logs cannot free much more.
-const FREE_ENOUGH: u64 = 2 << 30;
+const FREE_TARGET_MAX: u64 = 2 << 30;
 
 /// Maximum percentage of the disk used by all logs together. Matches the systemd journal's default.
 const LOGS_PERCENT: u64 = 10;
@@ -52,7 +52,7 @@ impl Default for Retention {
 impl Retention {
     /// Maximum sweep interval that still enforces the age limit.
     pub fn period(&self) -> Duration {
-        (self.age / PARTS).max(Duration::from_millis(1))
+        (self.age / ROTATIONS_PER_PERIOD).max(Duration::from_millis(1))
     }
 }
 
@@ -66,7 +66,7 @@ pub struct DiskSpace {
 impl DiskSpace {
     /// Returns the shortfall from the free-space target, in bytes.
     pub fn shortfall(&self) -> u64 {
-        let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_ENOUGH);
+        let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_TARGET_MAX);
         wanted.saturating_sub(self.free)
     }
 }
@@ -81,7 +81,7 @@ pub struct PruneSummary {
 
 /// Reads the uptime stored by the last sweep. If it is missing, logs are retained longer.
 pub(super) fn stored_running_time(dir: &Path) -> Duration {
-    let text = fs::read_to_string(dir.join(RUNNING_TIME)).unwrap_or_default();
+    let text = fs::read_to_string(dir.join(UPTIME_FILE)).unwrap_or_default();
     Duration::from_millis(text.trim().parse().unwrap_or(0))
 }
 
@@ -102,18 +102,18 @@ impl LogStore {
     pub fn sweep(
         &self,
         passed: Duration,
-        room: Option<DiskSpace>,
+        space: Option<DiskSpace>,
         known: &BTreeSet<ComponentName>,
     ) -> io::Result<Option<PruneSummary>> {
         let (shared, retention) = (&self.shared, self.shared.retention);
         let before = *shared.running.lock();
-        let running = before.saturating_add(passed);
-        *shared.running.lock() = running;
+        let uptime = before.saturating_add(passed);
+        *shared.running.lock() = uptime;
         // Overwrite in place, which also works on a full disk.
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
-        let text = format!("{:020}\n", running.as_millis());
-        _ = (options.open(shared.dir.join(RUNNING_TIME)))
+        let text = format!("{:020}\n", uptime.as_millis());
+        _ = (options.open(shared.dir.join(UPTIME_FILE)))
             .and_then(|file| file.write_all_at(text.as_bytes(), 0));
 
         let part = |time: Duration| time.as_millis() / retention.period().as_millis();
@@ -125,9 +125,9 @@ impl LogStore {
         for name in segments::list(&shared.dir)? {
             let log = self.log(&name);
             let segments = &mut log.stored().segments;
-            if part(before) != part(running) {
+            if part(before) != part(uptime) {
                 // If the disk is full, the lines stay in the active segment.
-                _ = segments.seal(running);
+                _ = segments.seal(uptime);
             }
             let (sealed, bytes) = (
                 segments.trim(retention.bytes, is_old),
@@ -144,11 +144,12 @@ impl LogStore {
             ));
         }
         let all = current + logs.iter().map(|(bytes, _)| *bytes).sum::<u64>();
-        let excess = |room: DiskSpace| {
-            room.shortfall()
-                .max(all.saturating_sub(room.total / 100 * LOGS_PERCENT))
+        let excess = |space: DiskSpace| {
+            space
+                .shortfall()
+                .max(all.saturating_sub(space.total / 100 * LOGS_PERCENT))
         };
-        Ok(prune(logs, room.map_or(0, excess)))
+        Ok(prune(logs, space.map_or(0, excess)))
     }
 }
 
@@ -160,8 +161,8 @@ fn prune(mut logs: Vec<(u64, VecDeque<SealedSegment>)>, wanted: u64) -> Option<P
         complete_since: Wall(0),
     };
     while pruned.bytes < wanted {
-        let givers = logs.iter_mut().filter(|(_, files)| files.len() > 1);
-        let Some((bytes, files)) = givers.max_by_key(|(bytes, _)| *bytes) else {
+        let candidates = logs.iter_mut().filter(|(_, files)| files.len() > 1);
+        let Some((bytes, files)) = candidates.max_by_key(|(bytes, _)| *bytes) else {
             break;
         };
         let Some(oldest) = files.pop_front() else {

@@ -20,7 +20,7 @@ use crate::base::time::Wall;
 pub(super) const FOLLOW_LAG: usize = 1024;
 
 /// Bytes added to each line's text length when enforcing the result size limit.
-const OVERHEAD: u64 = 200;
+const LINE_OVERHEAD_BYTES: u64 = 200;
 
 /// Selects lines. All conditions that are set must be met.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,8 +108,11 @@ pub(super) struct Follower {
 impl Follower {
     /// Sends the matching lines of write number `write`. Returns false if the receiver was dropped.
     pub(super) fn send(&self, log: &LogName, write: u64, lines: &[Line]) -> bool {
-        if self.selection.takes_log(log) {
-            for line in lines.iter().filter(|line| self.selection.takes(&raw(line))) {
+        if self.selection.matches_log(log) {
+            for line in lines
+                .iter()
+                .filter(|line| self.selection.matches_line(&raw(line)))
+            {
                 _ = self.lines.send((write, Arc::new(line.clone())));
             }
         }
@@ -130,8 +133,10 @@ impl LogSubscription {
             };
             let seen = self.seen.get(&line.instance.component());
             let previous = self.previous.take();
-            let goes_on = previous.is_some_and(|previous| continues(&raw(&previous), &raw(&line)));
-            if seen.is_none_or(|seen| write > *seen) && (goes_on || self.search.matches(&line.text))
+            let is_continuation =
+                previous.is_some_and(|previous| continues(&raw(&previous), &raw(&line)));
+            if seen.is_none_or(|seen| write > *seen)
+                && (is_continuation || self.search.matches(&line.text))
             {
                 self.previous = Some(Arc::clone(&line));
                 return Some(FollowEvent::Line(line));
@@ -141,7 +146,7 @@ impl LogSubscription {
 }
 
 impl LogFilter {
-    fn takes_log(&self, log: &LogName) -> bool {
+    fn matches_log(&self, log: &LogName) -> bool {
         log.kind == self.kind && (self.names.is_empty() || self.names.contains(&log.name))
     }
 
@@ -154,7 +159,7 @@ impl LogFilter {
     }
 
     /// Whether a line meets all conditions but `grep`.
-    fn takes(&self, line: &RawLine<'_>) -> bool {
+    fn matches_line(&self, line: &RawLine<'_>) -> bool {
         let is_of =
             |one: &Option<InstanceId>| one.as_ref().is_none_or(|one| one.as_str() == line.instance);
         let is_in = |span: &LogTimeRange| {
@@ -227,8 +232,9 @@ impl Search {
         if (self.needle.as_ref()).is_some_and(|needle| needle.find(text).is_none()) {
             return;
         }
-        let is_taken = |line: &RawLine<'_>| line.at >= floor && self.selection.takes(line);
-        let lines: Vec<RawLine<'_>> = segments::decode(text).filter(is_taken).collect();
+        let is_selected =
+            |line: &RawLine<'_>| line.at >= floor && self.selection.matches_line(line);
+        let lines: Vec<RawLine<'_>> = segments::decode(text).filter(is_selected).collect();
         let groups = lines.chunk_by(continues).rev();
         let groups = groups.filter(|group| group.iter().any(|line| self.matches(line.text)));
         let lines = groups
@@ -241,15 +247,15 @@ impl Search {
                     text: line.text.to_owned(),
                 })
             });
-        let room = self.selection.tail.saturating_sub(into.len());
-        into.extend(lines.take(room));
+        let remaining = self.selection.tail.saturating_sub(into.len());
+        into.extend(lines.take(remaining));
     }
 
     /// Counts how many of `lines` (newest first) fit within the filter's byte limit.
     fn fitting<'a>(&self, lines: impl Iterator<Item = &'a Line>) -> usize {
         let mut held = 0;
         let fits = |line: &&Line| {
-            held += line.text.len() as u64 + OVERHEAD;
+            held += line.text.len() as u64 + LINE_OVERHEAD_BYTES;
             self.selection.bytes.is_none_or(|bytes| held <= bytes)
         };
         lines.take_while(fits).count()
@@ -257,9 +263,13 @@ impl Search {
 }
 
 impl LogStore {
-    /// Returns the newest matching lines. Calls `go_on` before each sealed segment to allow
+    /// Returns the newest matching lines. Calls `should_continue` before each sealed segment to allow
     /// cancellation.
-    pub fn search(&self, search: &Search, mut go_on: impl FnMut() -> bool) -> SearchResult {
+    pub fn search(
+        &self,
+        search: &Search,
+        mut should_continue: impl FnMut() -> bool,
+    ) -> SearchResult {
         let (selection, mut found) = (&search.selection, SearchResult::default());
         let kind = selection.kind;
         let mut logs: Vec<LogName> = if selection.names.is_empty() {
@@ -271,14 +281,14 @@ impl LogStore {
         };
         // Include new logs that have not been flushed yet.
         logs.extend(self.logs.lock().logs.keys().cloned());
-        logs.retain(|log| selection.takes_log(log));
+        logs.retain(|log| selection.matches_log(log));
         logs.sort();
         logs.dedup();
         for log in logs {
             let is_full = found.is_too_large || found.lines.len() >= selection.tail;
             let oldest = found.lines.first().filter(|_| is_full);
             let floor = oldest.map_or(Wall(0), |oldest| oldest.at);
-            let lines = self.search_log(&log, search, floor, &mut go_on, &mut found);
+            let lines = self.search_log(&log, search, floor, &mut should_continue, &mut found);
             // Sort by timestamp only when merging several logs, so that a single log keeps its
             // write order even if the clock jumped.
             let is_mixed = !found.lines.is_empty() && !lines.is_empty();
@@ -300,14 +310,14 @@ impl LogStore {
         log: &LogName,
         search: &Search,
         floor: Wall,
-        go_on: &mut impl FnMut() -> bool,
+        should_continue: &mut impl FnMut() -> bool,
         found: &mut SearchResult,
     ) -> Vec<Line> {
         let (selection, open) = (&search.selection, self.log(log));
         // Block writers only for this snapshot. Sealed segments are immutable.
         let stored = open.stored();
         let (current, sealed) = (stored.segments.current(), stored.segments.sealed());
-        let is_cut = stored.segments.is_truncated(&sealed);
+        let is_truncated = stored.segments.is_truncated(&sealed);
         (found.seen).insert(log.name.clone(), self.shared.writes.load(Ordering::SeqCst));
         drop(stored);
 
@@ -318,7 +328,7 @@ impl LogStore {
             if lines.len() >= selection.tail || search.fitting(lines.iter()) < lines.len() {
                 break;
             }
-            if !go_on() {
+            if !should_continue() {
                 found.is_stopped = true;
                 break;
             }
@@ -332,11 +342,11 @@ impl LogStore {
         let oldest = sealed.first().map(|oldest| oldest.times.0);
         let oldest = oldest.or_else(|| segments::decode(&current).next().map(|line| line.at));
         let oldest = oldest.unwrap_or_else(Self::stamp);
-        let asks_for_more = match selection.since {
+        let needs_older_lines = match selection.since {
             Some(since) => since < oldest,
             None => selection.until.is_some() && floor < oldest && lines.len() < selection.tail,
         };
-        if is_cut && asks_for_more {
+        if is_truncated && needs_older_lines {
             found.begins = found.begins.take().max(Some((oldest, log.name.clone())));
         }
         lines
@@ -346,7 +356,7 @@ impl LogStore {
     pub fn search_and_follow(
         &self,
         search: &Search,
-        go_on: impl FnMut() -> bool,
+        should_continue: impl FnMut() -> bool,
     ) -> (SearchResult, LogSubscription) {
         let (sender, lines) = broadcast::channel(FOLLOW_LAG);
         let mut followers = self.shared.followers.lock();
@@ -356,7 +366,7 @@ impl LogStore {
             lines: sender,
         });
         drop(followers);
-        let mut found = self.search(search, go_on);
+        let mut found = self.search(search, should_continue);
         let (search, seen) = (search.clone(), std::mem::take(&mut found.seen));
         (
             found,

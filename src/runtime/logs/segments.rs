@@ -18,7 +18,7 @@ use crate::base::time::Wall;
 pub(super) const SEGMENT_MAX: u64 = 1 << 20;
 
 /// zstd compression level. On logs, level 3 is slower and no smaller.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 
 /// Maximum decompressed segment size in bytes. A segment that declares more is corrupt.
 const UNPACKED_MAX: usize = 64 << 20;
@@ -27,7 +27,7 @@ const UNPACKED_MAX: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) struct Segments {
     current: PathBuf,
-    folder: PathBuf,
+    sealed_dir: PathBuf,
     open: Option<File>,
 }
 
@@ -67,14 +67,14 @@ impl Segments {
     pub(super) fn new(dir: &Path, name: &LogName) -> Self {
         Self {
             current: dir.join(format!("{name}.log")),
-            folder: dir.join(name.to_string()),
+            sealed_dir: dir.join(name.to_string()),
             open: None,
         }
     }
 
     /// The size of the current file in bytes.
     pub(super) fn current_bytes(&self) -> u64 {
-        fs::metadata(&self.current).map_or(0, |about| about.len())
+        fs::metadata(&self.current).map_or(0, |metadata| metadata.len())
     }
 
     /// Writes all lines or none. If the current file is full, it is sealed first, and the oldest files
@@ -82,7 +82,7 @@ impl Segments {
     pub(super) fn write(
         &mut self,
         lines: &[Line],
-        running: Duration,
+        uptime: Duration,
         max_bytes: u64,
     ) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(lines.iter().map(|line| line.text.len() + 96).sum());
@@ -95,7 +95,7 @@ impl Segments {
         };
         let mut size = file.metadata()?.len();
         if size > 0 && size + bytes.len() as u64 > SEGMENT_MAX {
-            self.seal(running)?;
+            self.seal(uptime)?;
             self.trim(max_bytes, |_| false);
             size = 0;
         }
@@ -125,15 +125,15 @@ impl Segments {
 
     /// Compresses the lines of the current file, and empties it. The file itself stays, because during an
     /// upgrade two daemons have it open.
-    pub(super) fn seal(&self, running: Duration) -> io::Result<()> {
-        self.compress(running)?;
+    pub(super) fn seal(&self, uptime: Duration) -> io::Result<()> {
+        self.compress(uptime)?;
         OpenOptions::new()
             .write(true)
             .open(&self.current)?
             .set_len(0)
     }
 
-    fn compress(&self, running: Duration) -> io::Result<()> {
+    fn compress(&self, uptime: Duration) -> io::Result<()> {
         let text = fs::read(&self.current)?;
         let times = decode(&text).map(|line| (line.at, line.at));
         let Some((first, last)) = times.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else {
@@ -141,27 +141,30 @@ impl Segments {
         };
         // If all earlier segments were deleted, number this segment 2: readers detect a truncated
         // log by the absence of segment 1.
-        let before = u64::from(self.folder.exists());
+        let before = u64::from(self.sealed_dir.exists());
         let number = 1 + self.sealed().last().map_or(before, |last| last.number);
         let name = format!(
             "{number:010}-{}-{}-{}.zst",
             first.0,
             last.0,
-            running.as_millis()
+            uptime.as_millis()
         );
         let unfinished = self.current.with_extension("tmp");
         let write = || {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
             let mut file = options.open(&unfinished)?;
-            file.write_all(&zstd::bulk::compress(whole_lines(&text), LEVEL)?)?;
+            file.write_all(&zstd::bulk::compress(
+                whole_lines(&text),
+                COMPRESSION_LEVEL,
+            )?)?;
             // Sync first, or a power failure could lose previously durable lines.
             file.sync_data()?;
             fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
-                .create(&self.folder)?;
-            fs::rename(&unfinished, self.folder.join(name))
+                .create(&self.sealed_dir)?;
+            fs::rename(&unfinished, self.sealed_dir.join(name))
         };
         write().inspect_err(|_| drop(fs::remove_file(&unfinished)))
     }
@@ -173,7 +176,10 @@ impl Segments {
 
     /// The sealed files, oldest first.
     pub(super) fn sealed(&self) -> Vec<SealedSegment> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let entries = fs::read_dir(&self.sealed_dir)
+            .into_iter()
+            .flatten()
+            .flatten();
         let mut all: Vec<SealedSegment> = entries
             .filter_map(|entry| SealedSegment::of(&entry))
             .collect();
@@ -183,7 +189,7 @@ impl Segments {
 
     /// Whether older segments than `sealed` were deleted.
     pub(super) fn is_truncated(&self, sealed: &[SealedSegment]) -> bool {
-        (sealed.first()).map_or_else(|| self.folder.exists(), |oldest| oldest.number > 1)
+        (sealed.first()).map_or_else(|| self.sealed_dir.exists(), |oldest| oldest.number > 1)
     }
 
     /// Removes the oldest segments until none is expired and a full active segment fits within
@@ -207,7 +213,7 @@ impl Segments {
     /// Deletes the files of an empty log. The next sweep retries after an error.
     pub(super) fn delete(&mut self) {
         self.open = None;
-        _ = fs::remove_dir(&self.folder);
+        _ = fs::remove_dir(&self.sealed_dir);
         _ = fs::remove_file(&self.current);
     }
 }
@@ -228,12 +234,12 @@ impl SealedSegment {
 
     /// Reads and decompresses the segment.
     pub(super) fn read(&self) -> io::Result<Vec<u8>> {
-        let packed = fs::read(&self.path)?;
-        let size = zstd::zstd_safe::get_frame_content_size(&packed)
+        let compressed = fs::read(&self.path)?;
+        let size = zstd::zstd_safe::get_frame_content_size(&compressed)
             .ok()
             .flatten();
         let size = size.and_then(|size| usize::try_from(size).ok());
-        zstd::bulk::decompress(&packed, size.unwrap_or(0).min(UNPACKED_MAX))
+        zstd::bulk::decompress(&compressed, size.unwrap_or(0).min(UNPACKED_MAX))
     }
 }
 

@@ -288,17 +288,17 @@ fn retention_uses_uptime_not_wall_clock() {
     let open = || LogStore::open(dir.path()).expect("a log book");
     // One line is dated 1970 and one in the far future.
     open().append(&component, [line(1, 0, "old"), line(1, 1 << 46, "old")]);
-    let a_day_passes = || open().sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
+    let advance_one_day = || open().sweep(DAY, None, &BTreeSet::new()).expect("a sweep");
     for _ in 0..7 {
-        a_day_passes();
+        advance_one_day();
     }
     open().append(&component, [line(1, 5, "new")]);
     assert_eq!(open().tail(&component, 9, None).len(), 3);
-    a_day_passes();
-    a_day_passes();
+    advance_one_day();
+    advance_one_day();
     assert_eq!(texts(&open().tail(&component, 9, None)), ["new 5"]);
     for _ in 0..7 {
-        a_day_passes();
+        advance_one_day();
     }
     assert_eq!(
         segments::list(&dir.path().join("logs")).expect("a list"),
@@ -346,10 +346,10 @@ fn instance(number: u64) -> InstanceId {
     InstanceId::new(&"api".parse().expect("a name"), number)
 }
 
-fn line(who: u64, n: u64, text: &str) -> Line {
+fn line(instance_number: u64, n: u64, text: &str) -> Line {
     Line {
         at: Wall(n),
-        instance: instance(who),
+        instance: instance(instance_number),
         stream: Stream::Stdout,
         text: format!("{text} {n}"),
     }
@@ -367,17 +367,17 @@ fn system_messages_do_not_block_on_disk_stall_and_drops_are_counted() {
     let log = logs.log(&LogName::output(&component));
     // Simulate a stalled write. A blocking `system` call would deadlock.
     let hanging = log.stored();
-    for n in 0..WAITING_MAX + 3 {
+    for n in 0..BUFFERED_LINES_MAX + 3 {
         logs.system(Wall(1), &instance(1), format!("message {n}"));
     }
     drop(hanging);
     logs.append(&component, [line(1, 0, "after")]);
     let lines = logs.tail(&component, usize::MAX, None);
     let texts = texts(&lines);
-    assert_eq!(texts.len(), 1 + WAITING_MAX + 2);
+    assert_eq!(texts.len(), 1 + BUFFERED_LINES_MAX + 2);
     assert_eq!(texts[..2], ["before 0", "message 0"]);
     assert_eq!(
-        texts[1 + WAITING_MAX..],
+        texts[1 + BUFFERED_LINES_MAX..],
         [
             "3 lines before this one could not be written to the log",
             "after 0"

@@ -21,7 +21,7 @@ const HOMES: &str = "/var/lib/maelstrom-users";
 const USER_RECORDS: &str = "/run/userdb";
 
 /// UID range left unassigned by systemd.
-const IDS: std::ops::Range<u32> = 70_000..80_000;
+const DYNAMIC_UID_RANGE: std::ops::Range<u32> = 70_000..80_000;
 
 /// The kernel's symlink limit per path lookup.
 const LINKS_MAX: usize = 40;
@@ -32,7 +32,7 @@ const NAME_MAX: usize = 31;
 /// Permission bits.
 const READ: u32 = 4;
 const WRITE: u32 = 2;
-const ENTER: u32 = 1;
+const EXECUTE: u32 = 1;
 
 /// The account and home directory that a process runs with.
 #[derive(Debug, Clone)]
@@ -89,9 +89,9 @@ pub(super) fn choose(
 
 /// Returns a directory's owner, unless it is root. Also `None` if a third user owns an ancestor or
 /// symlink and could redirect the path.
-fn sole_owner(folder: &Path) -> Option<u32> {
-    let owner = Some(fs::metadata(folder).ok()?.uid()).filter(|owner| *owner != 0)?;
-    let mut paths = vec![folder.to_owned()];
+fn sole_owner(dir: &Path) -> Option<u32> {
+    let owner = Some(fs::metadata(dir).ok()?.uid()).filter(|owner| *owner != 0)?;
+    let mut paths = vec![dir.to_owned()];
     for _ in 0..LINKS_MAX {
         let Some(path) = paths.pop() else {
             return Some(owner);
@@ -116,11 +116,11 @@ fn sole_owner(folder: &Path) -> Option<u32> {
 
 /// Looks up a passwd or group entry by name or ID. Falls back to `getent` for LDAP and systemd.
 fn entry(database: &str, key: &str) -> Option<Vec<String>> {
-    let is_it = |line: &&str| line.split(':').step_by(2).take(2).any(|field| field == key);
+    let matches_key = |line: &&str| line.split(':').step_by(2).take(2).any(|field| field == key);
     let fields = |text: &str| {
         Some(
             text.lines()
-                .find(is_it)?
+                .find(matches_key)?
                 .split(':')
                 .map(str::to_owned)
                 .collect(),
@@ -198,10 +198,11 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<ProcessUser> {
     if name.len() > NAME_MAX {
         name = format!("{name:.22}-{:08x}", hash as u32);
     }
-    let known = || Some(fs::metadata(&home).ok()?.uid()).filter(|uid| IDS.contains(uid));
+    let known =
+        || Some(fs::metadata(&home).ok()?.uid()).filter(|uid| DYNAMIC_UID_RANGE.contains(uid));
     let uid = match known() {
         Some(uid) => uid,
-        None if !may_create => IDS.end,
+        None if !may_create => DYNAMIC_UID_RANGE.end,
         None => {
             // Lock against other threads and other nodes on this host.
             let homes = File::open(ensure_dir(Path::new(HOMES), 0o711)?)?;
@@ -228,7 +229,10 @@ fn make_home(home: &Path, hash: u64) -> io::Result<u32> {
         .flatten()
         .filter_map(|entry| entry.metadata().ok());
     let taken = Vec::from_iter(owners.map(|found| found.uid()));
-    let mut ids = IDS.cycle().skip(hash as usize % IDS.len()).take(IDS.len());
+    let mut ids = DYNAMIC_UID_RANGE
+        .cycle()
+        .skip(hash as usize % DYNAMIC_UID_RANGE.len())
+        .take(DYNAMIC_UID_RANGE.len());
     let is_other = |database, id: u32| {
         entry(database, &id.to_string()).is_some_and(|found| !found[0].starts_with("mael-"))
     };
@@ -255,7 +259,7 @@ fn publish(Account { name, uid, .. }: &Account, home: &Path) -> io::Result<()> {
             records.join(format!("{uid}.{kind}")),
             record.to_string(),
         );
-        if fs::read_to_string(&by_id).is_ok_and(|there| there == text) {
+        if fs::read_to_string(&by_id).is_ok_and(|existing| existing == text) {
             continue;
         }
         let new = tempfile::NamedTempFile::new_in(records)?;
@@ -300,9 +304,9 @@ fn rights(account: &Account, found: &fs::Metadata) -> u32 {
 }
 
 /// Whether the directory exists and is not writable by `account`.
-pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
+pub(super) fn is_read_only(account: &Account, dir: &Path) -> bool {
     account.uid != 0
-        && folder
+        && dir
             .metadata()
             .is_ok_and(|found| rights(account, &found) & WRITE == 0)
 }
@@ -310,7 +314,7 @@ pub(super) fn is_read_only(account: &Account, folder: &Path) -> bool {
 /// Returns the path component whose mode denies `account` read access. ACLs are ignored.
 pub(super) fn inaccessible_ancestor(account: &Account, path: &Path) -> Option<PathBuf> {
     let is_closed = |part: &Path| {
-        let needed = |found: &fs::Metadata| if found.is_dir() { ENTER } else { READ };
+        let needed = |found: &fs::Metadata| if found.is_dir() { EXECUTE } else { READ };
         part.metadata()
             .is_ok_and(|found| rights(account, &found) & needed(&found) == 0)
     };

@@ -32,13 +32,13 @@ const BACKLOG_KEPT: u64 = 512 * 1024;
 
 /// Space is returned to the file system in steps of this many bytes. Punching a hole takes some 10
 /// µs, and a file never takes more space than the backlog plus this.
-const FREE_STEP: u64 = 256 * 1024;
+const HOLE_PUNCH_STEP: u64 = 256 * 1024;
 
 /// File system blocks are at most this large. Holes are punched on their boundaries.
 const BLOCK: u64 = 4096;
 
 #[derive(Debug)]
-struct Output {
+struct OutputFile {
     stream: Stream,
     file: File,
     /// The offset of the first byte that is not in the log yet.
@@ -49,32 +49,32 @@ struct Output {
 
 /// Captures the stdout and stderr of one instance.
 #[derive(Debug)]
-pub(super) struct Capture {
+pub(super) struct OutputCapture {
     component: ComponentName,
     instance: InstanceId,
     logs: Arc<LogStore>,
-    outputs: [Output; 2],
+    outputs: [OutputFile; 2],
     /// File that persists the stdout and stderr read offsets, so that a restarted daemon does not
     /// log lines twice.
     positions: File,
 }
 
 /// Creates the files for standard output and error, to be handed to the instance.
-pub(super) fn create(home: &InstanceDir) -> io::Result<(File, File)> {
+pub(super) fn create(instance_dir: &InstanceDir) -> io::Result<(File, File)> {
     let open = |name: &str| {
         OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
-            .open(home.log().join(name))
+            .open(instance_dir.log().join(name))
     };
     Ok((open("out")?, open("err")?))
 }
 
-impl Capture {
+impl OutputCapture {
     /// Opens an instance's output files, resuming at the stored read positions.
     pub(super) fn open(
-        home: &InstanceDir,
+        instance_dir: &InstanceDir,
         instance: &InstanceId,
         logs: Arc<LogStore>,
     ) -> io::Result<Self> {
@@ -84,7 +84,7 @@ impl Capture {
             .create(true)
             .truncate(false)
             .mode(0o600)
-            .open(home.0.join("position"))?;
+            .open(instance_dir.0.join("position"))?;
         let mut kept = [0; 16];
         // Start at offset 0 if the read fails, as it does for a new instance's empty offsets file.
         let kept = positions
@@ -94,8 +94,16 @@ impl Capture {
         let (out, err) = kept.split_at(8);
         let position = |bytes: &[u8]| bytes.try_into().map_or(0, u64::from_le_bytes);
         let outputs = [
-            Output::open(&home.log().join("out"), Stream::Stdout, position(out))?,
-            Output::open(&home.log().join("err"), Stream::Stderr, position(err))?,
+            OutputFile::open(
+                &instance_dir.log().join("out"),
+                Stream::Stdout,
+                position(out),
+            )?,
+            OutputFile::open(
+                &instance_dir.log().join("err"),
+                Stream::Stderr,
+                position(err),
+            )?,
         ];
         Ok(Self {
             component: instance.component(),
@@ -109,9 +117,9 @@ impl Capture {
     /// Whether there is output to copy. Does not wait for the disk, because the size of an open file
     /// is in memory.
     pub(super) fn is_behind(&self) -> bool {
-        let is_behind = |output: &Output| {
-            let about = output.file.metadata();
-            about.is_ok_and(|about| about.len() > output.position)
+        let is_behind = |output: &OutputFile| {
+            let metadata = output.file.metadata();
+            metadata.is_ok_and(|metadata| metadata.len() > output.position)
         };
         self.outputs.iter().any(is_behind)
     }
@@ -157,7 +165,7 @@ impl Capture {
     }
 }
 
-impl Output {
+impl OutputFile {
     fn open(path: &Path, stream: Stream, position: u64) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         Ok(Self {
@@ -217,7 +225,7 @@ impl Output {
     /// Reclaims the disk space of consumed bytes by punching a hole.
     fn free(&mut self) {
         let end = self.position / BLOCK * BLOCK;
-        if end < self.freed + FREE_STEP {
+        if end < self.freed + HOLE_PUNCH_STEP {
             return;
         }
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -227,7 +235,7 @@ impl Output {
             if self
                 .file
                 .metadata()
-                .is_ok_and(|about| about.len() == self.position)
+                .is_ok_and(|metadata| metadata.len() == self.position)
                 && self.file.set_len(0).is_ok()
             {
                 self.position = 0;
@@ -282,8 +290,12 @@ mod tests {
         let mut bench = Fixture::new();
         bench.write(b"one\ntwo\nthr");
         bench.drain(false);
-        bench.capture = Capture::open(&bench.home, &bench.instance, Arc::clone(&bench.logs))
-            .expect("a capture");
+        bench.capture = OutputCapture::open(
+            &bench.instance_dir,
+            &bench.instance,
+            Arc::clone(&bench.logs),
+        )
+        .expect("a capture");
         bench.write(b"ee\n");
         assert_eq!(bench.drain(true), ["one", "two", "three"]);
     }
@@ -300,7 +312,10 @@ mod tests {
             while bench.capture.drain(false) {}
         }
         let used = bench.out.metadata().expect("its size").blocks() * 512;
-        assert!(used < 2 * FREE_STEP, "{used} bytes of 8 MB are still there");
+        assert!(
+            used < 2 * HOLE_PUNCH_STEP,
+            "{used} bytes of 8 MB are still there"
+        );
     }
 
     #[test]
@@ -331,25 +346,26 @@ mod tests {
 
     struct Fixture {
         _dir: tempfile::TempDir,
-        home: InstanceDir,
+        instance_dir: InstanceDir,
         instance: InstanceId,
         logs: Arc<LogStore>,
         out: File,
-        capture: Capture,
+        capture: OutputCapture,
     }
 
     impl Fixture {
         fn new() -> Self {
             let dir = tempfile::tempdir().expect("a directory");
             let instance: InstanceId = "api-1".parse().expect("an id");
-            let home = InstanceDir(dir.path().join("api-1"));
-            home.create(false, None).expect("a home");
-            let (out, _) = create(&home).expect("files");
+            let instance_dir = InstanceDir(dir.path().join("api-1"));
+            instance_dir.create(false, None).expect("a home");
+            let (out, _) = create(&instance_dir).expect("files");
             let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
-            let capture = Capture::open(&home, &instance, Arc::clone(&logs)).expect("a capture");
+            let capture = OutputCapture::open(&instance_dir, &instance, Arc::clone(&logs))
+                .expect("a capture");
             Self {
                 _dir: dir,
-                home,
+                instance_dir,
                 instance,
                 logs,
                 out,

@@ -62,7 +62,7 @@ pub(super) struct Limits {
     /// CPU limit in millicores.
     pub(super) cpu: Option<u32>,
     /// Total memory limit for all instances on the node, in bytes.
-    pub(super) memory_of_all: Option<u64>,
+    pub(super) total_memory: Option<u64>,
 }
 
 /// An instance's cgroups, one per hierarchy.
@@ -90,7 +90,7 @@ impl Hierarchies {
         for (kind, base) in &self.all {
             // One hierarchy that can freeze is enough. The others are only needed for limits.
             let freeze = kind.freezes() && !frozen;
-            let memory = limits.memory.or(limits.memory_of_all).is_some() && kind.limits_memory();
+            let memory = limits.memory.or(limits.total_memory).is_some() && kind.limits_memory();
             let cpu = limits.cpu.is_some() && kind.limits_cpu();
             if !(freeze || memory || cpu) {
                 continue;
@@ -98,8 +98,8 @@ impl Hierarchies {
             let dir = base.join(id.as_str());
             // The parent is missing for the first instance, or if another process of this node,
             // such as a fencing watchdog, removed it.
-            let made = make(&dir).or_else(|_| create_base(base).and_then(|_| make(&dir)));
-            if let Err(error) = made.and_then(|()| limit(*kind, &dir, limits)) {
+            let created = make(&dir).or_else(|_| create_base(base).and_then(|_| make(&dir)));
+            if let Err(error) = created.and_then(|()| limit(*kind, &dir, limits)) {
                 tracing::debug!(dir = %dir.display(), error = &error as &dyn std::error::Error, "no cgroup");
                 _ = fs::remove_dir(&dir);
                 continue;
@@ -220,11 +220,11 @@ impl Cgroup {
     /// Removes the groups, which must be empty. Blocks.
     pub(super) fn remove(&self) {
         for (_, dir) in &self.dirs {
-            for pause in 1..=REMOVE_TRIES {
+            for delay_ms in 1..=REMOVE_TRIES {
                 match fs::remove_dir(dir) {
                     Ok(()) => break,
                     Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                    Err(_) => std::thread::sleep(Duration::from_millis(pause)),
+                    Err(_) => std::thread::sleep(Duration::from_millis(delay_ms)),
                 }
             }
         }
@@ -239,7 +239,7 @@ fn make(dir: &Path) -> io::Result<()> {
 }
 
 fn limit(kind: HierarchyKind, dir: &Path, limits: Limits) -> io::Result<()> {
-    if let Some(bytes) = limits.memory_of_all.filter(|_| kind.limits_memory()) {
+    if let Some(bytes) = limits.total_memory.filter(|_| kind.limits_memory()) {
         let file = if kind == HierarchyKind::V1Memory {
             "memory.limit_in_bytes"
         } else {
@@ -261,8 +261,8 @@ fn limit(kind: HierarchyKind, dir: &Path, limits: Limits) -> io::Result<()> {
             _ = write(&dir.join("memory.oom.group"), "1");
         }
     }
-    if let Some(thousandths) = limits.cpu.filter(|_| kind.limits_cpu()) {
-        let quota = (u64::from(thousandths) * CPU_PERIOD / 1000).max(CPU_QUOTA_MIN);
+    if let Some(millicores) = limits.cpu.filter(|_| kind.limits_cpu()) {
+        let quota = (u64::from(millicores) * CPU_PERIOD / 1000).max(CPU_QUOTA_MIN);
         if kind == HierarchyKind::V1Cpu {
             write(&dir.join("cpu.cfs_period_us"), &CPU_PERIOD.to_string())?;
             write(&dir.join("cpu.cfs_quota_us"), &quota.to_string())?;
@@ -275,7 +275,7 @@ fn limit(kind: HierarchyKind, dir: &Path, limits: Limits) -> io::Result<()> {
 
 /// A mounted cgroup hierarchy.
 #[derive(Debug, PartialEq, Eq)]
-struct Mount {
+struct CgroupMount {
     is_v2: bool,
     /// Names of version 1 controllers.
     controllers: Vec<String>,
@@ -286,7 +286,7 @@ struct Mount {
 
 /// Reads the hierarchies from `/proc/self/mountinfo`, and our own group in each from
 /// `/proc/self/cgroup`.
-fn mounts(mountinfo: &str, own: &str) -> Vec<Mount> {
+fn mounts(mountinfo: &str, own: &str) -> Vec<CgroupMount> {
     let groups = ProcessCGroups::from_read(own.as_bytes()).map_or(Vec::new(), |all| all.0);
     let mounts = mountinfo.lines().flat_map(MountInfo::from_line);
     let mounts = mounts.filter(|mount| matches!(&*mount.fs_type, "cgroup" | "cgroup2"));
@@ -301,7 +301,7 @@ fn mounts(mountinfo: &str, own: &str) -> Vec<Mount> {
         // In a container without a cgroup namespace, the hierarchy is mounted at the
         // container's group.
         let path = path.strip_prefix(&mount.root).unwrap_or(path);
-        Mount {
+        CgroupMount {
             is_v2,
             controllers,
             point: mount.mount_point,
@@ -313,7 +313,7 @@ fn mounts(mountinfo: &str, own: &str) -> Vec<Mount> {
 /// Picks a location for `maelstrom/<node>`. Prefers our own cgroup, so that the daemon's limits
 /// cover its instances. Falls back to the root, because v2's no-internal-processes rule can prevent
 /// delegating controllers.
-fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
+fn usable(mount: &CgroupMount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
     let has = |name: &str| mount.controllers.iter().any(|one| one == name);
     let v1_kind = [
         ("freezer", HierarchyKind::V1Freezer),
@@ -327,7 +327,7 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
     if !mount.is_v2 && v1_kind.is_none() {
         return None;
     }
-    let mut second_best = None;
+    let mut fallback = None;
     for parent in [mount.point.join(&mount.own), mount.point.clone()] {
         let base = parent.join("maelstrom").join(node.to_string());
         let offered = if mount.is_v2 {
@@ -335,7 +335,7 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
         } else {
             Vec::new()
         };
-        let Ok(passed) = create_base(&base) else {
+        let Ok(enabled) = create_base(&base) else {
             continue;
         };
         // The directories were only created as a probe; the first instance recreates them.
@@ -343,7 +343,7 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
         if let Some(kind) = v1_kind.filter(|_| !mount.is_v2) {
             return Some((kind, base));
         }
-        let can = |name: &str| passed.iter().any(|one| one == name);
+        let can = |name: &str| enabled.iter().any(|one| one == name);
         let found = (
             HierarchyKind::V2 {
                 memory: can("memory"),
@@ -362,11 +362,11 @@ fn usable(mount: &Mount, node: NodeId) -> Option<(HierarchyKind, PathBuf)> {
         // If even the v2 root offers no controllers (they are bound to v1), use the first candidate
         // location.
         if offered.is_empty() && parent == mount.point {
-            return Some(second_best.unwrap_or(found));
+            return Some(fallback.unwrap_or(found));
         }
-        second_best.get_or_insert(found);
+        fallback.get_or_insert(found);
     }
-    second_best
+    fallback
 }
 
 /// Creates `maelstrom/<node>` and returns the controllers that groups in it have.
@@ -393,8 +393,11 @@ fn enable_controllers(dir: &Path) -> Vec<String> {
         // contains processes.
         _ = write(&dir.join("cgroup.subtree_control"), &format!("+{name}"));
     }
-    let passed = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
-    passed.split_ascii_whitespace().map(str::to_owned).collect()
+    let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
+    enabled
+        .split_ascii_whitespace()
+        .map(str::to_owned)
+        .collect()
 }
 
 #[cfg(test)]
@@ -444,14 +447,14 @@ mod tests {
             Limits {
                 memory: Some(1),
                 cpu: Some(1),
-                memory_of_all: None,
+                total_memory: None,
             },
         );
         assert_eq!(
             group.holds(Limits {
                 memory: Some(1),
                 cpu: None,
-                memory_of_all: None
+                total_memory: None
             }),
             (false, true)
         );

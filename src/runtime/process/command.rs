@@ -17,7 +17,7 @@ use super::account::{ProcessUser, inaccessible_ancestor, is_read_only};
 use super::record::InstanceDir;
 use super::{failed, user};
 use crate::model::Component;
-use crate::model::cfg::DIRECTORY;
+use crate::model::cfg::DIRECTORY_VARIABLE;
 use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, User, Workload};
 use crate::runtime::files::SettingsFiles;
 use crate::runtime::mesh_names::HOSTS;
@@ -26,7 +26,7 @@ use crate::supervisor::user::{Account, PREFIX};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
 /// (tokens, credentials of SQS) or break programs (`LD_*`, `RUST_*`).
-const INHERITED: [&str; 4] = ["PATH", "LANG", "TZ", "TMPDIR"];
+const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "LANG", "TZ", "TMPDIR"];
 
 /// Directories, relative to an application, where package managers install executables.
 const PROGRAM_DIRS: [&str; 5] = [
@@ -92,7 +92,7 @@ pub(super) fn listen(
 
 /// Role of a command within an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum CommandRole {
     /// The instance's main process.
     Instance,
     /// An auxiliary command sharing the instance's mesh names and sockets.
@@ -106,8 +106,8 @@ pub(super) fn build(
     owner: &InstanceOwner,
     address: SocketAddr,
     (home, login): (&InstanceDir, Option<&ProcessUser>),
-    placed: &SettingsFiles,
-    role: Role,
+    settings_files: &SettingsFiles,
+    role: CommandRole,
 ) -> Result<Command, RuntimeError> {
     let component = &spec.component;
     let wanted = command_of(component)?;
@@ -126,18 +126,18 @@ pub(super) fn build(
     )?;
     let is_supervised = supervisor::is_needed(component);
     let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
-    let hosts = placed
+    let hosts = settings_files
         .calls
         .as_ref()
         .filter(|_| has_hosts)
-        .map(|(_, folder)| folder.join(HOSTS));
-    let calls = placed.calls.as_ref().map(|(names, folder)| {
-        let folder = (role == Role::Instance).then_some(folder.as_path());
+        .map(|(_, dir)| dir.join(HOSTS));
+    let mesh_config = settings_files.calls.as_ref().map(|(names, dir)| {
+        let dir = (role == CommandRole::Instance).then_some(dir.as_path());
         // When switching users, the outer supervisor mounts the hosts file instead, because
         // mounting must happen before root privileges are dropped.
-        supervisor::calls(names, folder, hosts.as_deref().filter(|_| login.is_none()))
+        supervisor::calls(names, dir, hosts.as_deref().filter(|_| login.is_none()))
     });
-    let has_supervisor = is_supervised || calls.is_some();
+    let has_supervisor = is_supervised || mesh_config.is_some();
     let mut command = if has_supervisor {
         let mut command = Command::new(supervisor_for(login));
         command.arg0("maelstrom-supervisor").arg(program);
@@ -154,7 +154,7 @@ pub(super) fn build(
         .process_group(0)
         .env_clear()
         .envs(user::variables().iter().cloned());
-    for name in INHERITED {
+    for name in INHERITED_ENV_VARS {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);
         }
@@ -177,7 +177,7 @@ pub(super) fn build(
     // Set Maelstrom's variables after the component's so that they cannot be overridden: they
     // identify our processes.
     if is_supervised {
-        let place = supervisor::LaunchOptions {
+        let launch_options = supervisor::LaunchOptions {
             listen: address,
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
@@ -185,19 +185,19 @@ pub(super) fn build(
             // Load no Lambda extensions: any installed on the host do not belong to this function.
             extensions: None,
         };
-        let config = supervisor::config(component, place, calls.as_ref());
+        let config = supervisor::config(component, launch_options, mesh_config.as_ref());
         command.env(supervisor::VARIABLE, config);
-    } else if let Some(calls) = &calls {
-        let config = supervisor::exec_config(calls, Some(name));
+    } else if let Some(mesh_config) = &mesh_config {
+        let config = supervisor::exec_config(mesh_config, Some(name));
         command.env(supervisor::VARIABLE, config);
     }
     if !is_supervised && !component.env.contains_key(PORT_VARIABLE) {
         command.env(PORT_VARIABLE, address.port().to_string());
     }
-    if let Some((names, _)) = &placed.calls {
+    if let Some((names, _)) = &settings_files.calls {
         command.envs(names.variables(spec, address.port()));
     }
-    add_settings(&mut command, placed);
+    add_settings(&mut command, settings_files);
     command
         .env("MAELSTROM_COMPONENT", component.name.as_str())
         .env("MAELSTROM_INSTANCE_ID", spec.id.as_str())
@@ -284,7 +284,7 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
         .and_then(|name| program(name, &search_path(component), cwd, Some(account)).ok());
     let arguments = wanted.argv.iter().skip(1).map(|word| cwd.join(word));
     let mut files = [cwd.to_owned()].into_iter().chain(program).chain(arguments);
-    let closed = files
+    let inaccessible = files
         .find_map(|file| inaccessible_ancestor(account, &file))
         .map(|part| account.permission_error(&part));
     let read_only = (wanted.cwd.is_some() && is_read_only(account, cwd)).then(|| {
@@ -298,14 +298,19 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
         None | Some(User::Auto | User::Own) => "; --user names another one",
     };
     let user = format!("it runs as user {}{hint}", account.name);
-    [user].into_iter().chain(closed.or(read_only)).collect()
+    [user]
+        .into_iter()
+        .chain(inaccessible.or(read_only))
+        .collect()
 }
 
 /// Sets the environment variables that point to the settings files.
-fn add_settings(command: &mut Command, placed: &SettingsFiles) {
-    let Some(dir) = &placed.dir else { return };
-    command.env(DIRECTORY, dir);
-    for (variable, name) in &placed.variables {
+fn add_settings(command: &mut Command, settings_files: &SettingsFiles) {
+    let Some(dir) = &settings_files.dir else {
+        return;
+    };
+    command.env(DIRECTORY_VARIABLE, dir);
+    for (variable, name) in &settings_files.variables {
         command.env(variable, dir.join(name));
     }
 }
@@ -370,18 +375,18 @@ fn program(
             !file.is_file() || inaccessible_ancestor(user, file).is_some()
         });
     }
-    let mut refused = None;
+    let mut non_executable = None;
     for file in files {
         if executable(&file) {
             return Ok(file);
         }
         if file.is_file() {
-            refused = Some(file);
+            non_executable = Some(file);
         }
     }
     let mut local = PROGRAM_DIRS.iter().map(|dir| format!("{dir}/{name}"));
     let local = local.find(|file| executable(&cwd.join(file)));
-    Err(failed(match (refused, local) {
+    Err(failed(match (non_executable, local) {
         (Some(file), _) => format!("command {} is not executable (chmod +x?)", file.display()),
         (None, Some(local)) => {
             format!(

@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 
 /// File descriptors left available to other threads while the limit is lowered for a spawn.
-const SPARE: u64 = 256;
+const FD_HEADROOM: u64 = 256;
 
 /// The original soft limit; `None` if unlimited.
-static OLD: OnceLock<Option<u64>> = OnceLock::new();
+static ORIGINAL_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
 
 /// The number of processes currently being spawned under the lowered limit.
-static STARTING: Mutex<u32> = Mutex::new(0);
+static SPAWNS_IN_PROGRESS: Mutex<u32> = Mutex::new(0);
 
 /// Remembers the soft limit that the daemon was started with, before it raises its own.
 pub fn set_file_limit(limit: Option<u64>) {
-    _ = OLD.set(limit);
+    _ = ORIGINAL_LIMIT.set(limit);
 }
 
 /// Spawns `command`. `newest` is a recently opened descriptor number.
@@ -27,10 +27,10 @@ pub fn set_file_limit(limit: Option<u64>) {
 /// The daemon temporarily lowers its own limit for the child to inherit. If too many files are open
 /// for that, it calls `prlimit` after spawning, which races with the child reading the limit.
 pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
-    let Some(old) = OLD.get() else {
+    let Some(old) = ORIGINAL_LIMIT.get() else {
         return command.spawn();
     };
-    if old.is_some_and(|old| newest + SPARE < old) {
+    if old.is_some_and(|old| newest + FD_HEADROOM < old) {
         change(1, *old);
         let started = command.spawn();
         change(-1, *old);
@@ -47,7 +47,7 @@ pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
 
 /// Lowers the daemon's limit for the first concurrent spawn, and restores it after the last.
 fn change(by: i32, old: Option<u64>) {
-    let mut starting = STARTING.lock();
+    let mut starting = SPAWNS_IN_PROGRESS.lock();
     let before = *starting;
     *starting = before.saturating_add_signed(by);
     let limit = match (before, *starting) {

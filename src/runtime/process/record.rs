@@ -74,10 +74,10 @@ impl InstanceDir {
             builder.create(own)?;
         }
         // Create the inner directory first; once chowned, the parent is open to symlink attacks.
-        let folders = scratch.then(|| self.scratch()).into_iter();
-        for folder in folders.chain(user.map(|_| self.own())) {
-            builder.recursive(true).create(&folder)?;
-            user.map_or(Ok(()), |user| chown(folder, Some(user.uid), Some(user.gid)))?;
+        let dirs = scratch.then(|| self.scratch()).into_iter();
+        for dir in dirs.chain(user.map(|_| self.own())) {
+            builder.recursive(true).create(&dir)?;
+            user.map_or(Ok(()), |user| chown(dir, Some(user.uid), Some(user.gid)))?;
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl InstanceDir {
     pub(super) fn remove(&self) -> io::Result<()> {
         [&self.own(), &self.0]
             .into_iter()
-            .try_for_each(|folder| match fs::remove_dir_all(folder) {
+            .try_for_each(|dir| match fs::remove_dir_all(dir) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             })
@@ -150,7 +150,7 @@ impl InstanceDir {
 
 /// Lists all instance directories, including those without a valid record.
 pub(super) fn instance_dirs(instances: &Path) -> io::Result<Vec<(InstanceId, InstanceDir)>> {
-    let mut homes = Vec::new();
+    let mut dirs = Vec::new();
     for entry in fs::read_dir(instances)? {
         let entry = entry?;
         if let Some(id) = entry
@@ -158,8 +158,8 @@ pub(super) fn instance_dirs(instances: &Path) -> io::Result<Vec<(InstanceId, Ins
             .to_str()
             .and_then(|name| name.parse().ok())
         {
-            homes.push((id, InstanceDir(entry.path())));
+            dirs.push((id, InstanceDir(entry.path())));
         }
     }
-    Ok(homes)
+    Ok(dirs)
 }

@@ -23,10 +23,10 @@ pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(10);
 /// Whether this node may grant a claim on the scheduled time `planned`, given the latest time
 /// already `granted`. Times further ahead than the clock skew tolerance are never granted, and an
 /// existing grant that far ahead is ignored as a clock error.
-pub fn may_grant(ledger: &RunHistory, granted: Option<Wall>, planned: Wall, now: Wall) -> bool {
+pub fn may_grant(history: &RunHistory, granted: Option<Wall>, planned: Wall, now: Wall) -> bool {
     let latest = now.after(CLOCK_TOLERANCE);
     let granted = granted.filter(|granted| *granted <= latest);
-    if planned > latest || planned <= ledger.since {
+    if planned > latest || planned <= history.since {
         return false;
     }
     if mutants::is(Mutant::GrantedTwice) {
@@ -97,8 +97,8 @@ mod tests {
     #[test]
     fn future_times_are_not_granted_and_do_not_block() {
         let at = |second: u64| Wall(second * 1000);
-        let ledger = RunHistory::starting_at(at(30));
-        let may_grant = |granted, planned| may_grant(&ledger, granted, planned, at(120));
+        let history = RunHistory::starting_at(at(30));
+        let may_grant = |granted, planned| may_grant(&history, granted, planned, at(120));
         assert!(may_grant(Some(at(60)), at(120)));
         assert!(!may_grant(Some(at(120)), at(120)));
         assert!(!may_grant(None, at(30)), "the schedule began later");

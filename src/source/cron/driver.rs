@@ -1,5 +1,5 @@
 //! Cron source worker: executes the outputs of `cron::Worker` and sends each run's request.
-//! Accesses the registry and peers through [`CronRecords`].
+//! Accesses the registry and peers through [`CronBackend`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,27 +21,27 @@ use crate::base::time::Mono;
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
-use crate::model::source::{Cron, DeliveryGuarantee, Request, Trigger};
+use crate::model::source::{Cron, DeliveryGuarantee, RequestTemplate, Trigger};
 use crate::proxy::RUN_ID;
 use crate::source::cron::history::{NodeIncarnation, OUTPUT_MAX, Outcome, Run, RunKey, Status};
 use crate::source::cron::worker::{AsyncOperation, Input, Output, WorkerContext};
 use crate::source::cron::{SchedulePolicy, Worker};
 use crate::source::dead_letter::{DeadLetter, last_response};
 use crate::source::event_sender::{AT_MOST_ONCE, Event, EventResponse, EventSender};
-use crate::source::worker::{Partition, Reporter, SourceWorker};
+use crate::source::worker::{EventLogReporter, Partition, SourceWorker};
 
 /// Maximum response bytes to read. Only the tail is recorded.
 const RESPONSE_MAX: usize = 64 * 1024;
 
 const SOURCE: HeaderName = HeaderName::from_static("maelstrom-cron-source");
-const PLANNED: HeaderName = HeaderName::from_static("maelstrom-planned-at");
+const SCHEDULED_AT_HEADER: HeaderName = HeaderName::from_static("maelstrom-planned-at");
 const ATTEMPT: HeaderName = HeaderName::from_static("maelstrom-attempt");
 const CAUSE: HeaderName = HeaderName::from_static("maelstrom-cause");
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Access to run history and peers; implemented by the daemon.
-pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
+pub trait CronBackend: fmt::Debug + Send + Sync + 'static {
     /// Returns this node's current view of the source and cluster.
     fn worker_context(&self, source: &Source) -> WorkerContext;
 
@@ -53,7 +53,7 @@ pub trait CronRecords: fmt::Debug + Send + Sync + 'static {
         &'a self,
         run: &'a str,
         to: &'a ComponentName,
-        request: Request,
+        request: RequestTemplate,
     ) -> BoxFuture<'a, ()>;
 
     /// Executes an asynchronous operation for the cron worker, with a timeout, and returns the
@@ -71,17 +71,17 @@ pub struct CronDriver {
     /// Identity of this daemon process.
     me: NodeIncarnation,
     event_sender: EventSender,
-    records: Arc<dyn CronRecords>,
+    records: Arc<dyn CronBackend>,
     /// Schedules that another node now owns but that still have local runs in flight. Canceling the
     /// token stops the background task, which returns the schedule's state for reuse.
-    unfinished: Mutex<BTreeMap<SourceName, (CancellationToken, JoinHandle<Schedule>)>>,
+    unfinished: Mutex<BTreeMap<SourceName, (CancellationToken, JoinHandle<ScheduleTask>)>>,
 }
 
 impl CronDriver {
     pub fn new(
         me: NodeIncarnation,
         event_sender: EventSender,
-        records: Arc<dyn CronRecords>,
+        records: Arc<dyn CronBackend>,
     ) -> Self {
         Self {
             me,
@@ -102,7 +102,7 @@ impl CronDriver {
             }
             None => None,
         };
-        let mut schedule = before.unwrap_or_else(|| Schedule::new(&self, &partition));
+        let mut schedule = before.unwrap_or_else(|| ScheduleTask::new(&self, &partition));
         schedule.reporter = partition.reporter.clone();
         schedule.work(&mut partition).await;
         if schedule.worker.is_done() {
@@ -134,13 +134,13 @@ impl SourceWorker for CronDriver {
 
 /// A schedule that this node owns or still has runs for.
 #[derive(Debug)]
-struct Schedule {
+struct ScheduleTask {
     source: Arc<Source>,
     worker: Worker,
     event_sender: EventSender,
-    records: Arc<dyn CronRecords>,
+    records: Arc<dyn CronBackend>,
     record_changes: watch::Receiver<u64>,
-    reporter: Reporter,
+    reporter: EventLogReporter,
     /// Canceled when the partition must be released; `None` once the worker was notified.
     stop: Option<CancellationToken>,
     /// In-flight calls and requests.
@@ -148,7 +148,7 @@ struct Schedule {
     requests: BTreeMap<RunKey, AbortHandle>,
 }
 
-impl Schedule {
+impl ScheduleTask {
     fn new(schedules: &CronDriver, partition: &Partition) -> Self {
         let source = Arc::clone(&partition.source.borrow());
         let rng = Rng::from_seed(schedules.event_sender.random());
@@ -191,10 +191,10 @@ impl Schedule {
         let (name, Trigger::Cron(cron)) = (&self.source.name, &self.source.trigger) else {
             return Input::Define(None);
         };
-        let rules = SchedulePolicy::new(name, cron).inspect_err(|refusal| {
+        let policy = SchedulePolicy::new(name, cron).inspect_err(|refusal| {
             tracing::warn!(source = %name, %refusal, "this version cannot run this schedule");
         });
-        Input::Define(rules.ok())
+        Input::Define(policy.ok())
     }
 
     /// Records the outcomes of runs that outlive the partition's release.
@@ -234,14 +234,14 @@ impl Schedule {
             self.requests.remove(key);
         }
         let name = self.source.name.clone();
-        let mut facts = self.records.worker_context(&self.source);
+        let mut context = self.records.worker_context(&self.source);
         // Treat the cluster view as stale if the partition must be released, since another node may
         // own it after a stall. The stop token is canceled before the view is marked current, so
         // check it after reading the context.
         if (self.stop.as_ref()).is_some_and(CancellationToken::is_cancelled) {
-            facts.current_since = None;
+            context.current_since = None;
         }
-        self.worker.handle(input, &facts);
+        self.worker.handle(input, &context);
         let mut is_released = false;
         while let Some(output) = self.worker.poll_output() {
             match output {
@@ -249,7 +249,7 @@ impl Schedule {
                     let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
                     self.tasks.spawn(records.call(source, call));
                 }
-                Output::Send(run) => self.send(&run, facts.kind),
+                Output::Send(run) => self.send(&run, context.kind),
                 Output::Await(run) => self.wait_for(&run),
                 Output::Cancel(key) => self.cancel(key),
                 Output::Report { text, is_repeated } if is_repeated => {
@@ -278,28 +278,31 @@ impl Schedule {
         let request = self.tasks.spawn(async move {
             let result = event_sender.send(event, RESPONSE_MAX).await;
             let outcome = match &result {
-                Ok(answer) => outcome(answer),
-                Err(failure) => unanswered(failure),
+                Ok(response) => outcome(response),
+                Err(failure) => failure_outcome(failure),
             };
             // Do not dead-letter a failure that this node's shutdown may have caused; the run is
             // retried on another node.
-            let facts = records.worker_context(&source);
-            let is_given_up = (is_last || outcome.is_stopped)
+            let context = records.worker_context(&source);
+            let is_abandoned = (is_last || outcome.is_stopped)
                 && outcome.status == Status::Failed
-                && (result.is_ok() || !facts.is_stopping);
+                && (result.is_ok() || !context.is_stopping);
             let component = event_sender.component(&source.component);
             let to = component.and_then(|component| component.dead_letter.clone());
-            if let Some(to) = to.filter(|_| is_given_up) {
+            if let Some(to) = to.filter(|_| is_abandoned) {
                 let id = identity(&source, &run);
-                let given_up = DeadLetter {
+                let dead_letter = DeadLetter {
                     id: &id,
                     component: &source.component,
                     body: sent.as_deref(),
-                    answer: last_response(&result, outcome.problem.as_deref().unwrap_or_default()),
+                    response: last_response(
+                        &result,
+                        outcome.problem.as_deref().unwrap_or_default(),
+                    ),
                     attempts: run.attempt,
                 };
                 // Store the dead letter before the outcome, or a crash in between would lose it.
-                let request = given_up.request(facts.now.wall);
+                let request = dead_letter.request(context.now.wall);
                 records.store_dead_letter(&id, &to, request).await;
             }
             Input::Ended(key, outcome)
@@ -313,12 +316,12 @@ impl Schedule {
         let (event_sender, component) = (self.event_sender.clone(), self.source.component.clone());
         let request = self.tasks.spawn(async move {
             let outcome = match event_sender.result(&component, &id).await {
-                Ok(Some(answer)) => outcome(&answer),
+                Ok(Some(response)) => outcome(&response),
                 Ok(None) => {
                     let problem = "the node that sent its request is gone, and so is its job";
                     Outcome::with_problem(Status::Lost, problem)
                 }
-                Err(failure) => unanswered(&failure),
+                Err(failure) => failure_outcome(&failure),
             };
             Input::Ended(key, outcome)
         });
@@ -362,7 +365,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
         );
     };
     add(SOURCE, source.name.to_string());
-    add(PLANNED, run.id().planned.to_string());
+    add(SCHEDULED_AT_HEADER, run.id().planned.to_string());
     add(RUN_ID, identity.clone());
     add(ATTEMPT, run.attempt.to_string());
     add(CAUSE, run.cause.to_string());
@@ -377,7 +380,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
 }
 
 /// Converts a delivery failure into a run outcome.
-fn unanswered(failure: &Failure) -> Outcome {
+fn failure_outcome(failure: &Failure) -> Outcome {
     let status = if matches!(failure, Failure::NodeLost { .. }) {
         Status::Lost
     } else if matches!(failure, Failure::Stopped(_)) {
@@ -394,9 +397,9 @@ fn unanswered(failure: &Failure) -> Outcome {
 }
 
 /// The outcome of a run that got a response.
-fn outcome(answer: &EventResponse) -> Outcome {
-    let problem = answer.problem();
-    let text = String::from_utf8_lossy(&answer.body);
+fn outcome(response: &EventResponse) -> Outcome {
+    let problem = response.problem();
+    let text = String::from_utf8_lossy(&response.body);
     let mut from = text.len().saturating_sub(OUTPUT_MAX);
     while !text.is_char_boundary(from) {
         from += 1;
@@ -410,8 +413,8 @@ fn outcome(answer: &EventResponse) -> Outcome {
             None => Status::Ok,
             Some(_) => Status::Failed,
         },
-        http: (answer.exit_code.is_none()).then(|| answer.status.as_u16()),
-        instance: answer
+        http: (response.exit_code.is_none()).then(|| response.status.as_u16()),
+        instance: response
             .timing
             .as_ref()
             .map(|timing| timing.instance.to_string()),

@@ -48,8 +48,8 @@ pub struct RunId {
 
 impl fmt::Display for RunId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let by_hand = if self.is_manual { "-manual" } else { "" };
-        write!(f, "{}{by_hand}", self.planned)
+        let suffix = if self.is_manual { "-manual" } else { "" };
+        write!(f, "{}{suffix}", self.planned)
     }
 }
 
@@ -473,11 +473,11 @@ impl RunHistory {
     }
 
     /// Merges concurrent versions.
-    pub fn merge(copies: impl IntoIterator<Item = Self>) -> Self {
-        let mut copies = copies.into_iter();
-        let mut all = copies.next().unwrap_or_default();
+    pub fn merge(versions: impl IntoIterator<Item = Self>) -> Self {
+        let mut versions = versions.into_iter();
+        let mut all = versions.next().unwrap_or_default();
         all.prune();
-        for copy in copies {
+        for copy in versions {
             all = all.join(copy);
         }
         all
@@ -601,15 +601,15 @@ mod tests {
     }
 
     /// Schedules, starts and completes one run per second in the range.
-    fn ran(ledger: &mut RunHistory, seconds: std::ops::Range<u64>, status: Status) {
+    fn ran(history: &mut RunHistory, seconds: std::ops::Range<u64>, status: Status) {
         for second in seconds {
             let run = Run {
                 held: Some((A, Wall(0))),
                 ..Run::new(id(second), RunTrigger::Schedule, Wall(0))
             };
-            ledger.decided = Wall(second * 1000);
-            ledger.set(run.clone());
-            ledger.end(&run, Wall(second * 1000 + 1), outcome(status));
+            history.decided = Wall(second * 1000);
+            history.set(run.clone());
+            history.end(&run, Wall(second * 1000 + 1), outcome(status));
         }
     }
 
@@ -620,17 +620,17 @@ mod tests {
             held: Some((A, future)),
             ..Run::new(id(second), RunTrigger::CatchUp, future)
         };
-        let mut begun = RunHistory::starting_at(Wall(5));
-        begun.decided = future;
-        begun.set(of(899_000));
-        begun.set(of(900));
-        let mut ended = begun.clone();
+        let mut started_at = RunHistory::starting_at(Wall(5));
+        started_at.decided = future;
+        started_at.set(of(899_000));
+        started_at.set(of(900));
+        let mut ended = started_at.clone();
         ended.end(&of(899_000), future, outcome(Status::Ok));
         ended.end(&of(900), future, outcome(Status::Ok));
-        for ledger in [&mut begun, &mut ended] {
-            ledger.forget_beyond(now, now, now, true);
+        for history in [&mut started_at, &mut ended] {
+            history.forget_beyond(now, now, now, true);
         }
-        let merged = RunHistory::merge([begun, ended]);
+        let merged = RunHistory::merge([started_at, ended]);
         assert_eq!(merged.open(), [], "one is forgotten, one has a result");
         assert_eq!(merged.ended().len(), 1);
         assert_eq!(merged.ended()[0].at, now);
@@ -643,38 +643,38 @@ mod tests {
         there.set(Run::new(id(1), RunTrigger::Schedule, Wall(0)));
         let mut here = RunHistory::starting_at(Wall(5));
         ran(&mut here, 1..2, Status::Ok);
-        for copies in [[there.clone(), here.clone()], [here, there]] {
-            assert_eq!(RunHistory::merge(copies).open(), []);
+        for versions in [[there.clone(), here.clone()], [here, there]] {
+            assert_eq!(RunHistory::merge(versions).open(), []);
         }
     }
 
     #[test]
     fn the_last_twenty_of_each_kind_are_kept_and_a_row_stays_small() {
-        let mut ledger = RunHistory::starting_at(Wall(5));
-        ran(&mut ledger, 0..100, Status::Ok);
-        ran(&mut ledger, 100..125, Status::Failed);
-        assert_eq!(ledger.ended().len(), 2 * HISTORY_LIMIT);
-        assert_eq!(ledger.ended()[0].id(), id(80));
+        let mut history = RunHistory::starting_at(Wall(5));
+        ran(&mut history, 0..100, Status::Ok);
+        ran(&mut history, 100..125, Status::Failed);
+        assert_eq!(history.ended().len(), 2 * HISTORY_LIMIT);
+        assert_eq!(history.ended()[0].id(), id(80));
         let text = "x".repeat(OUTPUT_MAX);
-        for ended in &mut ledger.ended {
+        for ended in &mut history.ended {
             ended.outcome.output = Some(text.clone());
             ended.outcome.problem = Some("\u{1}".repeat(500));
         }
-        ledger.prune();
+        history.prune();
         assert_eq!(
-            ledger
+            history
                 .ended()
                 .iter()
                 .filter(|ended| ended.outcome.output.is_some())
                 .count(),
             8
         );
-        let bytes = ledger.encode();
+        let bytes = history.encode();
         assert!(bytes.len() <= BYTES_MAX, "{}", bytes.len());
         let read = RunHistory::parse(&bytes).expect("a ledger");
         assert_eq!(
             (read.since, read.decided, read.ended().last()),
-            (Wall(5), Wall(124_000), ledger.ended().last())
+            (Wall(5), Wall(124_000), history.ended().last())
         );
     }
 
@@ -738,16 +738,17 @@ mod tests {
 
     #[test]
     fn attempt_marked_lost_continues_until_superseded() {
-        let mut ledger = RunHistory::starting_at(Wall(0));
+        let mut history = RunHistory::starting_at(Wall(0));
         let run = Run {
             held: Some((A, Wall(0))),
             ..Run::new(id(1), RunTrigger::Schedule, Wall(1000))
         };
-        ledger.set(run.clone());
-        assert!(!ledger.is_superseded(&run));
-        let (mut replaced, mut again, mut done) = (ledger.clone(), ledger.clone(), ledger.clone());
-        ledger.end(&run, Wall(2000), outcome(Status::Lost));
-        assert!(!ledger.is_superseded(&run));
+        history.set(run.clone());
+        assert!(!history.is_superseded(&run));
+        let (mut replaced, mut again, mut done) =
+            (history.clone(), history.clone(), history.clone());
+        history.end(&run, Wall(2000), outcome(Status::Lost));
+        assert!(!history.is_superseded(&run));
         replaced.end(&run, Wall(2000), outcome(Status::Replaced));
         again.end(&run, Wall(2000), outcome(Status::Lost));
         again.set(Run {
@@ -762,8 +763,8 @@ mod tests {
             Wall(2000),
             outcome(Status::Ok),
         );
-        for ledger in [replaced, again, done] {
-            assert!(ledger.is_superseded(&run), "{ledger:?}");
+        for history in [replaced, again, done] {
+            assert!(history.is_superseded(&run), "{history:?}");
         }
     }
 
@@ -783,7 +784,7 @@ mod tests {
             0u64..9,
         );
         (prop::collection::vec(step, 0..60), 0u64..9).prop_map(|(steps, since)| {
-            let mut ledger = RunHistory::starting_at(Wall(since));
+            let mut history = RunHistory::starting_at(Wall(since));
             for (second, attempt, is_manual, is_held, status, at) in steps {
                 let id = RunId {
                     planned: Wall(second * 1000),
@@ -801,13 +802,13 @@ mod tests {
                     held,
                     ..Run::new(id, RunTrigger::Schedule, Wall(at))
                 };
-                ledger.decided = ledger.decided.max(Wall(second * 1000));
+                history.decided = history.decided.max(Wall(second * 1000));
                 match status {
-                    Some(status) => ledger.end(&run, Wall(at), outcome(status)),
-                    None => ledger.set(run),
+                    Some(status) => history.end(&run, Wall(at), outcome(status)),
+                    None => history.set(run),
                 }
             }
-            RunHistory::merge([ledger])
+            RunHistory::merge([history])
         })
     }
 

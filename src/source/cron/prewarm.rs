@@ -6,7 +6,7 @@ use super::runs::earlier;
 use crate::base::time::{Mono, Wall};
 
 /// How long before a run to start an instance, until a cold start has been measured.
-const LEAD: Duration = Duration::from_secs(5);
+const DEFAULT_LEAD_TIME: Duration = Duration::from_secs(5);
 /// Minimum lead time; covers the round trip.
 const LEAD_MIN: Duration = Duration::from_millis(500);
 /// Maximum lead time; bounds idle time before the run.
@@ -14,10 +14,10 @@ const LEAD_MAX: Duration = Duration::from_secs(60);
 
 /// Instance starts no longer than this are considered warm starts and do not affect the pre-warm
 /// lead time.
-const START_MIN: Duration = Duration::from_millis(20);
+const COLD_START_MIN: Duration = Duration::from_millis(20);
 
 /// A component that ran within this time needs no pre-warming.
-const WARM: Duration = Duration::from_secs(5);
+const WARM_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Prewarmer {
@@ -32,7 +32,7 @@ pub(super) struct Prewarmer {
 impl Prewarmer {
     pub(super) fn new() -> Self {
         Self {
-            lead: LEAD,
+            lead: DEFAULT_LEAD_TIME,
             last: None,
             sent: Wall(0),
         }
@@ -41,7 +41,7 @@ impl Prewarmer {
     /// When to start the component for the run at `next`; `None` if that is not necessary.
     pub(super) fn at(&self, next: Wall) -> Option<Wall> {
         let is_done = self.last.is_some_and(|(run, _)| run == next);
-        let is_warm = self.sent.after(WARM) > next;
+        let is_warm = self.sent.after(WARM_PERIOD) > next;
         (!is_done && !is_warm).then(|| earlier(next, self.lead))
     }
 
@@ -53,8 +53,8 @@ impl Prewarmer {
     pub(super) fn end(&mut self, now: Mono) {
         let took = self
             .last
-            .map_or(Duration::ZERO, |(_, begun)| now.since(begun));
-        if took > START_MIN {
+            .map_or(Duration::ZERO, |(_, started_at)| now.since(started_at));
+        if took > COLD_START_MIN {
             self.lead = (took * 2 + LEAD_MIN).min(LEAD_MAX);
         }
     }

@@ -21,13 +21,13 @@ use crate::model::validation::ValueError;
 
 /// Maximum delay for a run to count as on time. Covers a failover: 1-2 s of failure detection plus
 /// a vote.
-const ON_TIME: Duration = Duration::from_secs(5);
+const ON_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// How long a manual run may wait for a node to fire it.
 pub const MANUAL_WAIT: Duration = Duration::from_secs(60);
 
 /// How often to check whether the nodes that hold runs are still alive.
-const HOLDER_CHECK: Duration = Duration::from_millis(500);
+const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retry backoff.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -85,8 +85,8 @@ impl SchedulePolicy {
 
     /// Whether a failure of this attempt is retried. `kind` is the component's kind.
     pub fn will_retry(&self, run: &Run, kind: Kind) -> bool {
-        let usual = kind.default_retries();
-        !self.is_at_most_once() && run.attempt <= self.retries.unwrap_or(usual)
+        let default_retries = kind.default_retries();
+        !self.is_at_most_once() && run.attempt <= self.retries.unwrap_or(default_retries)
     }
 
     pub fn times(&self) -> &FireTimes {
@@ -100,8 +100,8 @@ impl SchedulePolicy {
 
     /// Returns the time up to which scheduled runs have been handled. A watermark more than one
     /// schedule period ahead is treated as a clock error and replaced by `now`.
-    pub fn floor(&self, ledger: &RunHistory, now: Wall) -> Wall {
-        let floor = ledger.floor();
+    pub fn floor(&self, history: &RunHistory, now: Wall) -> Wall {
+        let floor = history.floor();
         if floor <= now.after(CLOCK_TOLERANCE) || floor <= self.horizon(now) {
             floor
         } else {
@@ -120,9 +120,9 @@ impl SchedulePolicy {
     }
 
     /// Discards state written while a clock was ahead.
-    fn undo_clock_error(&self, ledger: &mut RunHistory, now: Wall) {
-        if ledger.newest() > now.after(CLOCK_TOLERANCE) {
-            ledger.forget_beyond(
+    fn undo_clock_error(&self, history: &mut RunHistory, now: Wall) {
+        if history.newest() > now.after(CLOCK_TOLERANCE) {
+            history.forget_beyond(
                 self.horizon(now),
                 now,
                 now.after(BACKOFF.most + CLOCK_TOLERANCE),
@@ -132,8 +132,8 @@ impl SchedulePolicy {
     }
 
     /// Returns the next expected fire time.
-    pub fn next_fire(&self, ledger: &RunHistory, now: Wall) -> Option<Wall> {
-        let from = self.floor(ledger, now).max(earlier(now, self.shift));
+    pub fn next_fire(&self, history: &RunHistory, now: Wall) -> Option<Wall> {
+        let from = self.floor(history, now).max(earlier(now, self.shift));
         self.times
             .after(from)
             .map(|planned| planned.after(self.shift))
@@ -144,19 +144,19 @@ impl SchedulePolicy {
     /// the node executing a run is gone.
     pub fn tick(
         &self,
-        ledger: &mut RunHistory,
+        history: &mut RunHistory,
         now: Wall,
         me: NodeIncarnation,
         is_lost: &dyn Fn(&Run) -> bool,
     ) -> TickResult {
-        self.undo_clock_error(ledger, now);
-        let lost = self.end_lost_runs(ledger, now, is_lost);
-        self.decide(ledger, now);
-        let fire = self.start_runs(ledger, now, me);
+        self.undo_clock_error(history, now);
+        let lost = self.end_lost_runs(history, now, is_lost);
+        self.decide(history, now);
+        let fire = self.start_runs(history, now, me);
         TickResult {
             fire,
             lost,
-            next: self.next_tick(ledger, now, me),
+            next: self.next_tick(history, now, me),
         }
     }
 
@@ -164,7 +164,7 @@ impl SchedulePolicy {
     /// `kind` is the component's kind; `random` is the backoff jitter as a fraction of 2^64.
     pub fn end(
         &self,
-        ledger: &mut RunHistory,
+        history: &mut RunHistory,
         run: &Run,
         now: Wall,
         outcome: Outcome,
@@ -173,18 +173,18 @@ impl SchedulePolicy {
     ) {
         // Retry only if this attempt is still open: another node may have abandoned it and started
         // the next attempt.
-        let is_open = ledger
+        let is_open = history
             .run(run.id())
             .is_some_and(|open| open.key() == run.key());
         let may_repeat = is_open && !self.is_at_most_once();
         let (status, is_stopped) = (outcome.status, outcome.is_stopped);
-        ledger.end(run, now, outcome);
+        history.end(run, now, outcome);
         let is_tried_again = !is_stopped && self.will_retry(run, kind);
         if may_repeat && status == Status::Failed && is_tried_again {
-            let pause = BACKOFF.pause(run.attempt, random);
-            ledger.set(next_attempt(run, now.after(pause)));
+            let delay = BACKOFF.pause(run.attempt, random);
+            history.set(next_attempt(run, now.after(delay)));
         } else if may_repeat && status == Status::Lost {
-            self.repeat_lost(ledger, run, now);
+            self.repeat_lost(history, run, now);
         }
     }
 
@@ -192,17 +192,17 @@ impl SchedulePolicy {
     /// their results.
     pub(super) fn take_over(
         &self,
-        ledger: &mut RunHistory,
+        history: &mut RunHistory,
         me: NodeIncarnation,
         is_lost: &dyn Fn(&Run) -> bool,
     ) -> Vec<Run> {
         let is_elsewhere = |run: &&Run| run.held.is_some_and(|(holder, _)| holder != me);
-        let open = ledger.open().iter().filter(is_elsewhere);
+        let open = history.open().iter().filter(is_elsewhere);
         let mut taken: Vec<Run> = open.filter(|run| is_lost(run)).cloned().collect();
         for run in &mut taken {
             run.held = run.held.map(|(_, since)| (me, since));
             run.is_taken_over = true;
-            ledger.set(run.clone());
+            history.set(run.clone());
         }
         taken
     }
@@ -210,18 +210,18 @@ impl SchedulePolicy {
     /// Marks runs whose sender is gone as lost. Returns a message to report.
     fn end_lost_runs(
         &self,
-        ledger: &mut RunHistory,
+        history: &mut RunHistory,
         now: Wall,
         is_lost: &dyn Fn(&Run) -> bool,
     ) -> Option<String> {
-        let open = ledger.open().iter();
+        let open = history.open().iter();
         let lost = open.filter(|run| run.held.is_some() && is_lost(run));
         let lost: Vec<Run> = lost.cloned().collect();
         let outcome = Outcome::with_problem(Status::Lost, "the node that sent its request is down");
         for run in &lost {
-            ledger.end(run, now, outcome.clone());
+            history.end(run, now, outcome.clone());
             if !self.is_at_most_once() {
-                self.repeat_lost(ledger, run, now);
+                self.repeat_lost(history, run, now);
             }
         }
         let first = lost.first()?;
@@ -233,22 +233,22 @@ impl SchedulePolicy {
     }
 
     /// Retries a lost run regardless of the retry limit, unless its start deadline has passed.
-    fn repeat_lost(&self, ledger: &mut RunHistory, run: &Run, now: Wall) {
+    fn repeat_lost(&self, history: &mut RunHistory, run: &Run, now: Wall) {
         let latest = self.shift.saturating_add(self.start_deadline);
-        if now > run.id().planned.after(latest) || ledger.is_done(run.id()) {
+        if now > run.id().planned.after(latest) || history.is_done(run.id()) {
             return;
         }
-        let pause = match self.overlap {
+        let delay = match self.overlap {
             OverlapPolicy::Allow | OverlapPolicy::Replace => Duration::ZERO,
             // Wait out the old job's termination grace period to avoid overlap.
             OverlapPolicy::Forbid | OverlapPolicy::Queue => Kind::Job.end_grace(),
         };
-        ledger.set(next_attempt(run, now.after(pause)));
+        history.set(next_attempt(run, now.after(delay)));
     }
 
     /// Opens or skips a run for each due scheduled time.
-    fn decide(&self, ledger: &mut RunHistory, now: Wall) {
-        let (floor, last) = (ledger.floor(), earlier(now, self.shift));
+    fn decide(&self, history: &mut RunHistory, now: Wall) {
+        let (floor, last) = (history.floor(), earlier(now, self.shift));
         let due = |from: Wall| {
             self.times
                 .following(from)
@@ -257,12 +257,12 @@ impl SchedulePolicy {
         if due(floor).next().is_none() {
             return;
         }
-        let most = match self.missed {
+        let limit = match self.missed {
             CatchUpPolicy::None | CatchUpPolicy::Latest => 1,
-            CatchUpPolicy::All(most) => usize::try_from(most).unwrap_or(usize::MAX),
+            CatchUpPolicy::All(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
         };
         let late = if self.missed == CatchUpPolicy::None {
-            ON_TIME
+            ON_TIME_TOLERANCE
         } else {
             self.start_deadline
         };
@@ -275,11 +275,11 @@ impl SchedulePolicy {
             let mut found: VecDeque<Wall> = VecDeque::new();
             for planned in due(from) {
                 found.push_back(planned);
-                if found.len() > most {
+                if found.len() > limit {
                     found.pop_front();
                 }
             }
-            if found.len() >= most || from.0 <= oldest {
+            if found.len() >= limit || from.0 <= oldest {
                 break found;
             }
             span = span.saturating_mul(2);
@@ -296,11 +296,12 @@ impl SchedulePolicy {
             };
             let problem = format!("planned times from {skipped} to {until} were missed");
             let run = Run::new(id, RunTrigger::CatchUp, skipped);
-            ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+            history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
         }
         let newest = chosen.back().copied();
         for planned in chosen {
-            let is_on_time = Some(planned) == newest && now <= planned.after(self.shift + ON_TIME);
+            let is_on_time =
+                Some(planned) == newest && now <= planned.after(self.shift + ON_TIME_TOLERANCE);
             let cause = if is_on_time {
                 RunTrigger::Schedule
             } else {
@@ -314,35 +315,35 @@ impl SchedulePolicy {
                 cause,
                 planned.after(self.shift),
             );
-            let is_begun = ledger.run(run.id()).is_some() || ledger.is_done(run.id());
-            if is_begun {
+            let has_started = history.run(run.id()).is_some() || history.is_done(run.id());
+            if has_started {
                 // Skip a run that was already fired early, by a node whose clock was ahead.
                 continue;
             }
-            if ledger.open().len() < OPEN_MAX {
-                ledger.set(run);
+            if history.open().len() < OPEN_MAX {
+                history.set(run);
             } else {
                 let problem = format!("{OPEN_MAX} runs have not finished");
-                ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
             }
         }
-        ledger.decided = ledger.decided.max(last);
+        history.decided = history.decided.max(last);
     }
 
     /// Starts eligible pending runs.
-    fn start_runs(&self, ledger: &mut RunHistory, now: Wall, me: NodeIncarnation) -> Vec<Run> {
+    fn start_runs(&self, history: &mut RunHistory, now: Wall, me: NodeIncarnation) -> Vec<Run> {
         // Drop runs for which another attempt succeeded across a network partition. A node still
         // executing such a run abandons it without recording an outcome.
-        let done: Vec<RunId> = ledger
+        let done: Vec<RunId> = history
             .open()
             .iter()
             .map(Run::id)
-            .filter(|id| ledger.is_done(*id))
+            .filter(|id| history.is_done(*id))
             .collect();
-        done.into_iter().for_each(|id| ledger.drop_run(id));
+        done.into_iter().for_each(|id| history.drop_run(id));
         let mut fire = Vec::new();
         let mut waits = false;
-        let due = ledger
+        let due = history
             .open()
             .iter()
             .filter(|run| run.held.is_none() && run.due <= now);
@@ -352,11 +353,11 @@ impl SchedulePolicy {
                 && run.attempt == 1
                 && now
                     > self
-                        .free_since(ledger, now)
+                        .free_since(history, now)
                         .max(id.planned)
                         .after(MANUAL_WAIT)
             {
-                ledger.end(
+                history.end(
                     &run,
                     now,
                     Outcome::with_problem(Status::Skipped, "no node started it in time"),
@@ -367,10 +368,10 @@ impl SchedulePolicy {
             // nodes were down.
             if run.cause == RunTrigger::Retry && now > run.due.after(self.start_deadline) {
                 let problem = "no node retried it in time";
-                ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                 continue;
             }
-            let others: Vec<Run> = ledger
+            let others: Vec<Run> = history
                 .open()
                 .iter()
                 .filter(|other| other.held.is_some() && other.id() != id)
@@ -381,13 +382,13 @@ impl SchedulePolicy {
                     OverlapPolicy::Allow => {}
                     OverlapPolicy::Forbid => {
                         let problem = format!("the run of {} has not finished", other.id());
-                        ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                        history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                         continue;
                     }
                     OverlapPolicy::Replace
                         if others.iter().any(|other| other.id().planned > id.planned) =>
                     {
-                        ledger.end(
+                        history.end(
                             &run,
                             now,
                             Outcome::with_problem(Status::Replaced, "replaced by a later run"),
@@ -398,7 +399,7 @@ impl SchedulePolicy {
                         for other in &others {
                             fire.retain(|run: &Run| run.id() != other.id());
                             let problem = format!("replaced by the run of {id}");
-                            ledger.end(
+                            history.end(
                                 other,
                                 now,
                                 Outcome::with_problem(Status::Replaced, problem),
@@ -410,7 +411,7 @@ impl SchedulePolicy {
                             "the run of {} has not finished, and another one is waiting",
                             other.id()
                         );
-                        ledger.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
+                        history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                         continue;
                     }
                     OverlapPolicy::Queue => {
@@ -420,21 +421,21 @@ impl SchedulePolicy {
                 }
             }
             run.held = Some((me, now));
-            ledger.set(run.clone());
+            history.set(run.clone());
             fire.push(run);
         }
         fire
     }
 
     /// Returns the time at which queued runs became unblocked.
-    fn free_since(&self, ledger: &RunHistory, now: Wall) -> Wall {
+    fn free_since(&self, history: &RunHistory, now: Wall) -> Wall {
         if self.overlap != OverlapPolicy::Queue {
             return Wall(0);
         }
-        if ledger.open().iter().any(|run| run.held.is_some()) {
+        if history.open().iter().any(|run| run.held.is_some()) {
             return now;
         }
-        ledger
+        history
             .ended()
             .iter()
             .filter(|ended| ended.held.is_some())
@@ -443,32 +444,32 @@ impl SchedulePolicy {
             .unwrap_or_default()
     }
 
-    fn next_tick(&self, ledger: &RunHistory, now: Wall, me: NodeIncarnation) -> Option<Wall> {
+    fn next_tick(&self, history: &RunHistory, now: Wall, me: NodeIncarnation) -> Option<Wall> {
         let planned = self
             .times
-            .after(ledger.floor())
+            .after(history.floor())
             .map(|planned| planned.after(self.shift));
-        let waiting = ledger
+        let waiting = history
             .open()
             .iter()
             .filter(|run| run.held.is_none() && run.due > now)
             .map(|run| run.due);
-        let elsewhere = ledger
+        let elsewhere = history
             .open()
             .iter()
             .any(|run| run.held.is_some_and(|(holder, _)| holder != me));
-        let holder_check = elsewhere.then(|| now.after(HOLDER_CHECK));
+        let holder_check = elsewhere.then(|| now.after(HOLDER_CHECK_INTERVAL));
         planned.into_iter().chain(waiting).chain(holder_check).min()
     }
 }
 
 /// Whether another manual run is allowed. At most half of `HISTORY_LIMIT` are accepted per
 /// `MANUAL_WAIT`, so that no run is pruned from the history while it could still start twice.
-pub fn may_request_run(ledger: &RunHistory, now: Wall) -> bool {
+pub fn may_request_run(history: &RunHistory, now: Wall) -> bool {
     let since = earlier(now, MANUAL_WAIT);
-    let open = ledger.open().iter().map(Run::id);
+    let open = history.open().iter().map(Run::id);
     let recent = open.chain(
-        ledger
+        history
             .ended()
             .iter()
             .map(super::history::FinishedAttempt::id),
@@ -485,9 +486,9 @@ fn next_attempt(run: &Run, due: Wall) -> Run {
     next
 }
 
-pub(super) fn earlier(moment: Wall, time: Duration) -> Wall {
+pub(super) fn earlier(instant: Wall, time: Duration) -> Wall {
     Wall(
-        moment
+        instant
             .0
             .saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
     )

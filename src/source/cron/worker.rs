@@ -30,7 +30,7 @@ const LEAD_TIME: Duration = Duration::from_millis(100);
 const STALE_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Delay before retrying a failed write.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// History write duration above which peers' histories must be refetched. A disk that stalls for
 /// two seconds counts as failed, so another node may have taken over and started the recorded runs.
@@ -42,7 +42,7 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// Grace period after startup before a node missing from membership counts as gone. Discovery takes
 /// seconds.
-const GONE_AFTER: Duration = Duration::from_secs(30);
+const DISCOVERY_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Window in which consecutive failures produce one event log entry, so frequent schedules cannot
 /// flood it.
@@ -53,7 +53,7 @@ const REPORT_DEBOUNCE: Duration = Duration::from_secs(60);
 pub struct WorkerContext {
     pub now: Now,
     /// The recorded runs; `None` if the schedule was removed, or is not known here yet.
-    pub ledger: Option<RunHistory>,
+    pub history: Option<RunHistory>,
     /// The process start time of each peer; `None` if the peer is down or has left.
     pub members: BTreeMap<NodeId, Option<u64>>,
     /// The nodes that belong to the cluster, whether or not they can be reached.
@@ -137,7 +137,7 @@ enum PartitionOwnership {
 
 /// The progress of a run that this node has recorded as its own.
 #[derive(Debug)]
-enum Phase {
+enum RunPhase {
     /// Waiting for its quorum claim to start. Runs are claimed one at a time in scheduled order,
     /// because nodes grant only increasing times.
     Unclaimed,
@@ -153,7 +153,7 @@ enum Phase {
 #[derive(Debug)]
 struct PendingWrite {
     /// The updated history.
-    ledger: RunHistory,
+    history: RunHistory,
     /// Runs to start once the write is durable.
     fire: Vec<Run>,
     /// Adopted runs to await once the write is durable.
@@ -169,7 +169,7 @@ struct PendingWrite {
 pub struct Worker {
     me: NodeIncarnation,
     /// When this process started.
-    began: Mono,
+    started_at: Mono,
     rules: Option<SchedulePolicy>,
     partition: PartitionOwnership,
     /// [`WorkerContext::current_since`] as it was last seen.
@@ -178,13 +178,13 @@ pub struct Worker {
     /// or made during a local stall, may not have replicated yet.
     must_fetch: bool,
     /// Number of outstanding [`AsyncOperation::FetchRuns`].
-    unanswered: usize,
+    pending_fetches: usize,
     /// Histories fetched from peers.
     fetched: Vec<RunHistory>,
     /// History that failed to persist although its runs were started.
     unwritten: Option<RunHistory>,
     /// This process's runs whose outcome is not recorded yet.
-    runs: BTreeMap<RunKey, (Run, Phase)>,
+    runs: BTreeMap<RunKey, (Run, RunPhase)>,
     /// The in-flight write, if any.
     writing: Option<PendingWrite>,
     /// When the last write began.
@@ -193,7 +193,7 @@ pub struct Worker {
     cannot_write: bool,
     /// Earliest time of the next history write, to back off after a failed write.
     write_after: Mono,
-    early_start: Prewarmer,
+    prewarmer: Prewarmer,
     /// Time of the next check for due runs.
     check_at: Option<Mono>,
     rng: Rng,
@@ -201,24 +201,24 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Creates a worker. `began` is the process start time.
-    pub fn new(me: NodeIncarnation, began: Mono, rng: Rng) -> Self {
+    /// Creates a worker. `started_at` is the process start time.
+    pub fn new(me: NodeIncarnation, started_at: Mono, rng: Rng) -> Self {
         Self {
             me,
-            began,
+            started_at,
             rules: None,
             partition: PartitionOwnership::Unowned,
             current_since: None,
             must_fetch: false,
-            unanswered: 0,
+            pending_fetches: 0,
             fetched: Vec::new(),
             unwritten: None,
             runs: BTreeMap::new(),
             writing: None,
-            wrote_at: began,
+            wrote_at: started_at,
             cannot_write: false,
-            write_after: began,
-            early_start: Prewarmer::new(),
+            write_after: started_at,
+            prewarmer: Prewarmer::new(),
             check_at: None,
             rng,
             outputs: VecDeque::new(),
@@ -233,7 +233,7 @@ impl Worker {
 
     /// Whether another attempt follows if this one fails.
     pub fn will_retry(&self, run: &Run, kind: Kind) -> bool {
-        (self.rules.as_ref()).is_some_and(|rules| rules.will_retry(run, kind))
+        (self.rules.as_ref()).is_some_and(|policy| policy.will_retry(run, kind))
     }
 
     /// Whether this node has to release the partition and has not done so yet.
@@ -248,7 +248,9 @@ impl Worker {
     /// When to call [`Worker::handle`] with [`Input::Tick`].
     pub fn poll_timeout(&self) -> Option<Mono> {
         let due = self.runs.values().filter_map(|(_, phase)| {
-            let Phase::Due(at) = phase else { return None };
+            let RunPhase::Due(at) = phase else {
+                return None;
+            };
             Some(*at)
         });
         let leaves = match self.partition {
@@ -258,19 +260,19 @@ impl Worker {
         due.chain(leaves).chain(self.check_at).min()
     }
 
-    pub fn handle(&mut self, input: Input, facts: &WorkerContext) {
-        let now = facts.now;
+    pub fn handle(&mut self, input: Input, context: &WorkerContext) {
+        let now = context.now;
         match input {
-            Input::Define(rules) => self.rules = rules,
+            Input::Define(policy) => self.rules = policy,
             Input::Start => {
                 self.partition = PartitionOwnership::Owned;
                 self.must_fetch = true;
             }
             Input::Stop => self.partition = PartitionOwnership::Leaving(now.mono.after(LINGER)),
             Input::Tick => {}
-            Input::Fetched(ledger) => {
-                self.fetched.extend(ledger);
-                self.unanswered = self.unanswered.saturating_sub(1);
+            Input::Fetched(history) => {
+                self.fetched.extend(history);
+                self.pending_fetches = self.pending_fetches.saturating_sub(1);
             }
             Input::Recorded(is_current) => {
                 self.cannot_write = false;
@@ -282,20 +284,20 @@ impl Worker {
                 self.cannot_write = true;
                 self.handle_recorded(unrecorded.is_some(), now);
                 self.unwritten = unrecorded.or_else(|| self.unwritten.take());
-                self.write_after = now.mono.after(RETRY_PAUSE);
-                if facts.is_stopping {
+                self.write_after = now.mono.after(WRITE_RETRY_DELAY);
+                if context.is_stopping {
                     // Drop the unrecorded outcomes at shutdown; the next owner treats those runs as
                     // lost.
                     self.forget_ended();
                 }
             }
-            Input::Vote(id, is_granted) => self.handle_vote(id, is_granted, facts),
-            Input::InstanceReady(true) => self.early_start.end(now.mono),
+            Input::Vote(id, is_granted) => self.handle_vote(id, is_granted, context),
+            Input::InstanceReady(true) => self.prewarmer.end(now.mono),
             // Ignore a failed pre-warm: the run itself will report the start failure.
             Input::InstanceReady(false) => {}
-            Input::Ended(key, outcome) => self.handle_ended(key, outcome, facts),
+            Input::Ended(key, outcome) => self.handle_ended(key, outcome, context),
         }
-        self.settle(facts);
+        self.settle(context);
     }
 
     fn call(&mut self, call: AsyncOperation) {
@@ -306,13 +308,13 @@ impl Worker {
     /// write failures, any node with a healthy disk would have taken over, and the runs may free
     /// disk space.
     fn unrecorded(&self) -> Option<RunHistory> {
-        let is_here = matches!(self.partition, PartitionOwnership::Owned);
+        let is_owned = matches!(self.partition, PartitionOwnership::Owned);
         let may_repeat = self
             .rules
             .as_ref()
-            .is_some_and(|rules| !rules.is_at_most_once());
+            .is_some_and(|policy| !policy.is_at_most_once());
         let write = self.writing.as_ref()?;
-        (self.cannot_write && is_here && may_repeat).then(|| write.ledger.clone())
+        (self.cannot_write && is_owned && may_repeat).then(|| write.history.clone())
     }
 
     fn handle_recorded(&mut self, is_recorded: bool, now: Now) {
@@ -330,17 +332,17 @@ impl Worker {
             is_repeated: false,
         }));
         for run in write.taken {
-            self.runs.insert(run.key(), (run.clone(), Phase::Sent));
+            self.runs.insert(run.key(), (run.clone(), RunPhase::Sent));
             self.outputs.push_back(Output::Await(run));
         }
         for run in write.fire {
-            self.early_start.sent = now.wall;
+            self.prewarmer.sent = now.wall;
             let must_claim = self
                 .rules
                 .as_ref()
                 .is_some_and(SchedulePolicy::is_at_most_once);
             let phase = if must_claim {
-                Phase::Unclaimed
+                RunPhase::Unclaimed
             } else {
                 due(&run, now)
             };
@@ -348,9 +350,9 @@ impl Worker {
         }
     }
 
-    fn handle_vote(&mut self, id: RunId, is_granted: bool, facts: &WorkerContext) {
+    fn handle_vote(&mut self, id: RunId, is_granted: bool, context: &WorkerContext) {
         let claimed = self.runs.values_mut().find_map(|(run, phase)| {
-            let Phase::Claimed(claim) = phase else {
+            let RunPhase::Claimed(claim) = phase else {
                 return None;
             };
             (run.id() == id).then(|| (run.clone(), claim))
@@ -364,56 +366,57 @@ impl Worker {
         match result {
             None => {}
             Some(true) => {
-                let phase = due(&run, facts.now);
+                let phase = due(&run, context.now);
                 self.runs.insert(run.key(), (run, phase));
             }
             Some(false) => {
                 let outcome = Outcome::with_problem(Status::Skipped, problem);
-                self.handle_ended(run.key(), outcome, facts);
+                self.handle_ended(run.key(), outcome, context);
             }
         }
     }
 
-    fn handle_ended(&mut self, key: RunKey, outcome: Outcome, facts: &WorkerContext) {
+    fn handle_ended(&mut self, key: RunKey, outcome: Outcome, context: &WorkerContext) {
         let Some((run, phase)) = self.runs.get_mut(&key) else {
             return;
         };
-        if outcome.status == Status::Failed && outcome.http.is_none() && facts.is_stopping {
+        if outcome.status == Status::Failed && outcome.http.is_none() && context.is_stopping {
             // This node's shutdown stopped the run's instance. Leave the run open, as after a
             // crash, so that the next owner restarts it if the policy allows.
             self.runs.remove(&key);
             return;
         }
         if outcome.status != Status::Ok {
-            let ended = facts.ledger.iter().flat_map(RunHistory::ended);
+            let ended = context.history.iter().flat_map(RunHistory::ended);
             let is_repeated = ended.max_by_key(|ended| ended.at).is_some_and(|last| {
-                last.outcome.status != Status::Ok && last.at.after(REPORT_DEBOUNCE) > facts.now.wall
+                last.outcome.status != Status::Ok
+                    && last.at.after(REPORT_DEBOUNCE) > context.now.wall
             });
             // Always report the failure of the final retry.
-            let rules = self.rules.as_ref();
-            let is_last =
-                run.attempt > 1 && rules.is_some_and(|rules| !rules.will_retry(run, facts.kind));
+            let policy = self.rules.as_ref();
+            let is_last = run.attempt > 1
+                && policy.is_some_and(|policy| !policy.will_retry(run, context.kind));
             self.outputs.push_back(Output::Report {
                 text: outcome.describe(run.id(), run.attempt),
                 is_repeated: is_repeated && !is_last,
             });
         }
-        *phase = Phase::Ended(outcome);
+        *phase = RunPhase::Ended(outcome);
     }
 
     fn forget_ended(&mut self) {
         self.runs
-            .retain(|_, (_, phase)| !matches!(phase, Phase::Ended(_)));
+            .retain(|_, (_, phase)| !matches!(phase, RunPhase::Ended(_)));
     }
 
-    fn settle(&mut self, facts: &WorkerContext) {
-        let now = facts.now;
+    fn settle(&mut self, context: &WorkerContext) {
+        let now = context.now;
         self.check_at = None;
-        self.fetch_peer_histories(facts);
-        match &facts.ledger {
-            Some(ledger) => {
-                self.cancel_superseded(ledger);
-                self.record(ledger, facts);
+        self.fetch_peer_histories(context);
+        match &context.history {
+            Some(history) => {
+                self.cancel_superseded(history);
+                self.record(history, context);
             }
             // Runs of a removed schedule continue to completion.
             None => {
@@ -422,22 +425,22 @@ impl Worker {
                 self.forget_ended();
             }
         }
-        self.claim_next(facts);
-        if facts.current_since.is_none() {
+        self.claim_next(context);
+        if context.current_since.is_none() {
             self.check_at = Some(now.mono.after(STALE_VIEW_POLL_INTERVAL));
         }
         // Send only with a current view and history: another node may have restarted a run during a
         // local stall.
         let may_send =
-            facts.current_since.is_some() && !self.is_fetching() && self.fetched.is_empty();
+            context.current_since.is_some() && !self.is_fetching() && self.fetched.is_empty();
         for (run, phase) in self.runs.values_mut() {
-            if matches!(phase, Phase::Due(at) if *at <= now.mono) {
+            if matches!(phase, RunPhase::Due(at) if *at <= now.mono) {
                 if !may_send {
-                    *phase = Phase::Due(now.mono.after(STALE_VIEW_POLL_INTERVAL));
+                    *phase = RunPhase::Due(now.mono.after(STALE_VIEW_POLL_INTERVAL));
                     continue;
                 }
                 run.held = Some((self.me, now.wall));
-                *phase = Phase::Sent;
+                *phase = RunPhase::Sent;
                 self.outputs.push_back(Output::Send(run.clone()));
             }
         }
@@ -450,14 +453,14 @@ impl Worker {
     }
 
     /// Fetches peers' run histories after each start or stall.
-    fn fetch_peer_histories(&mut self, facts: &WorkerContext) {
-        let before = std::mem::replace(&mut self.current_since, facts.current_since);
+    fn fetch_peer_histories(&mut self, context: &WorkerContext) {
+        let before = std::mem::replace(&mut self.current_since, context.current_since);
         self.must_fetch |= before != self.current_since;
-        let can_ask = self.current_since.is_some() && self.writing.is_none();
-        if self.must_fetch && can_ask && !self.is_done() {
+        let can_fetch = self.current_since.is_some() && self.writing.is_none();
+        if self.must_fetch && can_fetch && !self.is_done() {
             self.must_fetch = false;
-            for node in facts.reachable() {
-                self.unanswered += 1;
+            for node in context.reachable() {
+                self.pending_fetches += 1;
                 self.call(AsyncOperation::FetchRuns(node));
             }
         }
@@ -465,31 +468,31 @@ impl Worker {
 
     /// Whether a history fetch is required or outstanding.
     fn is_fetching(&self) -> bool {
-        self.must_fetch || self.unanswered > 0
+        self.must_fetch || self.pending_fetches > 0
     }
 
-    fn cancel_superseded(&mut self, ledger: &RunHistory) {
-        let is_superseded = |_: &RunKey, (run, phase): &mut (Run, Phase)| {
-            let is_forgotten = self.unwritten.is_none() && ledger.is_forgotten(run.id());
+    fn cancel_superseded(&mut self, history: &RunHistory) {
+        let is_superseded = |_: &RunKey, (run, phase): &mut (Run, RunPhase)| {
+            let is_forgotten = self.unwritten.is_none() && history.is_forgotten(run.id());
             match phase {
-                Phase::Ended(_) => false,
+                RunPhase::Ended(_) => false,
                 // A sent run continues even if peers have marked it lost.
-                Phase::Sent => ledger.is_superseded(run),
-                Phase::Unclaimed | Phase::Claimed(_) | Phase::Due(_) => {
-                    is_forgotten || ledger.is_superseded(run) || ledger.has_ended(run)
+                RunPhase::Sent => history.is_superseded(run),
+                RunPhase::Unclaimed | RunPhase::Claimed(_) | RunPhase::Due(_) => {
+                    is_forgotten || history.is_superseded(run) || history.has_ended(run)
                 }
             }
         };
         for (key, (_, phase)) in self.runs.extract_if(.., is_superseded) {
-            if matches!(phase, Phase::Sent) {
+            if matches!(phase, RunPhase::Sent) {
                 self.outputs.push_back(Output::Cancel(key));
             }
         }
     }
 
     /// Records which runs have ended, and starts those that are due.
-    fn record(&mut self, old: &RunHistory, facts: &WorkerContext) {
-        let now = facts.now;
+    fn record(&mut self, old: &RunHistory, context: &WorkerContext) {
+        let now = context.now;
         if self.writing.is_some() || self.is_fetching() {
             return;
         }
@@ -501,33 +504,33 @@ impl Worker {
         let mut new = RunHistory::merge(std::iter::once(old.clone()).chain(known));
         let mut ended = Vec::new();
         for (key, (run, phase)) in &self.runs {
-            let Phase::Ended(outcome) = phase else {
+            let RunPhase::Ended(outcome) = phase else {
                 continue;
             };
             ended.push(*key);
             match &self.rules {
-                Some(rules) => {
+                Some(policy) => {
                     let random = self.rng.next_u64();
                     let outcome = outcome.clone();
-                    rules.end(&mut new, run, now.wall, outcome, facts.kind, random);
+                    policy.end(&mut new, run, now.wall, outcome, context.kind, random);
                 }
                 None => new.end(run, now.wall, outcome.clone()),
             }
         }
-        let rules = self.rules.as_ref().filter(|_| self.may_decide(facts));
+        let policy = self.rules.as_ref().filter(|_| self.may_decide(context));
         let soon = now.wall.after(LEAD_TIME);
-        let is_lost = |run: &Run| self.is_lost(run, facts);
-        let taken = match rules.filter(|_| facts.kind == Kind::Job) {
-            Some(rules) => rules.take_over(&mut new, self.me, &is_lost),
+        let is_lost = |run: &Run| self.is_lost(run, context);
+        let taken = match policy.filter(|_| context.kind == Kind::Job) {
+            Some(policy) => policy.take_over(&mut new, self.me, &is_lost),
             None => Vec::new(),
         };
         let is_taken = |run: &Run| taken.iter().any(|taken| taken.key() == run.key());
         let is_lost = |run: &Run| is_lost(run) && !is_taken(run);
-        let turn = rules.map(|rules| rules.tick(&mut new, soon, self.me, &is_lost));
+        let tick_result = policy.map(|policy| policy.tick(&mut new, soon, self.me, &is_lost));
         if new != *old {
-            let TickResult { fire, lost, .. } = turn.unwrap_or_default();
+            let TickResult { fire, lost, .. } = tick_result.unwrap_or_default();
             self.writing = Some(PendingWrite {
-                ledger: new.clone(),
+                history: new.clone(),
                 fire,
                 taken,
                 ended,
@@ -539,16 +542,16 @@ impl Worker {
         }
         self.fetched.clear();
         self.unwritten = None;
-        let (Some(rules), Some(TickResult { mut next, .. })) = (rules, turn) else {
+        let (Some(policy), Some(TickResult { mut next, .. })) = (policy, tick_result) else {
             return;
         };
-        if let Some(run) = rules.next_fire(&new, soon)
-            && let Some(start) = self.early_start.at(run)
+        if let Some(run) = policy.next_fire(&new, soon)
+            && let Some(start) = self.prewarmer.at(run)
         {
             if start > soon {
                 next = Some(next.map_or(start, |next| next.min(start)));
             } else {
-                self.early_start.begin(run, now.mono);
+                self.prewarmer.begin(run, now.mono);
                 self.outputs
                     .push_back(Output::Call(AsyncOperation::StartInstance));
             }
@@ -560,44 +563,44 @@ impl Worker {
 
     /// Whether this node may schedule runs: it owns the partition, is not stopping, and has no
     /// pending claim.
-    fn may_decide(&self, facts: &WorkerContext) -> bool {
+    fn may_decide(&self, context: &WorkerContext) -> bool {
         matches!(self.partition, PartitionOwnership::Owned)
-            && !facts.is_stopping
+            && !context.is_stopping
             && !self.runs.values().any(|(_, phase)| phase.is_claim())
     }
 
     /// Whether a run's recorded holder is gone.
-    fn is_lost(&self, run: &Run, facts: &WorkerContext) -> bool {
+    fn is_lost(&self, run: &Run, context: &WorkerContext) -> bool {
         let Some((holder, _)) = run.held else {
             return false;
         };
         if holder == self.me {
             return !self.runs.contains_key(&run.key());
         }
-        match facts.members.get(&holder.node) {
+        match context.members.get(&holder.node) {
             // The holder is an earlier incarnation of this node.
             _ if holder.node == self.me.node => true,
             Some(Some(start)) => *start > holder.incarnation,
             Some(None) => true,
-            None => facts.now.mono.since(self.began) > GONE_AFTER,
+            None => context.now.mono.since(self.started_at) > DISCOVERY_GRACE_PERIOD,
         }
     }
 
     /// Starts the quorum claim for the next unclaimed at-most-once run.
-    fn claim_next(&mut self, facts: &WorkerContext) {
+    fn claim_next(&mut self, context: &WorkerContext) {
         let mut runs = self.runs.values_mut();
-        if let Some((run, phase @ Phase::Unclaimed)) = runs.find(|(_, phase)| phase.is_claim()) {
-            let mut voters = facts.reachable();
-            voters.retain(|node| facts.known.contains(node));
-            let others = facts.known.iter().filter(|node| **node != self.me.node);
-            *phase = Phase::Claimed(Ballot::new(others.count() + 1, voters));
+        if let Some((run, phase @ RunPhase::Unclaimed)) = runs.find(|(_, phase)| phase.is_claim()) {
+            let mut voters = context.reachable();
+            voters.retain(|node| context.known.contains(node));
+            let others = context.known.iter().filter(|node| **node != self.me.node);
+            *phase = RunPhase::Claimed(Ballot::new(others.count() + 1, voters));
             let id = run.id();
             self.call(AsyncOperation::Grant(id));
         }
     }
 }
 
-impl Phase {
+impl RunPhase {
     fn is_claim(&self) -> bool {
         matches!(self, Self::Unclaimed | Self::Claimed(_))
     }
@@ -613,9 +616,9 @@ impl WorkerContext {
 
 /// Schedules a run's request for its due time, capped at [`LEAD_TIME`] from now in case the clock
 /// changed.
-fn due(run: &Run, now: Now) -> Phase {
+fn due(run: &Run, now: Now) -> RunPhase {
     let early = Duration::from_millis(run.due.0.saturating_sub(now.wall.0));
-    Phase::Due(now.mono.after(early.min(LEAD_TIME)))
+    RunPhase::Due(now.mono.after(early.min(LEAD_TIME)))
 }
 
 #[cfg(test)]

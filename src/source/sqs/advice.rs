@@ -8,16 +8,20 @@ const RECEIVES_MIN: u32 = 3;
 
 /// Returns warnings about a queue's configuration, most severe first. `dead_letter_rejected` is
 /// whether rejected messages are dead-lettered immediately.
-pub fn advice(queue: &str, facts: &QueueAttributes, buries: bool) -> Vec<String> {
-    let mut sentences = Vec::new();
-    match &facts.redrive {
+pub fn advice(
+    queue: &str,
+    attributes: &QueueAttributes,
+    dead_letter_rejected: bool,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    match &attributes.redrive {
         None => {
-            sentences.push(format!(
+            warnings.push(format!(
                 "queue {queue} has no redrive policy, so a message that always fails is retried \
                  until it expires; add a dead-letter queue"
             ));
-            if buries {
-                sentences.push(format!(
+            if dead_letter_rejected {
+                warnings.push(format!(
                     "queue {queue} has no dead-letter queue, so sqs.refused: dead-letter has the \
                      same effect as retry"
                 ));
@@ -25,7 +29,7 @@ pub fn advice(queue: &str, facts: &QueueAttributes, buries: bool) -> Vec<String>
         }
         Some(redrive) => {
             if redrive.max_receives < RECEIVES_MIN {
-                sentences.push(format!(
+                warnings.push(format!(
                     "queue {queue} has maxReceiveCount {}: when nodes restart or the component is \
                      replaced, messages may end up in {} although they never failed; use at least \
                      {RECEIVES_MIN}",
@@ -34,7 +38,7 @@ pub fn advice(queue: &str, facts: &QueueAttributes, buries: bool) -> Vec<String>
                 ));
             }
             if queue.ends_with(".fifo") != redrive.name().ends_with(".fifo") {
-                sentences.push(format!(
+                warnings.push(format!(
                     "queue {queue} and its dead-letter queue {} must both be FIFO, or neither; \
                      otherwise failed messages cannot be moved there",
                     redrive.name()
@@ -42,7 +46,7 @@ pub fn advice(queue: &str, facts: &QueueAttributes, buries: bool) -> Vec<String>
             }
         }
     }
-    sentences
+    warnings
 }
 
 #[cfg(test)]
@@ -50,21 +54,26 @@ mod tests {
     use super::super::inspect::Redrive;
     use super::*;
 
-    fn check(queue: &str, redrive: Option<(&str, u32)>, buries: bool, words: &[&str]) {
+    fn check(
+        queue: &str,
+        redrive: Option<(&str, u32)>,
+        dead_letter_rejected: bool,
+        words: &[&str],
+    ) {
         let redrive = redrive.map(|(name, max_receives)| Redrive {
             target: format!("arn:aws:sqs:us-east-1:1:{name}"),
             max_receives,
         });
-        let facts = QueueAttributes {
+        let attributes = QueueAttributes {
             redrive,
             ..QueueAttributes::default()
         };
-        let sentences = advice(queue, &facts, buries);
-        assert_eq!(sentences.len(), words.len(), "{sentences:?}");
-        for (sentence, word) in sentences.iter().zip(words) {
+        let warnings = advice(queue, &attributes, dead_letter_rejected);
+        assert_eq!(warnings.len(), words.len(), "{warnings:?}");
+        for (warning, word) in warnings.iter().zip(words) {
             assert!(
-                sentence.contains(word) && sentence.contains(queue),
-                "{sentence:?} says {word:?}"
+                warning.contains(word) && warning.contains(queue),
+                "{warning:?} says {word:?}"
             );
         }
     }

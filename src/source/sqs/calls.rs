@@ -47,11 +47,11 @@ pub(super) async fn receive(
         Err(error) => {
             // Only these two errors are definite rejections. All others mean a missing, partial or
             // unreadable response.
-            let is_refused = matches!(
+            let is_rejected = matches!(
                 error,
                 SdkError::ServiceError(_) | SdkError::ConstructionFailure(_)
             );
-            let reason = if is_refused {
+            let reason = if is_rejected {
                 ReceiveError::Rejected
             } else {
                 ReceiveError::NoResponse
@@ -121,9 +121,9 @@ pub(super) async fn delete(
         entry.receipt_handle(&**receipt).build().ok()
     });
     let call = client.delete_message_batch().queue_url(&queue.url);
-    let answer = call.set_entries(Some(entries.collect())).send().await;
-    let answer = answer.map_err(|error| SqsError::of("DeleteMessage", &queue.name, &error))?;
-    Ok(results(receipts.len(), &answer.failed))
+    let response = call.set_entries(Some(entries.collect())).send().await;
+    let response = response.map_err(|error| SqsError::of("DeleteMessage", &queue.name, &error))?;
+    Ok(results(receipts.len(), &response.failed))
 }
 
 pub(super) async fn change(
@@ -146,10 +146,10 @@ pub(super) async fn change(
     let call = client
         .change_message_visibility_batch()
         .queue_url(&queue.url);
-    let answer = call.set_entries(Some(entries.collect())).send().await;
-    let answer =
-        answer.map_err(|error| SqsError::of("ChangeMessageVisibility", &queue.name, &error))?;
-    Ok(results(changes.len(), &answer.failed))
+    let response = call.set_entries(Some(entries.collect())).send().await;
+    let response =
+        response.map_err(|error| SqsError::of("ChangeMessageVisibility", &queue.name, &error))?;
+    Ok(results(changes.len(), &response.failed))
 }
 
 /// Sends a copy of the message to the dead-letter queue, with its attributes.

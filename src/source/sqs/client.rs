@@ -19,19 +19,19 @@ use crate::model::source::WAIT;
 
 /// Connect timeout, including TLS: three worst-case round trips and two retransmissions (1 s and 2
 /// s).
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for calls other than long polls. SQS normally responds in tens of milliseconds, and the
 /// minimum visibility timeout (30 s) must allow for retries.
-const CALL: Duration = Duration::from_secs(8);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Long-poll timeout: the wait time plus the normal call timeout. Timing out early would strand
 /// messages until their visibility timeout expires.
-const POLL: Duration = Duration::from_secs(WAIT.as_secs() + CALL.as_secs());
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(WAIT.as_secs() + CALL_TIMEOUT.as_secs());
 
 /// Idle connections kept per host; also applies to the credential chain's requests for instance
 /// metadata. A source with all its partitions on this node has several long polls open at once.
-const IDLE: usize = 64;
+const IDLE_CONNECTIONS_MAX: usize = 64;
 
 /// Cache TTL for credentials without an expiry, so that updated files are picked up without a
 /// restart.
@@ -99,24 +99,24 @@ impl Clients {
     /// Uses the standard credential chain: environment, profile, web identity, container, instance.
     /// Sends nothing to the service. If the region is not configured, the chain may ask for the
     /// instance metadata, which takes some seconds at most.
-    pub async fn new(place: &Location) -> Self {
+    pub async fn new(location: &Location) -> Self {
         let mut loader = aws_config::defaults(BehaviorVersion::latest())
             .http_client(http())
             .credentials_provider(CredentialChain {
-                region: place.region.clone().map(Region::new),
+                region: location.region.clone().map(Region::new),
             })
             .retry_config(RetryConfig::disabled())
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
             .timeout_config(
                 TimeoutConfig::builder()
-                    .connect_timeout(CONNECT)
-                    .operation_timeout(CALL)
+                    .connect_timeout(CONNECT_TIMEOUT)
+                    .operation_timeout(CALL_TIMEOUT)
                     .build(),
             );
-        if let Some(region) = &place.region {
+        if let Some(region) = &location.region {
             loader = loader.region(Region::new(region.clone()));
         }
-        if let Some(endpoint) = &place.endpoint {
+        if let Some(endpoint) = &location.endpoint {
             loader = loader.endpoint_url(endpoint);
         }
         let shared = loader.load().await;
@@ -124,8 +124,8 @@ impl Clients {
             .http_client(http())
             .timeout_config(
                 TimeoutConfig::builder()
-                    .connect_timeout(CONNECT)
-                    .operation_timeout(POLL)
+                    .connect_timeout(CONNECT_TIMEOUT)
+                    .operation_timeout(LONG_POLL_TIMEOUT)
                     .build(),
             );
         Self {
@@ -138,7 +138,7 @@ impl Clients {
 /// A separate connection pool, with the TLS library that all of Maelstrom uses.
 fn http() -> SharedHttpClient {
     aws_smithy_http_client::Builder::new()
-        .pool_max_idle_per_host(IDLE)
+        .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
         .tls_provider(Provider::Rustls(CryptoMode::Ring))
         .build_https()
 }

@@ -43,7 +43,7 @@ use polls::{ReceiveScheduler, ScalingHint};
 use waiting::WaitingMessages;
 
 /// Maximum entries per batch call (SQS limit).
-const CALL_MAX: usize = 10;
+const BATCH_ENTRIES_MAX: usize = 10;
 
 /// Linger time for batching deletes. Negligible relative to a visibility timeout; above 100
 /// messages per second, batches fill first.
@@ -162,7 +162,7 @@ pub struct Counters {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum MessageState {
     /// Not delivered yet.
     Waiting,
     /// Being handled, as part of this delivery.
@@ -182,7 +182,7 @@ struct HeldMessage {
     message: Arc<Message>,
     /// The latest receipt handle.
     receipt: Arc<str>,
-    state: State,
+    state: MessageState,
     /// When the message was received.
     since: Mono,
     /// When the visibility timeout expires.
@@ -308,14 +308,14 @@ impl Consumer {
         self.running -= keys.len();
         // Dead-letter only single messages. A rejected batch does not identify the poison message,
         // so its messages are released and eventually delivered individually.
-        let may_bury = self.options.dead_letter_rejected && keys.len() == 1;
+        let may_dead_letter = self.options.dead_letter_rejected && keys.len() == 1;
         let mut stop = false;
         let mut unserved: Vec<u64> = Vec::new();
         for key in keys {
             let Some(held) = self.held.get(&key) else {
                 continue;
             };
-            if held.state != State::Running(delivery) {
+            if held.state != MessageState::Running(delivery) {
                 self.forget(key);
                 continue;
             }
@@ -326,22 +326,22 @@ impl Consumer {
                 me.counters.exhausted +=
                     u64::from(me.options.max_receives.is_some_and(|max| receives >= max));
                 if mutants::is(Mutant::DeletedAfterFailure) {
-                    return State::Handled;
+                    return MessageState::Handled;
                 }
-                State::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
+                MessageState::Releasing(backoff(me.options.backoff, receives, &mut me.rng))
             };
             let state = match outcome {
                 // In a FIFO group, whatever follows a failed message counts as not handled.
                 Outcome::Done(report) if stop || !report.is_good(id) => failed(self),
-                Outcome::Done(_) => State::Handled,
-                Outcome::Rejected if may_bury => State::DeadLetter,
+                Outcome::Done(_) => MessageState::Handled,
+                Outcome::Rejected if may_dead_letter => MessageState::DeadLetter,
                 Outcome::Rejected | Outcome::Failed | Outcome::TimedOut => failed(self),
-                Outcome::Busy(Some(after)) => State::Releasing(*after),
+                Outcome::Busy(Some(after)) => MessageState::Releasing(*after),
                 Outcome::Busy(None) => failed(self),
-                Outcome::Unserved => State::Waiting,
+                Outcome::Unserved => MessageState::Waiting,
             };
-            stop |= self.options.fifo && matches!(state, State::Releasing(_));
-            if state == State::Waiting {
+            stop |= self.options.fifo && matches!(state, MessageState::Releasing(_));
+            if state == MessageState::Waiting {
                 unserved.push(key);
             } else {
                 self.settle(now, key, state);
@@ -402,10 +402,10 @@ impl Consumer {
             self.effects.push_back(Effect::Cancel(delivery));
             for key in keys.into_iter().rev() {
                 match self.held.get(&key).map(|held| held.state) {
-                    Some(State::Running(_)) => {
-                        self.settle(now, key, State::Releasing(Duration::ZERO))
+                    Some(MessageState::Running(_)) => {
+                        self.settle(now, key, MessageState::Releasing(Duration::ZERO))
                     }
-                    Some(State::Expired(_)) => self.forget(key),
+                    Some(MessageState::Expired(_)) => self.forget(key),
                     _ => {}
                 }
             }
@@ -456,7 +456,7 @@ impl Consumer {
     fn used(&self) -> QueueUsage {
         QueueUsage {
             held: self.active(),
-            asked: self.polls.requested(),
+            requested: self.polls.requested(),
             is_busy: self.polls.was_full,
             is_closed: self.is_closed(),
             last: self.polls.last,
@@ -517,13 +517,18 @@ impl Consumer {
             // A held message was received again, after its visibility timeout expired or as a
             // duplicate. Keep it under the new receipt handle.
             match known {
-                Some(State::Expired(delivery)) => {
-                    self.renew(key, now, ends, Some(State::Running(delivery)))
+                Some(MessageState::Expired(delivery)) => {
+                    self.renew(key, now, ends, Some(MessageState::Running(delivery)))
                 }
-                Some(State::Waiting | State::Running(_) | State::DeadLetter | State::Handled) => {
+                Some(
+                    MessageState::Waiting
+                    | MessageState::Running(_)
+                    | MessageState::DeadLetter
+                    | MessageState::Handled,
+                ) => {
                     self.renew(key, now, ends, None);
                 }
-                Some(State::Releasing(_)) | None => {
+                Some(MessageState::Releasing(_)) | None => {
                     self.forget(key);
                     return self.add_new(now, ends, message);
                 }
@@ -542,7 +547,7 @@ impl Consumer {
         let held = HeldMessage {
             message,
             receipt,
-            state: State::Waiting,
+            state: MessageState::Waiting,
             since: now,
             ends,
             due: None,
@@ -577,7 +582,7 @@ impl Consumer {
             let mut messages = Vec::with_capacity(keys.len());
             for key in &keys {
                 if let Some(held) = self.held.get_mut(key) {
-                    held.state = State::Running(delivery);
+                    held.state = MessageState::Running(delivery);
                     messages.push(Arc::clone(&held.message));
                 }
             }
@@ -618,14 +623,14 @@ impl Consumer {
     fn release_waiting(&mut self, now: Mono) {
         if self.is_stopping {
             for key in self.lines.take_all() {
-                self.settle(now, key, State::Releasing(Duration::ZERO));
+                self.settle(now, key, MessageState::Releasing(Duration::ZERO));
             }
         }
     }
 
     /// Records the next state of a message that the component no longer handles, and schedules the
     /// call for it.
-    fn settle(&mut self, now: Mono, key: u64, state: State) {
+    fn settle(&mut self, now: Mono, key: u64, state: MessageState) {
         let Some(held) = self.held.get_mut(&key) else {
             return;
         };
@@ -633,8 +638,8 @@ impl Consumer {
         held.tries = 0;
         let group = held.message.group.clone();
         match state {
-            State::Handled => self.deletes.push(now, key),
-            State::DeadLetter => {
+            MessageState::Handled => self.deletes.push(now, key),
+            MessageState::DeadLetter => {
                 let message = Arc::clone(&held.message);
                 let call = self.number();
                 self.calls.insert(call, PendingCall::DeadLetter(key));
@@ -642,7 +647,7 @@ impl Consumer {
                 self.effects
                     .push_back(Effect::SendToDeadLetterQueue { call, message });
             }
-            State::Releasing(delay) => {
+            MessageState::Releasing(delay) => {
                 if self.options.fifo && !self.is_stopping {
                     self.polls
                         .request_singly(now.after(delay + self.options.visibility));
@@ -650,11 +655,11 @@ impl Consumer {
                 // Preserve FIFO order by also releasing the group's later messages, last first. SQS
                 // withholds the group until the current message is visible again.
                 for later in self.lines.take_group(group.as_ref()) {
-                    self.settle(now, later, State::Releasing(Duration::ZERO));
+                    self.settle(now, later, MessageState::Releasing(Duration::ZERO));
                 }
                 self.releases.push(now, key);
             }
-            State::Waiting | State::Running(_) | State::Expired(_) => {}
+            MessageState::Waiting | MessageState::Running(_) | MessageState::Expired(_) => {}
         }
     }
 
@@ -663,7 +668,7 @@ impl Consumer {
         let Some(held) = self.held.get_mut(&key) else {
             return;
         };
-        held.state = State::Waiting;
+        held.state = MessageState::Waiting;
         let group = held.message.group.clone();
         self.lines.push_front(key, group.as_ref());
     }
@@ -679,7 +684,7 @@ impl Consumer {
         if self.ids.get(&held.message.id) == Some(&key) {
             self.ids.remove(&held.message.id);
         }
-        if held.state == State::Waiting {
+        if held.state == MessageState::Waiting {
             self.lines.remove(key, held.message.group.as_ref());
         } else {
             self.lines.ended(held.message.group.as_ref());
@@ -688,7 +693,7 @@ impl Consumer {
 
     fn deleted(&mut self, now: Mono, key: u64, result: EntryResult) {
         let again = match self.held.get_mut(&key) {
-            Some(held) if held.state == State::Handled => held,
+            Some(held) if held.state == MessageState::Handled => held,
             _ => return,
         };
         match result {
@@ -707,7 +712,7 @@ impl Consumer {
 
     fn released(&mut self, now: Mono, key: u64, result: EntryResult) {
         let again = match self.held.get_mut(&key) {
-            Some(held) if matches!(held.state, State::Releasing(_)) => held,
+            Some(held) if matches!(held.state, MessageState::Releasing(_)) => held,
             _ => return,
         };
         if result == EntryResult::Failed && again.tries < RELEASE_TRIES {
@@ -722,15 +727,15 @@ impl Consumer {
 
     fn handle_dead_lettered(&mut self, now: Mono, key: u64, result: EntryResult) {
         let receives = match self.held.get(&key) {
-            Some(held) if held.state == State::DeadLetter => held.message.receives,
+            Some(held) if held.state == MessageState::DeadLetter => held.message.receives,
             _ => return,
         };
         let state = if result == EntryResult::Done {
             self.counters.buried += 1;
-            State::Handled
+            MessageState::Handled
         } else {
             self.counters.failed += 1;
-            State::Releasing(backoff(self.options.backoff, receives, &mut self.rng))
+            MessageState::Releasing(backoff(self.options.backoff, receives, &mut self.rng))
         };
         self.settle(now, key, state);
     }
@@ -756,7 +761,7 @@ impl Consumer {
 
     fn flush(&mut self, now: Mono) {
         while let Some(keys) = self.deletes.take(now, self.is_stopping) {
-            let keys = self.in_state(keys, |state| state == State::Handled);
+            let keys = self.in_state(keys, |state| state == MessageState::Handled);
             let receipts: Vec<_> = keys
                 .iter()
                 .filter_map(|key| self.held.get(key))
@@ -770,17 +775,17 @@ impl Consumer {
         while !self.release_blocked()
             && let Some(keys) = self.releases.take(now, self.is_stopping)
         {
-            let keys = self.in_state(keys, |state| matches!(state, State::Releasing(_)));
+            let keys = self.in_state(keys, |state| matches!(state, MessageState::Releasing(_)));
             let changes: Vec<_> = keys
                 .iter()
                 .filter_map(|key| self.held.get(key))
                 .filter_map(|held| match held.state {
-                    State::Releasing(delay) => Some((Arc::clone(&held.receipt), delay)),
-                    State::Waiting
-                    | State::Running(_)
-                    | State::Expired(_)
-                    | State::Handled
-                    | State::DeadLetter => None,
+                    MessageState::Releasing(delay) => Some((Arc::clone(&held.receipt), delay)),
+                    MessageState::Waiting
+                    | MessageState::Running(_)
+                    | MessageState::Expired(_)
+                    | MessageState::Handled
+                    | MessageState::DeadLetter => None,
                 })
                 .collect();
             if !changes.is_empty() {
@@ -790,7 +795,7 @@ impl Consumer {
         }
     }
 
-    fn in_state(&self, mut keys: Vec<u64>, is: impl Fn(State) -> bool) -> Vec<u64> {
+    fn in_state(&self, mut keys: Vec<u64>, is: impl Fn(MessageState) -> bool) -> Vec<u64> {
         keys.retain(|key| self.held.get(key).is_some_and(|held| is(held.state)));
         keys
     }
@@ -805,7 +810,8 @@ impl Consumer {
     /// Whether receiving is suspended.
     fn is_closed(&self) -> bool {
         // Apply backpressure when deletes and releases pile up, since SQS is likely degraded.
-        self.is_stopping || self.deletes.len() + self.releases.len() > self.limit.max(10 * CALL_MAX)
+        self.is_stopping
+            || self.deletes.len() + self.releases.len() > self.limit.max(10 * BATCH_ENTRIES_MAX)
     }
 
     fn can_receive(&self) -> bool {

@@ -45,18 +45,18 @@ pub struct SqsError {
 
 impl SqsError {
     /// Creates a timeout error.
-    pub fn late(action: &'static str, what: &str) -> Self {
+    pub fn late(action: &'static str, queue: &str) -> Self {
         let reason = format!("the queue service did not answer {action} in time");
         Self {
             cause: SqsErrorKind::Timeout,
             action,
-            what: what.to_owned(),
+            what: queue.to_owned(),
             reason,
         }
     }
 
     /// Converts an error of the SDK.
-    pub fn of<E, R>(action: &'static str, what: &str, error: &SdkError<E, R>) -> Self
+    pub fn of<E, R>(action: &'static str, queue: &str, error: &SdkError<E, R>) -> Self
     where
         E: Error + ProvideErrorMetadata + 'static,
         R: fmt::Debug + 'static,
@@ -65,7 +65,7 @@ impl SqsError {
         let (cause, reason) = match error {
             SdkError::ServiceError(service) => {
                 let code = service.err().code().unwrap_or_default();
-                let said = service.err().message().unwrap_or("no further details");
+                let message = service.err().message().unwrap_or("no further details");
                 match code {
                     "" => (
                         SqsErrorKind::InvalidResponse,
@@ -73,12 +73,12 @@ impl SqsError {
                     ),
                     _ => (
                         by_code(code),
-                        format!("the queue service refused {action}: {said} ({code})"),
+                        format!("the queue service refused {action}: {message} ({code})"),
                     ),
                 }
             }
             SdkError::TimeoutError(_) => {
-                return Self::late(action, what);
+                return Self::late(action, queue);
             }
             SdkError::ResponseError(_) => (
                 SqsErrorKind::InvalidResponse,
@@ -100,7 +100,7 @@ impl SqsError {
         Self {
             cause,
             action,
-            what: what.to_owned(),
+            what: queue.to_owned(),
             reason,
         }
     }
@@ -193,10 +193,14 @@ fn chain(error: &dyn Error) -> String {
     let mut text = Vec::new();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let said = error.to_string();
-        let said = said.lines().map(str::trim).collect::<Vec<_>>().join("; ");
-        if !text.contains(&said) {
-            text.push(said);
+        let message = error.to_string();
+        let message = message
+            .lines()
+            .map(str::trim)
+            .collect::<Vec<_>>()
+            .join("; ");
+        if !text.contains(&message) {
+            text.push(message);
         }
         cause = error.source();
     }

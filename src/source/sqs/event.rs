@@ -31,7 +31,7 @@ const HEADER_MAX: usize = 4096;
 const ATTRIBUTES_MAX: usize = 6 * 1024;
 
 /// Retry delay while the component does not exist.
-const NO_COMPONENT: Duration = Duration::from_secs(5);
+const MISSING_COMPONENT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The queue that a message came from, as reported in the Lambda event format.
 #[derive(Debug, Clone, Default)]
@@ -134,7 +134,7 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
     {
         headers.insert("x-amzn-trace-id", trace);
     }
-    let mut room = ATTRIBUTES_MAX;
+    let mut remaining = ATTRIBUTES_MAX;
     for (name, attribute) in &message.attributes {
         let value = match attribute {
             Attribute {
@@ -146,8 +146,8 @@ fn single(message: &Message, headers: &mut HeaderMap, event_headers: &mut Header
             Attribute { .. } => continue,
         };
         let name = format!("maelstrom-attribute-{}", name.to_ascii_lowercase());
-        if let Some(left) = room.checked_sub(name.len() + value.len()) {
-            room = left;
+        if let Some(left) = remaining.checked_sub(name.len() + value.len()) {
+            remaining = left;
             add_header(event_headers, &name, &value);
         }
     }
@@ -251,7 +251,9 @@ fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
         Failure::QueueFull { retry_after, .. } | Failure::NotStarted { retry_after, .. } => {
             (Outcome::Unserved, Some(*retry_after))
         }
-        Failure::NoComponent(_) | Failure::NoRoute => (Outcome::Unserved, Some(NO_COMPONENT)),
+        Failure::NoComponent(_) | Failure::NoRoute => {
+            (Outcome::Unserved, Some(MISSING_COMPONENT_RETRY_DELAY))
+        }
         Failure::Deadline {
             phase: Phase::Handler,
             ..
@@ -417,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_no_instance_got_has_not_failed() {
+    fn undelivered_message_does_not_count_as_failed() {
         let component: crate::base::id::ComponentName = "api".parse().expect("a name");
         let upstream = |sent| Failure::Upstream {
             component: component.clone(),
@@ -450,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_pause_counts() {
+    fn longer_backoff_header_wins() {
         let mut headers = HeaderMap::new();
         assert_eq!(pause(&headers), None);
         headers.insert("retry-after", HeaderValue::from_static("3"));

@@ -67,7 +67,7 @@ impl Redrive {
 impl SqsClientCache {
     /// Returns the cached SQS clients for a region and endpoint, creating them if needed.
     pub async fn clients(&self, location: &Location) -> Clients {
-        let known = |kept: &BTreeMap<Location, Clients>| kept.get(location).cloned();
+        let known = |cache: &BTreeMap<Location, Clients>| cache.get(location).cloned();
         if let Some(clients) = known(&self.clients.lock()) {
             return clients;
         }
@@ -78,13 +78,13 @@ impl SqsClientCache {
     /// rejected.
     pub async fn renew(&self, location: &Location) -> Clients {
         // Concurrent callers may both create clients; that is harmless.
-        let made = Clients::new(location).await;
-        let mut kept = self.clients.lock();
-        if kept.len() >= LOCATIONS_MAX {
-            kept.clear();
+        let created = Clients::new(location).await;
+        let mut cache = self.clients.lock();
+        if cache.len() >= LOCATIONS_MAX {
+            cache.clear();
         }
-        kept.insert(location.clone(), made.clone());
-        made
+        cache.insert(location.clone(), created.clone());
+        created
     }
 }
 
@@ -133,13 +133,13 @@ pub async fn by_name(
         .get_queue_url()
         .queue_name(name)
         .set_queue_owner_aws_account_id(account.map(str::to_owned));
-    let answer = call
+    let response = call
         .send()
         .await
         .map_err(|error| SqsError::of("GetQueueUrl", name, &error))?;
     Ok(ResolvedQueue {
         name: name.to_owned(),
-        url: answer.queue_url.unwrap_or_default(),
+        url: response.queue_url.unwrap_or_default(),
     })
 }
 
@@ -176,12 +176,12 @@ pub async fn attributes(
         .get_queue_attributes()
         .queue_url(&queue.url)
         .attribute_names(QueueAttributeName::All);
-    let answer = call
+    let response = call
         .send()
         .await
         .map_err(|error| SqsError::of("GetQueueAttributes", &queue.name, &error))?;
     let text = |name: QueueAttributeName| {
-        answer
+        response
             .attributes()
             .and_then(|all| all.get(&name))
             .map(String::as_str)
@@ -222,17 +222,17 @@ pub async fn peek(
 ) -> Result<Vec<Message>, SqsError> {
     let mut messages: Vec<Message> = Vec::new();
     while messages.len() < limit {
-        let got = receive(
+        let received = receive(
             client,
             queue,
             (limit - messages.len()).min(RECEIVE_MAX),
             VISIBILITY_TIMEOUT_SECS,
         )
         .await?;
-        if got.is_empty() {
+        if received.is_empty() {
             break;
         }
-        messages.extend(got);
+        messages.extend(received);
     }
     release(client, queue, &messages).await?;
     Ok(messages)
@@ -242,22 +242,22 @@ pub async fn peek(
 pub(super) async fn receive(
     client: &Client,
     queue: &ResolvedQueue,
-    most: usize,
-    hidden: i32,
+    max: usize,
+    visibility_timeout: i32,
 ) -> Result<Vec<Message>, SqsError> {
     let call = client
         .receive_message()
         .queue_url(&queue.url)
-        .max_number_of_messages(i32::try_from(most).unwrap_or(1))
-        .visibility_timeout(hidden)
+        .max_number_of_messages(i32::try_from(max).unwrap_or(1))
+        .visibility_timeout(visibility_timeout)
         .wait_time_seconds(RECEIVE_WAIT)
         .message_system_attribute_names(MessageSystemAttributeName::All)
         .message_attribute_names("All");
-    let answer = call
+    let response = call
         .send()
         .await
         .map_err(|error| SqsError::of("ReceiveMessage", &queue.name, &error))?;
-    Ok(answer.messages.unwrap_or_default())
+    Ok(response.messages.unwrap_or_default())
 }
 
 /// Makes messages visible again, the last one first, so that groups keep their order.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{
-    Message, MessageSystemAttributeName as Said, MessageSystemAttributeNameForSends,
+    Message, MessageSystemAttributeName, MessageSystemAttributeNameForSends,
     MessageSystemAttributeValue,
 };
 use futures_util::FutureExt as _;
@@ -34,7 +34,7 @@ const SKIPPED_MAX: usize = 100;
 /// The service did not respond, or rejected the call.
 pub async fn start_move(
     client: &Client,
-    dead: &ResolvedQueue,
+    dead_letter_queue: &ResolvedQueue,
     arn: &str,
 ) -> Result<bool, SqsError> {
     let started = client
@@ -42,7 +42,9 @@ pub async fn start_move(
         .source_arn(arn)
         .send()
         .await;
-    match started.map_err(|error| SqsError::of("StartMessageMoveTask", &dead.name, &error)) {
+    match started
+        .map_err(|error| SqsError::of("StartMessageMoveTask", &dead_letter_queue.name, &error))
+    {
         Ok(_) => Ok(true),
         Err(error)
             if matches!(
@@ -66,35 +68,40 @@ pub async fn start_move(
 /// progress may also have been moved. The other received messages are released.
 pub async fn move_back(
     client: &Client,
-    dead: &ResolvedQueue,
-    home: &ResolvedQueue,
+    dead_letter_queue: &ResolvedQueue,
+    target: &ResolvedQueue,
     arn: &str,
-    most: u64,
+    limit: u64,
 ) -> Result<(u64, bool), (u64, SqsError)> {
     let mut time_limit = pin!(tokio::time::sleep(TIME_LIMIT));
-    let (mut count, mut others) = (0, Vec::new());
+    let (mut count, mut skipped) = (0, Vec::new());
     let ended = loop {
-        if count >= most || others.len() >= SKIPPED_MAX {
+        if count >= limit || skipped.len() >= SKIPPED_MAX {
             break Ok(false);
         }
         if (&mut time_limit).now_or_never().is_some() {
             break Ok(true);
         }
-        let wanted = usize::try_from(most - count).unwrap_or(usize::MAX).min(10);
-        let got = match receive(client, dead, wanted, VISIBILITY_TIMEOUT_SECS).await {
-            Ok(got) if got.is_empty() => break Ok(false),
-            Ok(got) => got,
-            Err(error) => break Err(error),
-        };
+        let wanted = usize::try_from(limit - count).unwrap_or(usize::MAX).min(10);
+        let received =
+            match receive(client, dead_letter_queue, wanted, VISIBILITY_TIMEOUT_SECS).await {
+                Ok(received) if received.is_empty() => break Ok(false),
+                Ok(received) => received,
+                Err(error) => break Err(error),
+            };
         let is_other = |message: &Message| {
-            attribute(message, &Said::DeadLetterQueueSourceArn).is_some_and(|from| from != arn)
+            attribute(
+                message,
+                &MessageSystemAttributeName::DeadLetterQueueSourceArn,
+            )
+            .is_some_and(|from| from != arn)
         };
-        let (foreign, own): (Vec<_>, Vec<_>) = got.into_iter().partition(is_other);
-        others.extend(foreign);
+        let (foreign, own): (Vec<_>, Vec<_>) = received.into_iter().partition(is_other);
+        skipped.extend(foreign);
         let mut failed = None;
         for (index, message) in own.iter().enumerate() {
-            if let Err(error) = move_one(client, dead, home, message).await {
-                others.extend_from_slice(&own[index..]);
+            if let Err(error) = move_one(client, dead_letter_queue, target, message).await {
+                skipped.extend_from_slice(&own[index..]);
                 failed = Some(error);
                 break;
             }
@@ -105,24 +112,24 @@ pub async fn move_back(
         }
     };
     // Ignore errors: unreleased messages reappear when their visibility timeout expires.
-    let _ = release(client, dead, &others).await;
+    let _ = release(client, dead_letter_queue, &skipped).await;
     ended
-        .map(|is_cut| (count, is_cut))
+        .map(|timed_out| (count, timed_out))
         .map_err(|error| (count, error))
 }
 
 async fn move_one(
     client: &Client,
-    dead: &ResolvedQueue,
-    home: &ResolvedQueue,
+    dead_letter_queue: &ResolvedQueue,
+    target: &ResolvedQueue,
     message: &Message,
 ) -> Result<(), SqsError> {
     let mut send = client
         .send_message()
-        .queue_url(&home.url)
+        .queue_url(&target.url)
         .message_body(message.body().unwrap_or_default())
         .set_message_attributes(message.message_attributes.clone());
-    if let Some(trace) = attribute(message, &Said::AwsTraceHeader) {
+    if let Some(trace) = attribute(message, &MessageSystemAttributeName::AwsTraceHeader) {
         let value = MessageSystemAttributeValue::builder()
             .data_type("String")
             .string_value(trace);
@@ -133,9 +140,9 @@ async fn move_one(
             );
         }
     }
-    if let Some(group) = attribute(message, &Said::MessageGroupId) {
+    if let Some(group) = attribute(message, &MessageSystemAttributeName::MessageGroupId) {
         send = send.message_group_id(group);
-        if home.name.ends_with(".fifo") {
+        if target.name.ends_with(".fifo") {
             // Deduplicate by message ID, which is stable if the redrive is retried. With the
             // original deduplication ID, SQS would drop a message first sent less than five minutes
             // ago.
@@ -144,17 +151,17 @@ async fn move_one(
     }
     send.send()
         .await
-        .map_err(|error| SqsError::of("SendMessage", &home.name, &error))?;
+        .map_err(|error| SqsError::of("SendMessage", &target.name, &error))?;
     let handle = message.receipt_handle().unwrap_or_default();
     let delete = client
         .delete_message()
-        .queue_url(&dead.url)
+        .queue_url(&dead_letter_queue.url)
         .receipt_handle(handle)
         .send()
         .await;
     delete
         .map(|_| ())
-        .map_err(|error| SqsError::of("DeleteMessage", &dead.name, &error))
+        .map_err(|error| SqsError::of("DeleteMessage", &dead_letter_queue.name, &error))
 }
 
 /// Deletes all messages of a queue.

@@ -15,13 +15,13 @@ use super::error::{SqsError, SqsErrorKind};
 use super::event::{self, SourceQueue};
 use super::inspect;
 use super::status::{QueueStatus, StatusWriter};
-use super::worker::SqsSource;
+use super::worker::SqsSourceWorker;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::rng::Rng;
 use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
-use crate::source::sqs::consumer::poller::{Output, Poller, Queue, QueueListing};
+use crate::source::sqs::consumer::poller::{Output, PolledQueue, Poller, QueueListing};
 use crate::source::sqs::consumer::{
     Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError,
 };
@@ -29,7 +29,7 @@ use crate::source::worker::Partition;
 
 /// Delay before reloading rejected credentials. Rotation takes a moment, and providers that call a
 /// service or spawn a process must not run in a tight loop.
-const RENEW_PAUSE: Duration = Duration::from_secs(20);
+const CREDENTIAL_RELOAD_DELAY: Duration = Duration::from_secs(20);
 
 /// How often the status for users is updated.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,7 +47,7 @@ enum TaskResult {
 }
 
 struct PollerTask {
-    me: Arc<SqsSource>,
+    me: Arc<SqsSourceWorker>,
     partition: Partition,
     name: SourceName,
     component: ComponentName,
@@ -62,7 +62,7 @@ struct PollerTask {
     stopping: CancellationToken,
     status_writer: StatusWriter,
     /// When the status was last updated, and whether it has changed since.
-    shown: Mono,
+    status_updated_at: Mono,
     status_changed: bool,
     /// The last queue discovery error.
     problem: Option<SqsError>,
@@ -71,7 +71,11 @@ struct PollerTask {
 }
 
 /// Runs a partition until it is released and drained. Cancels `stopping` once it stops receiving.
-pub(super) async fn run(me: Arc<SqsSource>, partition: Partition, stopping: CancellationToken) {
+pub(super) async fn run(
+    me: Arc<SqsSourceWorker>,
+    partition: Partition,
+    stopping: CancellationToken,
+) {
     let source = Arc::clone(&partition.source.borrow());
     let Trigger::Sqs(settings) = &source.trigger else {
         return;
@@ -91,7 +95,7 @@ pub(super) async fn run(me: Arc<SqsSource>, partition: Partition, stopping: Canc
         is_stopping: false,
         stopping,
         status_writer: me.statuses.open(&source.name, partition.index),
-        shown: Mono::default(),
+        status_updated_at: Mono::default(),
         status_changed: false,
         problem: None,
         problems: BTreeMap::new(),
@@ -118,12 +122,12 @@ impl PollerTask {
             if self.poller.is_done() {
                 return;
             }
-            if self.status_changed && self.shown.after(STATUS_INTERVAL) <= now {
+            if self.status_changed && self.status_updated_at.after(STATUS_INTERVAL) <= now {
                 self.update_status(now);
             }
             let mut due = self.poller.poll_timeout();
             if self.status_changed {
-                due = due.min(self.shown.after(STATUS_INTERVAL));
+                due = due.min(self.status_updated_at.after(STATUS_INTERVAL));
             }
             tokio::select! {
                 Some(done) = self.work.join_next(), if !self.work.is_empty() => {
@@ -161,11 +165,11 @@ impl PollerTask {
         }
     }
 
-    fn begin_stop(&mut self, why: &str) {
+    fn begin_stop(&mut self, reason: &str) {
         if !self.is_stopping {
             tracing::info!(
                 source = %self.name, partition = self.partition.index,
-                "receiving no more messages: {why}"
+                "receiving no more messages: {reason}"
             );
             self.is_stopping = true;
             self.stopping.cancel();
@@ -218,15 +222,15 @@ impl PollerTask {
         self.problems.retain(|name, _| known.contains(name));
         let list = async move {
             let found = inspect::find(&clients.calls, &settings).await?;
-            let mut looks = Vec::new();
+            let mut lookups = Vec::new();
             for queue in found.iter().filter(|queue| !known.contains(&queue.name)) {
                 let (clients, queue) = (clients.clone(), queue.clone());
-                looks.push(
+                lookups.push(
                     async move { (inspect::attributes(&clients.calls, &queue).await, queue) },
                 );
             }
             let (mut new, mut errors) = (Vec::new(), BTreeMap::new());
-            for (attributes, queue) in inspect::run_buffered(looks).await {
+            for (attributes, queue) in inspect::run_buffered(lookups).await {
                 let attributes =
                     attributes.map_err(|error| errors.insert(queue.name.clone(), error));
                 new.push((queue, attributes.ok()));
@@ -429,7 +433,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
             tracing::warn!(source = %self.name, %error, hint = error.hint(), "cannot use a queue");
             self.partition.reporter.failed(&error.with_hint());
         }
-        self.renew_credentials(&error, RENEW_PAUSE);
+        self.renew_credentials(&error, CREDENTIAL_RELOAD_DELAY);
         self.problems.insert(name, error);
     }
 
@@ -438,13 +442,13 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
         if error.cause == SqsErrorKind::BadCredentials
             && !std::mem::replace(&mut self.is_renewing, true)
         {
-            let (me, place) = (
+            let (me, location) = (
                 Arc::clone(&self.me),
                 inspect::location(self.poller.settings()),
             );
             self.work.spawn(async move {
                 tokio::time::sleep(pause).await;
-                TaskResult::Renewed(me.queues.renew(&place).await)
+                TaskResult::Renewed(me.queues.renew(&location).await)
             });
         }
     }
@@ -452,7 +456,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
     fn update_status(&mut self, now: Mono) {
         let (partition, allowed) = (self.partition.index, self.poller.allowed());
         let wall = (self.me.wall)();
-        let status = |queue: &Queue| QueueStatus {
+        let status = |queue: &PolledQueue| QueueStatus {
             queue: queue.found.name.clone(),
             partition,
             allowed,
@@ -472,7 +476,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
                 ..QueueStatus::default()
             });
         }
-        self.shown = now;
+        self.status_updated_at = now;
         // Keep refreshing the status while messages are in flight, since their age keeps growing.
         self.status_changed = statuses.iter().any(|status| status.in_flight > 0);
         self.status_writer.write(statuses);

@@ -17,7 +17,7 @@ use crate::source::event_sender::EventSender;
 use crate::source::worker::{Partition, SourceWorker};
 
 /// Maximum drain time before releasing a partition. Shorter than the forced takeover after 30 s
-/// (`placement::assignments::HANDOVER`). Slower deliveries keep running after the handover, and
+/// (`placement::assignments::HANDOVER_TIMEOUT`). Slower deliveries keep running after the handover, and
 /// their messages stay invisible to the next poller.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -27,7 +27,7 @@ const RELEASE_MARGIN: Duration = Duration::from_secs(3);
 
 /// Source worker for SQS queues.
 #[derive(Debug)]
-pub struct SqsSource {
+pub struct SqsSourceWorker {
     pub(super) event_sender: EventSender,
     pub(super) wall: fn() -> Wall,
     pub(super) queues: Arc<SqsClientCache>,
@@ -36,7 +36,7 @@ pub struct SqsSource {
     pub(super) grace: Duration,
 }
 
-impl SqsSource {
+impl SqsSourceWorker {
     /// Creates the SQS source worker. `wall` reads the wall clock, `stop` is canceled at node
     /// shutdown, and `grace` is how long deliveries may continue afterwards.
     pub fn new(
@@ -57,7 +57,7 @@ impl SqsSource {
     }
 }
 
-impl SourceWorker for SqsSource {
+impl SourceWorker for SqsSourceWorker {
     fn takes(&self, source: &Source) -> bool {
         matches!(source.trigger, Trigger::Sqs(_))
     }

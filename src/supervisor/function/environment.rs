@@ -16,7 +16,7 @@ pub(super) fn variables(
     command: &[OsString],
     api: SocketAddr,
 ) -> BTreeMap<OsString, OsString> {
-    let folder = std::env::current_dir().unwrap_or_default();
+    let dir = std::env::current_dir().unwrap_or_default();
     let region = region();
     let name = &function.name;
     let date = Timestamp::now().iso_seconds()[..10].replace('-', "/");
@@ -43,7 +43,7 @@ pub(super) fn variables(
         ("AWS_LAMBDA_RUNTIME_API", api.to_string().into()),
         ("_HANDLER", handler),
     ];
-    let usual: [(&str, OsString); 12] = [
+    let defaults: [(&str, OsString); 12] = [
         ("AWS_REGION", region.clone().into()),
         ("AWS_DEFAULT_REGION", region.into()),
         ("AWS_EXECUTION_ENV", "AWS_Lambda_Image".into()),
@@ -51,14 +51,14 @@ pub(super) fn variables(
         ("AWS_XRAY_DAEMON_ADDRESS", "127.0.0.1:2000".into()),
         ("_AWS_XRAY_DAEMON_ADDRESS", "127.0.0.1".into()),
         ("_AWS_XRAY_DAEMON_PORT", "2000".into()),
-        ("LAMBDA_TASK_ROOT", folder.into()),
+        ("LAMBDA_TASK_ROOT", dir.into()),
         ("LAMBDA_RUNTIME_DIR", "/var/runtime".into()),
         ("LANG", "en_US.UTF-8".into()),
         ("PATH", "/usr/local/bin:/usr/bin:/bin:/opt/bin".into()),
         ("TZ", ":UTC".into()),
     ];
     let mut variables = BTreeMap::new();
-    for (name, value) in usual {
+    for (name, value) in defaults {
         if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
             variables.insert(name.into(), value);
         }

@@ -17,18 +17,18 @@ use crate::supervisor::clock::{self, Timestamp};
 use crate::supervisor::server;
 
 use super::header_names::{RawHead, RecordingStream};
-use super::instance::Instance;
-use super::invocation::{Invocation, InvocationResponse, Outcome};
+use super::instance::FunctionInstance;
+use super::invocation::{Invocation, InvocationOutcome, InvocationResponse};
 use super::{environment, http_event, http_response, id};
 
-pub(super) async fn connection(instance: Rc<Instance>, stream: TcpStream) {
+pub(super) async fn connection(instance: Rc<FunctionInstance>, stream: TcpStream) {
     let (stream, raw_head) = RecordingStream::new(stream);
-    let answer = |request| handle_request(&instance, request, &raw_head);
-    server::serve(stream, true, answer).await;
+    let reply = |request| handle_request(&instance, request, &raw_head);
+    server::serve(stream, true, reply).await;
 }
 
 async fn handle_request(
-    instance: &Instance,
+    instance: &FunctionInstance,
     request: Request<Incoming>,
     raw_head: &RawHead,
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
@@ -57,8 +57,8 @@ async fn handle_request(
     // Ignore Invoke API headers from untrusted HTTP clients.
     let of_caller = |name| text(name).filter(|_| !is_http);
     let left = text("maelstrom-deadline-ms").and_then(|left| left.parse().ok());
-    let (sender, answer) = oneshot::channel();
-    let has_room = instance.push(Invocation {
+    let (sender, reply) = oneshot::channel();
+    let is_queued = instance.push(Invocation {
         id: id.clone(),
         event,
         expires: left.map(|left| clock::now() + Duration::from_millis(left)),
@@ -66,13 +66,13 @@ async fn handle_request(
         trace: id::trace(text("x-amzn-trace-id")),
         client_context: of_caller("x-amz-client-context").and_then(client_context),
         wants_log: of_caller("x-amz-log-type") == Some("Tail"),
-        answer: sender,
+        reply: sender,
     });
-    if !has_room {
+    if !is_queued {
         let text = "this function takes no more events now\n";
         return Ok(rejection(StatusCode::SERVICE_UNAVAILABLE, text));
     }
-    let InvocationResponse { outcome, log } = answer.await.map_err(|_| IncompleteBody)?;
+    let InvocationResponse { outcome, log } = reply.await.map_err(|_| IncompleteBody)?;
     if is_http {
         return Ok(http_response::response(
             instance.settings.events,
@@ -91,15 +91,15 @@ async fn handle_request(
 
 /// Builds the response to a non-HTTP event from the raw result. Errors map to 500 so that the
 /// source retries.
-fn plain_response(outcome: Outcome) -> Response<ResponseBody> {
+fn plain_response(outcome: InvocationOutcome) -> Response<ResponseBody> {
     let json = HeaderValue::from_static("application/json");
     let (status, kind, body) = match outcome {
-        Outcome::Result(result) => (StatusCode::OK, json, ResponseBody::Whole(result)),
-        Outcome::Stream {
+        InvocationOutcome::Result(result) => (StatusCode::OK, json, ResponseBody::Full(result)),
+        InvocationOutcome::Stream {
             content_type, body, ..
         } => (StatusCode::OK, content_type, body),
-        Outcome::Error(error) => {
-            let body = ResponseBody::Whole(error.json);
+        InvocationOutcome::Error(error) => {
+            let body = ResponseBody::Full(error.json);
             (StatusCode::INTERNAL_SERVER_ERROR, json, body)
         }
     };
@@ -116,7 +116,7 @@ fn plain_response(outcome: Outcome) -> Response<ResponseBody> {
 }
 
 fn rejection(status: StatusCode, text: &'static str) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Whole(Bytes::from_static(text.as_bytes())));
+    let mut response = Response::new(ResponseBody::Full(Bytes::from_static(text.as_bytes())));
     *response.status_mut() = status;
     response
 }

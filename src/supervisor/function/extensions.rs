@@ -15,10 +15,10 @@ use crate::supervisor::clock::Timestamp;
 use crate::supervisor::process::{Process, Reaper};
 
 use super::id;
-use super::instance::Instance;
+use super::instance::FunctionInstance;
 use super::log_lines::ProcessLog;
-use super::runtime_process::{self, Variables};
-use super::state::{Failure, State};
+use super::runtime_process::{self, EnvVars};
+use super::state::{FatalError, FunctionState};
 use super::telemetry::LogSource;
 
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl Extension {
 }
 
 /// Adds an extension and returns its identifier.
-pub(super) fn register(instance: &Instance, name: &str, events: &[String]) -> String {
+pub(super) fn register(instance: &FunctionInstance, name: &str, events: &[String]) -> String {
     let extension = Extension::new(name, events);
     let id = extension.id.clone();
     instance.update(|state| {
@@ -103,7 +103,7 @@ pub(super) fn register(instance: &Instance, name: &str, events: &[String]) -> St
 }
 
 /// Waits for an extension's next event. `None` if `id` is unknown.
-pub(super) async fn next(instance: &Instance, id: &str) -> Option<Bytes> {
+pub(super) async fn next(instance: &FunctionInstance, id: &str) -> Option<Bytes> {
     let set_waiting = |is_waiting| {
         instance.update(|state| {
             let extension = find(state, id)?;
@@ -120,7 +120,7 @@ pub(super) async fn next(instance: &Instance, id: &str) -> Option<Bytes> {
     )
 }
 
-fn find<'a>(state: &'a mut State, id: &str) -> Option<&'a mut Extension> {
+fn find<'a>(state: &'a mut FunctionState, id: &str) -> Option<&'a mut Extension> {
     state.extensions.iter_mut().find(|one| one.id == id)
 }
 
@@ -134,13 +134,13 @@ impl<F: Fn()> Drop for OnDrop<F> {
 
 /// Starts external extensions and waits for all to register.
 pub(super) async fn start(
-    instance: &Rc<Instance>,
+    instance: &Rc<FunctionInstance>,
     reaper: &Rc<Reaper>,
-    variables: &Variables,
-) -> Result<bool, Failure> {
+    variables: &EnvVars,
+) -> Result<bool, FatalError> {
     for path in executables(instance.settings.extensions.as_deref()) {
         let process = runtime_process::spawn(reaper, &[path.clone().into()], variables);
-        let process = process.map_err(|error| Failure {
+        let process = process.map_err(|error| FatalError {
             exit_code: 1,
             reason: format!(
                 "Extension.LaunchError: cannot start {}: {error}",
@@ -155,7 +155,7 @@ pub(super) async fn start(
         instance.update(|state| state.external.insert(name.clone(), process.group));
         tokio::task::spawn_local(monitor(Rc::clone(instance), name, process));
     }
-    let all_registered = |state: &mut State| {
+    let all_registered = |state: &mut FunctionState| {
         let is_registered = |name: &String| state.extensions.iter().any(|one| one.name == *name);
         state.external.keys().all(is_registered).then_some(())
     };
@@ -164,7 +164,7 @@ pub(super) async fn start(
 }
 
 /// Monitors an extension process. An unexpected exit fails the instance.
-async fn monitor(instance: Rc<Instance>, name: String, process: Process) {
+async fn monitor(instance: Rc<FunctionInstance>, name: String, process: Process) {
     let log = ProcessLog::new(
         process.outputs,
         LogSource::Extension,
@@ -176,11 +176,11 @@ async fn monitor(instance: Rc<Instance>, name: String, process: Process) {
     };
     log.catch_up();
     process.group.signal(Signal::KILL);
-    let is_ending = instance.update(|state| {
+    let is_shutting_down = instance.update(|state| {
         state.external.remove(&name);
-        state.is_ending
+        state.is_shutting_down
     });
-    if !is_ending {
+    if !is_shutting_down {
         instance.fail(
             1,
             format!("Extension.Crash: {name} ended with exit code {code}"),
@@ -188,12 +188,13 @@ async fn monitor(instance: Rc<Instance>, name: String, process: Process) {
     }
 }
 
-fn executables(folder: Option<&Path>) -> Vec<PathBuf> {
-    let entries = folder.and_then(|folder| std::fs::read_dir(folder).ok());
+fn executables(dir: Option<&Path>) -> Vec<PathBuf> {
+    let entries = dir.and_then(|dir| std::fs::read_dir(dir).ok());
     let entries = entries.into_iter().flatten().flatten();
     let is_executable = |path: &PathBuf| {
-        let about = std::fs::metadata(path);
-        about.is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0)
+        let metadata = std::fs::metadata(path);
+        metadata
+            .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
     };
     let mut paths: Vec<PathBuf> = entries
         .map(|entry| entry.path())

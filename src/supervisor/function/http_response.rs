@@ -14,7 +14,7 @@ use crate::supervisor::body::ResponseBody;
 use crate::supervisor::log;
 use crate::supervisor::settings::EventFormat;
 
-use super::invocation::Outcome;
+use super::invocation::InvocationOutcome;
 
 /// Hop-by-hop and framing headers, which functions may not set.
 const RESERVED_HEADERS: [HeaderName; 5] = [
@@ -40,15 +40,19 @@ enum InvalidResponse {
     Header(String, Json),
 }
 
-pub(super) fn response(format: EventFormat, id: &str, outcome: Outcome) -> Response<ResponseBody> {
+pub(super) fn response(
+    format: EventFormat,
+    id: &str,
+    outcome: InvocationOutcome,
+) -> Response<ResponseBody> {
     let response = match outcome {
-        Outcome::Result(result) => from_result(format, result),
-        Outcome::Stream {
+        InvocationOutcome::Result(result) => from_result(format, result),
+        InvocationOutcome::Stream {
             content_type,
             head,
             body,
         } => from_stream(format, content_type, head, body),
-        Outcome::Error(_) => return failure(),
+        InvocationOutcome::Error(_) => return failure(),
     };
     response.unwrap_or_else(|fault| {
         log::note(&format!(
@@ -59,7 +63,7 @@ pub(super) fn response(format: EventFormat, id: &str, outcome: Outcome) -> Respo
 }
 
 fn failure() -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Whole("Internal Server Error".into()));
+    let mut response = Response::new(ResponseBody::Full("Internal Server Error".into()));
     *response.status_mut() = StatusCode::BAD_GATEWAY;
     let text = HeaderValue::from_static("text/plain");
     response.headers_mut().insert(header::CONTENT_TYPE, text);
@@ -72,14 +76,14 @@ fn from_result(
 ) -> Result<Response<ResponseBody>, InvalidResponse> {
     let json = HeaderValue::from_static("application/json");
     let mut response = match serde_json::from_slice(&replace_lone_surrogates(&result)) {
-        Ok(Json::Object(mut answer)) if answer.contains_key("statusCode") => {
-            let body = body(&mut answer)?;
-            from_head(format, &answer, ResponseBody::Whole(body))?
+        Ok(Json::Object(mut envelope)) if envelope.contains_key("statusCode") => {
+            let body = body(&mut envelope)?;
+            from_head(format, &envelope, ResponseBody::Full(body))?
         }
-        Ok(Json::String(text)) => Response::new(ResponseBody::Whole(text.into())),
+        Ok(Json::String(text)) => Response::new(ResponseBody::Full(text.into())),
         // Do not leak a malformed response envelope as the body.
         Err(error) if looks_like_response(&result) => return Err(InvalidResponse::Json(error)),
-        _ => Response::new(ResponseBody::Whole(result)),
+        _ => Response::new(ResponseBody::Full(result)),
     };
     response
         .headers_mut()
@@ -141,13 +145,13 @@ fn from_stream(
     Ok(response)
 }
 
-fn body(answer: &mut Map<String, Json>) -> Result<Bytes, InvalidResponse> {
-    let text = match answer.remove("body") {
+fn body(envelope: &mut Map<String, Json>) -> Result<Bytes, InvalidResponse> {
+    let text = match envelope.remove("body") {
         None | Some(Json::Null) => String::new(),
         Some(Json::String(text)) => text,
         Some(other) => other.to_string(),
     };
-    if answer.get("isBase64Encoded") == Some(&Json::Bool(true)) {
+    if envelope.get("isBase64Encoded") == Some(&Json::Bool(true)) {
         let bytes = BASE64_STANDARD.decode(text);
         return bytes.map(Bytes::from).map_err(InvalidResponse::Body);
     }
@@ -215,7 +219,7 @@ fn insert(
     headers: &mut HeaderMap,
     name: &str,
     value: &Json,
-    more: bool,
+    append: bool,
 ) -> Result<(), InvalidResponse> {
     let fault = || InvalidResponse::Header(name.to_owned(), value.clone());
     if value.is_null() {
@@ -232,7 +236,7 @@ fn insert(
     if is_cookie && headers.get_all(&header).iter().any(|known| known == value) {
         return Ok(());
     }
-    if more || is_cookie {
+    if append || is_cookie {
         headers.append(header, value);
     } else {
         headers.insert(header, value);
@@ -247,9 +251,9 @@ mod tests {
     use super::*;
 
     fn response_parts(format: EventFormat, result: &Json) -> (u16, HeaderMap, Bytes) {
-        let result = Outcome::Result(result.to_string().into());
+        let result = InvocationOutcome::Result(result.to_string().into());
         let (head, body) = response(format, "7", result).into_parts();
-        let ResponseBody::Whole(body) = body else {
+        let ResponseBody::Full(body) = body else {
             panic!("the body is whole");
         };
         (head.status.as_u16(), head.headers, body)
@@ -258,9 +262,9 @@ mod tests {
     #[test]
     fn lone_surrogate_is_replaced_and_malformed_json_is_hidden() {
         let from = |text: &str| {
-            let result = Outcome::Result(text.to_owned().into());
+            let result = InvocationOutcome::Result(text.to_owned().into());
             let (head, body) = response(EventFormat::V2, "7", result).into_parts();
-            let ResponseBody::Whole(body) = body else {
+            let ResponseBody::Full(body) = body else {
                 panic!("the body is whole");
             };
             (

@@ -19,26 +19,26 @@ use crate::supervisor::settings::FunctionSettings;
 use super::environment;
 use super::extensions::Extension;
 use super::id;
-use super::invocation::{FunctionError, Invocation, InvocationResponse, Outcome};
+use super::invocation::{FunctionError, Invocation, InvocationOutcome, InvocationResponse};
 use super::log_lines::{FunctionLog, InvocationReport};
-use super::state::{Failure, RunningInvocation, Runtime, State};
+use super::state::{FatalError, FunctionState, RunningInvocation, RuntimeProcess};
 
 /// Maximum queued invocations, each up to several megabytes. The node respects the function's
 /// concurrency, but a few extra arrive during a restart.
-const WAITING_MAX: usize = 32;
+const QUEUED_INVOCATIONS_MAX: usize = 32;
 
 #[derive(Debug)]
-pub(super) struct Instance {
+pub(super) struct FunctionInstance {
     pub(super) settings: FunctionSettings,
     pub(super) arn: String,
     pub(super) log: Rc<FunctionLog>,
-    state: RefCell<State>,
+    state: RefCell<FunctionState>,
     changed: Notify,
 }
 
 /// The invocation data passed to the function.
 #[derive(Debug)]
-pub(super) struct Event {
+pub(super) struct InvocationEvent {
     pub(super) id: String,
     pub(super) json: Bytes,
     pub(super) deadline: Timestamp,
@@ -55,7 +55,7 @@ struct FinishedInvocation {
     error: Option<FunctionError>,
 }
 
-impl Instance {
+impl FunctionInstance {
     pub(super) fn new(settings: FunctionSettings) -> Self {
         let region = environment::region();
         Self {
@@ -71,7 +71,7 @@ impl Instance {
     }
 
     /// Updates the state, freezes the function if it is now idle, and wakes all waiters.
-    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut FunctionState) -> T) -> T {
         let mut state = self.state.borrow_mut();
         let result = change(&mut state);
         let is_idle = self.log.telemetry.is_idle() && state.is_idle(self.settings.concurrency);
@@ -85,7 +85,10 @@ impl Instance {
     }
 
     /// Waits until `check` returns `Some`.
-    pub(super) async fn until<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
+    pub(super) async fn until<T>(
+        &self,
+        mut check: impl FnMut(&mut FunctionState) -> Option<T>,
+    ) -> T {
         loop {
             let changed = self.changed.notified();
             if let Some(found) = check(&mut self.state.borrow_mut()) {
@@ -97,27 +100,27 @@ impl Instance {
 
     /// Waits until the function and all extensions have started.
     pub(super) async fn ready(&self) {
-        let is_ready = |state: &mut State| {
+        let is_ready = |state: &mut FunctionState| {
             let has_polled = state.runtime.as_ref()?.has_polled;
             (has_polled && state.extensions_have_started()).then_some(())
         };
         self.until(is_ready).await;
     }
 
-    pub(super) async fn failure(&self) -> Failure {
+    pub(super) async fn failure(&self) -> FatalError {
         self.until(|state| state.failure.clone()).await
     }
 
     pub(super) fn fail(&self, exit_code: u8, reason: String) {
-        let failure = Failure { exit_code, reason };
+        let failure = FatalError { exit_code, reason };
         self.update(|state| _ = state.failure.get_or_insert(failure));
     }
 
     /// Enqueues an invocation. Returns false if the queue is full or the function is shutting down.
     pub(super) fn push(&self, invocation: Invocation) -> bool {
         self.update(|state| {
-            state.waiting.retain(|waiting| !waiting.answer.is_closed());
-            if state.is_ending || state.waiting.len() >= WAITING_MAX {
+            state.waiting.retain(|waiting| !waiting.reply.is_closed());
+            if state.is_shutting_down || state.waiting.len() >= QUEUED_INVOCATIONS_MAX {
                 return false;
             }
             state.thaw();
@@ -126,16 +129,16 @@ impl Instance {
         })
     }
 
-    pub(super) fn has_waiting(state: &mut State) -> Option<()> {
+    pub(super) fn has_waiting(state: &mut FunctionState) -> Option<()> {
         (!state.waiting.is_empty()).then_some(())
     }
 
     /// Waits for the next invocation. `None` if a single-concurrency function has not responded to
     /// the previous one.
-    pub(super) async fn next(self: &Rc<Self>) -> Option<Event> {
-        let is_alone = self.settings.concurrency <= 1;
+    pub(super) async fn next(self: &Rc<Self>) -> Option<InvocationEvent> {
+        let is_serial = self.settings.concurrency <= 1;
         let generation = self.update(|state| {
-            if is_alone && !state.running.is_empty() {
+            if is_serial && !state.running.is_empty() {
                 return None;
             }
             let runtime = state.runtime.as_mut()?;
@@ -146,23 +149,23 @@ impl Instance {
             state.pending_polls += 1;
             Some(state.generation)
         })?;
-        let _asking = PollGuard {
+        let _poll_guard = PollGuard {
             instance: self,
             generation,
         };
-        let take = |state: &mut State| {
-            let is_busy = is_alone && state.extensions.iter().any(Extension::is_busy);
-            if state.generation != generation || state.is_ending || is_busy {
+        let take = |state: &mut FunctionState| {
+            let is_busy = is_serial && state.extensions.iter().any(Extension::is_busy);
+            if state.generation != generation || state.is_shutting_down || is_busy {
                 return None;
             }
             // If the process has exited unnoticed, leave the invocation for its replacement.
-            let has_ended = |runtime: &Runtime| runtime.group.has_ended();
+            let has_ended = |runtime: &RuntimeProcess| runtime.group.has_ended();
             if state.waiting.is_empty() || state.runtime.as_ref().is_none_or(has_ended) {
                 return None;
             }
             let now = clock::now();
             let is_wanted = |one: &Invocation| {
-                !one.answer.is_closed() && one.expires.is_none_or(|expires| expires > now)
+                !one.reply.is_closed() && one.expires.is_none_or(|expires| expires > now)
             };
             std::iter::from_fn(|| state.waiting.pop_front()).find(is_wanted)
         };
@@ -170,7 +173,7 @@ impl Instance {
         Some(self.begin(invocation))
     }
 
-    fn begin(self: &Rc<Self>, invocation: Invocation) -> Event {
+    fn begin(self: &Rc<Self>, invocation: Invocation) -> InvocationEvent {
         let Invocation {
             mut id,
             event: json,
@@ -179,7 +182,7 @@ impl Instance {
             trace,
             client_context,
             wants_log,
-            answer,
+            reply,
         } = invocation;
         let started = clock::now();
         let limit = Duration::from_millis(self.settings.timeout_ms);
@@ -216,7 +219,7 @@ impl Instance {
                 }
             }
             let running = RunningInvocation {
-                answer: Some(answer),
+                reply: Some(reply),
                 wants_log,
                 is_http,
                 started,
@@ -224,7 +227,7 @@ impl Instance {
             };
             state.running.insert(id.clone(), running);
         });
-        Event {
+        InvocationEvent {
             id,
             json,
             deadline,
@@ -238,7 +241,7 @@ impl Instance {
     pub(super) fn stream(&self, id: &str) -> Option<(oneshot::Sender<InvocationResponse>, bool)> {
         let mut state = self.state.borrow_mut();
         let running = state.running.get_mut(id)?;
-        Some((running.answer.take()?, running.is_http))
+        Some((running.reply.take()?, running.is_http))
     }
 
     pub(super) async fn finished(&self, id: &str) {
@@ -247,7 +250,7 @@ impl Instance {
     }
 
     /// Completes an invocation. Returns false if it is not running, for example after a timeout.
-    pub(super) fn finish(self: &Rc<Self>, id: &str, outcome: Outcome) -> bool {
+    pub(super) fn finish(self: &Rc<Self>, id: &str, outcome: InvocationOutcome) -> bool {
         let found = self.update(|state| {
             state.overrun.remove(id);
             let event = state.running.remove(id)?;
@@ -266,21 +269,21 @@ impl Instance {
             duration: clock::now() - event.started,
             init,
             error: match &outcome {
-                Outcome::Error(error) => Some(error.clone()),
-                Outcome::Result(_) | Outcome::Stream { .. } => None,
+                InvocationOutcome::Error(error) => Some(error.clone()),
+                InvocationOutcome::Result(_) | InvocationOutcome::Stream { .. } => None,
             },
         };
-        let answer = |log| {
+        let reply = |log| {
             // The receiver may have been dropped.
             _ = event
-                .answer
-                .map(|answer| answer.send(InvocationResponse { outcome, log }));
+                .reply
+                .map(|reply| reply.send(InvocationResponse { outcome, log }));
         };
         if event.wants_log {
             self.report(&finished);
-            answer(self.log.take_tail());
+            reply(self.log.take_tail());
         } else {
-            answer(Bytes::new());
+            reply(Bytes::new());
             // Report in a separate task so that the response is sent first.
             let instance = Rc::clone(self);
             tokio::task::spawn_local(async move { instance.report(&finished) });
@@ -290,7 +293,7 @@ impl Instance {
 
     /// Reports an invocation's outcome to the log and telemetry subscribers.
     fn report(&self, finished: &FinishedInvocation) {
-        let memory_used = self.update(State::measure_memory);
+        let memory_used = self.update(FunctionState::measure_memory);
         if let Some(runtime) = &self.state.borrow().runtime {
             runtime.log.catch_up();
         }
@@ -338,8 +341,8 @@ impl Instance {
         let message = format!("RequestId: {id} Error: Task timed out after {seconds:.2} seconds");
         let error = FunctionError::new("Sandbox.Timedout", message);
         // Measure memory usage now, because the process is killed before the report is written.
-        self.update(State::measure_memory);
-        let has_run = self.finish(id, Outcome::Error(error));
+        self.update(FunctionState::measure_memory);
+        let has_run = self.finish(id, InvocationOutcome::Error(error));
         self.update(|state| {
             if has_run {
                 state.overrun.insert(id.to_owned());
@@ -361,7 +364,7 @@ impl Instance {
 
 /// Guard for a pending `/next` request.
 struct PollGuard<'a> {
-    instance: &'a Instance,
+    instance: &'a FunctionInstance,
     generation: u64,
 }
 

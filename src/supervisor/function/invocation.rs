@@ -24,18 +24,18 @@ pub(super) struct Invocation {
     pub(super) client_context: Option<HeaderValue>,
     /// Whether the caller requested the log tail.
     pub(super) wants_log: bool,
-    pub(super) answer: oneshot::Sender<InvocationResponse>,
+    pub(super) reply: oneshot::Sender<InvocationResponse>,
 }
 
 #[derive(Debug)]
 pub(super) struct InvocationResponse {
-    pub(super) outcome: Outcome,
+    pub(super) outcome: InvocationOutcome,
     /// The log tail; empty unless requested.
     pub(super) log: Bytes,
 }
 
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum InvocationOutcome {
     /// A buffered result, usually JSON.
     Result(Bytes),
     Stream {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::supervisor::log::{self, Stream};
 use crate::supervisor::process::{CHUNK, DRAIN_CHUNKS_MAX, OutputPipes};
-use crate::supervisor::tail::Tail;
+use crate::supervisor::tail::TailBuffer;
 
 use super::telemetry::{LogSource, Telemetry};
 
@@ -20,14 +20,14 @@ const TAIL_MAX: usize = 4096;
 #[derive(Debug)]
 pub(super) struct FunctionLog {
     pub(super) telemetry: Telemetry,
-    tail: RefCell<Tail>,
+    tail: RefCell<TailBuffer>,
 }
 
 impl Default for FunctionLog {
     fn default() -> Self {
         Self {
             telemetry: Telemetry::default(),
-            tail: RefCell::new(Tail::new(TAIL_MAX)),
+            tail: RefCell::new(TailBuffer::new(TAIL_MAX)),
         }
     }
 }

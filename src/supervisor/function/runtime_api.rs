@@ -15,8 +15,8 @@ use crate::supervisor::body::{IncompleteBody, ResponseBody, collect};
 use crate::supervisor::server;
 
 use super::extensions;
-use super::instance::{Event, Instance};
-use super::invocation::{FunctionError, Outcome};
+use super::instance::{FunctionInstance, InvocationEvent};
+use super::invocation::{FunctionError, InvocationOutcome};
 use super::stream;
 
 /// Body size limit for all calls except invocation responses.
@@ -29,12 +29,12 @@ const ERROR_TYPE: HeaderName = HeaderName::from_static("lambda-runtime-function-
 const RESPONSE_MODE: &str = "lambda-runtime-function-response-mode";
 const EXTENSION_ID: HeaderName = HeaderName::from_static("lambda-extension-identifier");
 
-pub(super) async fn connection(instance: Rc<Instance>, stream: TcpStream) {
+pub(super) async fn connection(instance: Rc<FunctionInstance>, stream: TcpStream) {
     server::serve(stream, true, |request| handle_request(&instance, request)).await;
 }
 
 async fn handle_request(
-    instance: &Rc<Instance>,
+    instance: &Rc<FunctionInstance>,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
     let (head, body) = request.into_parts();
@@ -47,7 +47,7 @@ async fn handle_request(
         }
         ["2018-06-01", "runtime", "invocation", id, "error"] => {
             let error = posted_error(&head.headers, body).await?;
-            let is_known = instance.finish(id, Outcome::Error(error));
+            let is_known = instance.finish(id, InvocationOutcome::Error(error));
             Ok(if is_known {
                 accepted()
             } else {
@@ -102,11 +102,11 @@ async fn handle_request(
     }
 }
 
-async fn next(instance: &Rc<Instance>) -> Response<ResponseBody> {
+async fn next(instance: &Rc<FunctionInstance>) -> Response<ResponseBody> {
     let Some(event) = instance.next().await else {
         return wrong_state();
     };
-    let Event {
+    let InvocationEvent {
         id,
         json,
         deadline,
@@ -134,7 +134,7 @@ async fn next(instance: &Rc<Instance>) -> Response<ResponseBody> {
 }
 
 async fn response(
-    instance: &Rc<Instance>,
+    instance: &Rc<FunctionInstance>,
     id: &str,
     headers: &HeaderMap,
     body: Incoming,
@@ -145,7 +145,7 @@ async fn response(
     let is_stream = text_of(headers, RESPONSE_MODE).is_some_and(|mode| mode == "streaming")
         || content_type
             .as_ref()
-            .is_some_and(|kind| kind == stream::WITH_HEAD);
+            .is_some_and(|kind| kind == stream::PRELUDE_CONTENT_TYPE);
     let is_known = if is_stream {
         let content_type =
             content_type.unwrap_or(HeaderValue::from_static("application/octet-stream"));
@@ -155,11 +155,11 @@ async fn response(
         let Some(result) = collect(body, max).await? else {
             let message = format!("the response exceeds {max} bytes");
             let error = FunctionError::new("Function.ResponseSizeTooLarge", message.clone());
-            instance.finish(id, Outcome::Error(error));
+            instance.finish(id, InvocationOutcome::Error(error));
             let status = StatusCode::PAYLOAD_TOO_LARGE;
             return Ok(error_response(status, "RequestEntityTooLarge", &message));
         };
-        instance.finish(id, Outcome::Result(result))
+        instance.finish(id, InvocationOutcome::Result(result))
     };
     Ok(if is_known {
         accepted()
@@ -180,7 +180,7 @@ async fn posted_error(
 }
 
 async fn register(
-    instance: &Instance,
+    instance: &FunctionInstance,
     headers: &HeaderMap,
     body: Incoming,
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
@@ -200,11 +200,11 @@ async fn register(
         ));
     };
     let id = extensions::register(instance, name, &registration.events);
-    let about = json!({
+    let function_info = json!({
         "functionName": instance.settings.name, "functionVersion": "$LATEST",
         "handler": instance.settings.handler, "accountId": "000000000000",
     });
-    let mut response = json_response(StatusCode::OK, about.to_string());
+    let mut response = json_response(StatusCode::OK, function_info.to_string());
     if let Ok(id) = HeaderValue::try_from(id) {
         response.headers_mut().insert(EXTENSION_ID, id);
     }
@@ -212,7 +212,7 @@ async fn register(
 }
 
 async fn subscribe(
-    instance: &Rc<Instance>,
+    instance: &Rc<FunctionInstance>,
     body: Incoming,
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
     let json = collect(body, BODY_MAX).await?.unwrap_or_default();
@@ -237,7 +237,7 @@ fn text_of<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 fn json_response(status: StatusCode, json: impl Into<Bytes>) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Whole(json.into()));
+    let mut response = Response::new(ResponseBody::Full(json.into()));
     *response.status_mut() = status;
     let kind = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);

@@ -13,50 +13,50 @@ use crate::supervisor::process::{Process, Reaper};
 use crate::supervisor::{clock, settings, start_failure};
 
 use super::extensions;
-use super::instance::Instance;
-use super::invocation::{FunctionError, Outcome};
+use super::instance::FunctionInstance;
+use super::invocation::{FunctionError, InvocationOutcome};
 use super::log_lines::ProcessLog;
-use super::state::{Failure, Runtime};
+use super::state::{FatalError, RuntimeProcess};
 use super::telemetry::LogSource;
 
 /// Init timeout for restarts, added to the function's timeout. The node enforces the init timeout
 /// of the first start.
-const RESTART_MAX: Duration = Duration::from_secs(10);
+const RESTART_INIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Log prefix for init failures, followed by the error type and message.
 pub const NOT_STARTED: &str = "the function did not start: ";
 
-pub(super) type Variables = BTreeMap<OsString, OsString>;
+pub(super) type EnvVars = BTreeMap<OsString, OsString>;
 
 /// Restarts the function whenever it exits, until a start fails.
 pub(super) async fn keep_running(
-    instance: Rc<Instance>,
+    instance: Rc<FunctionInstance>,
     reaper: Rc<Reaper>,
     command: Vec<OsString>,
-    variables: Variables,
+    variables: EnvVars,
 ) {
     let mut result = extensions::start(&instance, &reaper, &variables).await;
     let mut is_restart = false;
     while result.is_ok() {
         result = match spawn(&reaper, &command, &variables) {
             Ok(process) => monitor(&instance, process, is_restart).await,
-            Err(error) => Err(Failure {
+            Err(error) => Err(FatalError {
                 exit_code: start_failure(&error),
                 reason: format!("cannot start {}: {error}", command[0].display()),
             }),
         };
         is_restart = true;
         Rc::clone(&reaper).end_orphans();
-        if instance.update(|state| state.is_ending) {
+        if instance.update(|state| state.is_shutting_down) {
             return;
         }
         if let Ok(false) = result {
             // The runtime process exited without handling an event. Restart it on demand to avoid a
             // crash loop.
-            instance.until(Instance::has_waiting).await;
+            instance.until(FunctionInstance::has_waiting).await;
         }
     }
-    if let Err(Failure { exit_code, reason }) = result {
+    if let Err(FatalError { exit_code, reason }) = result {
         instance.fail(exit_code, reason);
     }
 }
@@ -65,7 +65,7 @@ pub(super) async fn keep_running(
 pub(super) fn spawn(
     reaper: &Reaper,
     command: &[OsString],
-    variables: &Variables,
+    variables: &EnvVars,
 ) -> io::Result<Process> {
     let mut process = Command::new(&command[0]);
     process
@@ -77,15 +77,15 @@ pub(super) fn spawn(
 
 /// Monitors the runtime process until it exits. Returns whether it received any invocation.
 async fn monitor(
-    instance: &Rc<Instance>,
+    instance: &Rc<FunctionInstance>,
     process: Process,
     is_restart: bool,
-) -> Result<bool, Failure> {
+) -> Result<bool, FatalError> {
     let log = Rc::clone(&instance.log);
     let log = Rc::new(ProcessLog::new(process.outputs, LogSource::Function, log));
     let group = process.group;
     instance.update(|state| {
-        state.set_runtime(Some(Runtime {
+        state.set_runtime(Some(RuntimeProcess {
             group,
             log: Rc::clone(&log),
             started: clock::now(),
@@ -95,10 +95,10 @@ async fn monitor(
         }))
     });
     let watched = Rc::clone(instance);
-    let limit = RESTART_MAX + Duration::from_millis(instance.settings.timeout_ms);
+    let limit = RESTART_INIT_TIMEOUT + Duration::from_millis(instance.settings.timeout_ms);
     let watch = tokio::task::spawn_local(async move {
-        let asked = watched.until(|state| state.runtime.as_ref()?.has_polled.then_some(()));
-        if is_restart && tokio::time::timeout(limit, asked).await.is_err() {
+        let polled = watched.until(|state| state.runtime.as_ref()?.has_polled.then_some(()));
+        if is_restart && tokio::time::timeout(limit, polled).await.is_err() {
             group.signal(Signal::KILL);
         }
     });
@@ -113,7 +113,7 @@ async fn monitor(
     for id in events {
         let message = format!("RequestId: {id} Error: {}", exit_text(code));
         let error = FunctionError::new("Runtime.ExitError", message);
-        instance.finish(&id, Outcome::Error(error));
+        instance.finish(&id, InvocationOutcome::Error(error));
     }
     match runtime {
         Some(runtime) if runtime.has_polled => Ok(runtime.had_event),
@@ -121,7 +121,7 @@ async fn monitor(
             let error = runtime.and_then(|runtime| runtime.init_error);
             let error =
                 error.unwrap_or_else(|| FunctionError::new("Runtime.ExitError", exit_text(code)));
-            Err(Failure {
+            Err(FatalError {
                 exit_code: 1,
                 reason: format!("{NOT_STARTED}{}: {}", error.kind, error.message),
             })

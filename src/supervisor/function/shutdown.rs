@@ -6,18 +6,18 @@ use rustix::process::Signal;
 
 use crate::supervisor::clock::Timestamp;
 
-use super::instance::Instance;
+use super::instance::FunctionInstance;
 
 /// AWS Lambda's shutdown grace period for a runtime with only internal extensions. The next two
 /// constants apply to a runtime with external extensions, and to those extensions.
-const END_MAX: Duration = Duration::from_millis(500);
-const END_BESIDE_EXTENSIONS_MAX: Duration = Duration::from_millis(300);
-const END_OF_EXTENSIONS_MAX: Duration = Duration::from_millis(1700);
+const RUNTIME_GRACE: Duration = Duration::from_millis(500);
+const RUNTIME_GRACE_WITH_EXTERNAL_EXTENSIONS: Duration = Duration::from_millis(300);
+const EXTENSION_GRACE: Duration = Duration::from_millis(1700);
 
-impl Instance {
+impl FunctionInstance {
     /// Shuts down gracefully after in-flight invocations finish or time out.
     pub(super) async fn shut_down(&self) {
-        self.update(|state| state.is_ending = true);
+        self.update(|state| state.is_shutting_down = true);
         self.until(|state| state.running.is_empty().then_some(()))
             .await;
         let (has_extensions, has_external) = self.update(|state| {
@@ -31,15 +31,15 @@ impl Instance {
                 }
             });
             let limit = if has_external {
-                END_BESIDE_EXTENSIONS_MAX
+                RUNTIME_GRACE_WITH_EXTERNAL_EXTENSIONS
             } else {
-                END_MAX
+                RUNTIME_GRACE
             };
             let ended = self.until(|state| state.runtime.is_none().then_some(()));
             _ = tokio::time::timeout(limit, ended).await;
         }
         if has_external {
-            let deadline = Timestamp(Timestamp::now().0 + END_OF_EXTENSIONS_MAX.as_millis() as u64);
+            let deadline = Timestamp(Timestamp::now().0 + EXTENSION_GRACE.as_millis() as u64);
             self.update(|state| {
                 state.kill_runtime();
                 state
@@ -48,14 +48,14 @@ impl Instance {
                     .for_each(|one| one.shut_down(deadline));
             });
             let ended = self.until(|state| state.external.is_empty().then_some(()));
-            _ = tokio::time::timeout(END_OF_EXTENSIONS_MAX, ended).await;
+            _ = tokio::time::timeout(EXTENSION_GRACE, ended).await;
         }
     }
 
     /// Kills all remaining processes.
     pub(super) fn kill(&self) {
         self.update(|state| {
-            state.is_ending = true;
+            state.is_shutting_down = true;
             state.signal_all(Signal::KILL);
         });
     }

@@ -15,13 +15,13 @@ use super::invocation::{FunctionError, Invocation, InvocationResponse};
 use super::log_lines::ProcessLog;
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct FunctionState {
     pub(super) waiting: VecDeque<Invocation>,
     /// Running invocations by request ID.
     pub(super) running: BTreeMap<String, RunningInvocation>,
     /// Timed-out invocations that the function may still be processing.
     pub(super) overrun: BTreeSet<String>,
-    pub(super) runtime: Option<Runtime>,
+    pub(super) runtime: Option<RuntimeProcess>,
     /// Runtime process generation. Requests from earlier generations receive no events.
     pub(super) generation: u64,
     /// Number of pending `/next` requests.
@@ -30,8 +30,8 @@ pub(super) struct State {
     /// The processes of extensions, by their names.
     pub(super) external: BTreeMap<String, ProcessGroup>,
     pub(super) is_frozen: bool,
-    pub(super) is_ending: bool,
-    pub(super) failure: Option<Failure>,
+    pub(super) is_shutting_down: bool,
+    pub(super) failure: Option<FatalError>,
     /// Timer of the last completed invocation. The function and its extensions must call `/next`
     /// before it fires.
     pub(super) last_timer: Option<AbortHandle>,
@@ -43,7 +43,7 @@ pub(super) struct State {
 
 /// The process of the function.
 #[derive(Debug)]
-pub(super) struct Runtime {
+pub(super) struct RuntimeProcess {
     pub(super) group: ProcessGroup,
     pub(super) log: Rc<ProcessLog>,
     pub(super) started: Instant,
@@ -57,7 +57,7 @@ pub(super) struct Runtime {
 #[derive(Debug)]
 pub(super) struct RunningInvocation {
     /// Reply channel; `None` once the response is streaming.
-    pub(super) answer: Option<oneshot::Sender<InvocationResponse>>,
+    pub(super) reply: Option<oneshot::Sender<InvocationResponse>>,
     pub(super) wants_log: bool,
     pub(super) is_http: bool,
     pub(super) started: Instant,
@@ -66,19 +66,19 @@ pub(super) struct RunningInvocation {
 
 /// A fatal error that terminates the supervisor.
 #[derive(Debug, Clone)]
-pub(super) struct Failure {
+pub(super) struct FatalError {
     pub(super) exit_code: u8,
     pub(super) reason: String,
 }
 
-impl State {
+impl FunctionState {
     /// Whether the function and all extensions are blocked in `/next` with no work queued. An
     /// initialized function has `concurrency` such requests pending.
     pub(super) fn is_idle(&self, concurrency: usize) -> bool {
         let is_quiet = self.waiting.is_empty() && self.running.is_empty();
         self.pending_polls >= concurrency.max(1)
             && is_quiet
-            && !(self.is_frozen || self.is_ending)
+            && !(self.is_frozen || self.is_shutting_down)
             && self.extensions.iter().all(Extension::is_idle)
             && self.extensions_have_started()
     }
@@ -120,7 +120,10 @@ impl State {
 
     /// Replaces the runtime process. Returns the previous one and the IDs of its in-flight
     /// invocations.
-    pub(super) fn set_runtime(&mut self, next: Option<Runtime>) -> (Option<Runtime>, Vec<String>) {
+    pub(super) fn set_runtime(
+        &mut self,
+        next: Option<RuntimeProcess>,
+    ) -> (Option<RuntimeProcess>, Vec<String>) {
         self.generation += 1;
         self.pending_polls = 0;
         self.overrun.clear();

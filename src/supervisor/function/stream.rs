@@ -12,30 +12,30 @@ use tokio::sync::oneshot;
 
 use crate::supervisor::body::{BodyChunk, ResponseBody};
 
-use super::instance::Instance;
-use super::invocation::{FunctionError, InvocationResponse, Outcome};
+use super::instance::FunctionInstance;
+use super::invocation::{FunctionError, InvocationOutcome, InvocationResponse};
 
 /// Content type of a stream with a status and header prelude.
-pub(super) const WITH_HEAD: &str = "application/vnd.awslambda.http-integration-response";
+pub(super) const PRELUDE_CONTENT_TYPE: &str = "application/vnd.awslambda.http-integration-response";
 
 /// Delimiter between the prelude and the body.
-const HEAD_END: [u8; 8] = [0; 8];
+const PRELUDE_DELIMITER: [u8; 8] = [0; 8];
 
 const HEAD_MAX: usize = 1024 * 1024;
 
 /// Forwards a streamed response. Returns false if the invocation is not running.
 pub(super) async fn forward(
-    instance: &Rc<Instance>,
+    instance: &Rc<FunctionInstance>,
     id: &str,
     content_type: HeaderValue,
     mut body: Incoming,
 ) -> bool {
-    let Some((answer, is_http)) = instance.stream(id) else {
+    let Some((reply, is_http)) = instance.stream(id) else {
         return false;
     };
-    let (parts, answer_body) = ResponseBody::parts();
-    let has_head = is_http && content_type == WITH_HEAD;
-    let mut answer = Some(answer);
+    let (parts, response_body) = ResponseBody::parts();
+    let has_head = is_http && content_type == PRELUDE_CONTENT_TYPE;
+    let mut reply = Some(reply);
     let transfer = async {
         let (head, rest) = if has_head {
             let (head, rest) = read_head(&mut body).await?;
@@ -44,12 +44,12 @@ pub(super) async fn forward(
             (None, Bytes::new())
         };
         // The function continues even if the receiver was dropped.
-        let outcome = Outcome::Stream {
+        let outcome = InvocationOutcome::Stream {
             content_type,
             head,
-            body: answer_body,
+            body: response_body,
         };
-        send(answer.take(), outcome);
+        send(reply.take(), outcome);
         if !rest.is_empty() {
             _ = parts.send(BodyChunk::Data(rest)).await;
         }
@@ -72,20 +72,20 @@ pub(super) async fn forward(
         Some(Err(error)) => error.clone(),
         Some(Ok(())) | None => broken(),
     };
-    send(answer, Outcome::Error(error));
+    send(reply, InvocationOutcome::Error(error));
     let Some(result) = result else { return false };
     let outcome = match result {
         Ok(()) => {
             _ = parts.send(BodyChunk::End(HeaderMap::new())).await;
-            Outcome::Result(Bytes::new())
+            InvocationOutcome::Result(Bytes::new())
         }
-        Err(error) => Outcome::Error(error),
+        Err(error) => InvocationOutcome::Error(error),
     };
     instance.finish(id, outcome)
 }
 
 /// Sends the response unless it was already sent.
-fn send(to: Option<oneshot::Sender<InvocationResponse>>, outcome: Outcome) {
+fn send(to: Option<oneshot::Sender<InvocationResponse>>, outcome: InvocationOutcome) {
     let log = Bytes::new();
     _ = to.map(|to| to.send(InvocationResponse { outcome, log }));
 }
@@ -96,14 +96,14 @@ async fn read_head(body: &mut Incoming) -> Result<(Bytes, Bytes), FunctionError>
         let Ok(data) = frame.map_err(|_| broken())?.into_data() else {
             continue;
         };
-        let from = read.len().saturating_sub(HEAD_END.len() - 1);
+        let from = read.len().saturating_sub(PRELUDE_DELIMITER.len() - 1);
         read.extend_from_slice(&data);
         let end = read[from..]
-            .windows(HEAD_END.len())
-            .position(|found| found == HEAD_END);
+            .windows(PRELUDE_DELIMITER.len())
+            .position(|found| found == PRELUDE_DELIMITER);
         if let Some(end) = end {
             let head = read.split_to(from + end).freeze();
-            return Ok((head, read.freeze().slice(HEAD_END.len()..)));
+            return Ok((head, read.freeze().slice(PRELUDE_DELIMITER.len()..)));
         }
         if read.len() > HEAD_MAX {
             break;

@@ -25,7 +25,7 @@ const RECORDS_MAX: usize = 1000;
 const SUBSCRIBERS_MAX: usize = 10;
 
 /// Delivery timeout. The function is not frozen during a delivery.
-const DELIVERY_MAX: Duration = Duration::from_secs(1);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Origin of log output, as named in subscriptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,7 +166,7 @@ impl Subscriber {
             }
             self.is_sending.set(true);
             // Delivery is best effort, as on AWS.
-            _ = tokio::time::timeout(DELIVERY_MAX, self.post(Json::from(records).to_string()))
+            _ = tokio::time::timeout(DELIVERY_TIMEOUT, self.post(Json::from(records).to_string()))
                 .await;
         }
     }

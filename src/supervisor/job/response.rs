@@ -12,18 +12,18 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::supervisor::body::{BodyChunk, ResponseBody};
 use crate::supervisor::log::Stream;
-use crate::supervisor::tail::Tail;
+use crate::supervisor::tail::TailBuffer;
 
 const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
 
 /// Content type for multiplexed stdout and stderr.
-const FRAMES: &str = "application/vnd.docker.multiplexed-stream";
+const MULTIPLEXED_CONTENT_TYPE: &str = "application/vnd.docker.multiplexed-stream";
 
 /// Type of the final frame, which carries the exit code as text. An extension of Docker's format.
 const EXIT_FRAME: u8 = 3;
 
 /// Output buffer limit for HTTP clients, matching AWS Lambda. Longer output is streamed.
-const COLLECTED_MAX: usize = 6 * 1024 * 1024;
+const BUFFERED_OUTPUT_MAX: usize = 6 * 1024 * 1024;
 
 /// Bytes of trailing output kept as the result of a cron or queue event.
 const RESULT_MAX: usize = 64 * 1024;
@@ -32,30 +32,30 @@ const RESULT_MAX: usize = 64 * 1024;
 const REASON_MAX: usize = 8 * 1024;
 
 /// Write stall timeout, so that a client that stops reading cannot block the job forever.
-const STALLED_MAX: Duration = Duration::from_secs(60);
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct ResponseWriter {
-    form: ResponseMode,
+    mode: ResponseMode,
     /// `None` once the response head is sent.
     head: Option<oneshot::Sender<Response<ResponseBody>>>,
     /// Set while streaming to a connected client.
     parts: Option<mpsc::Sender<BodyChunk>>,
     /// The job's buffered standard output.
-    output: Tail,
+    output: TailBuffer,
     /// Tail of stdout and stderr combined.
-    reason: Tail,
+    reason: TailBuffer,
 }
 
 /// A job's buffered result.
 #[derive(Debug, Clone)]
-pub(super) struct Outcome {
+pub(super) struct JobResult {
     status: StatusCode,
     code: u8,
     body: Bytes,
 }
 
-impl Outcome {
+impl JobResult {
     /// Truncates the body to the tail retained for later queries.
     fn kept(self) -> Self {
         let from = self.body.len().saturating_sub(RESULT_MAX);
@@ -66,7 +66,7 @@ impl Outcome {
     }
 
     pub(super) fn response(&self) -> Response<ResponseBody> {
-        let mut response = Response::new(ResponseBody::Whole(self.body.clone()));
+        let mut response = Response::new(ResponseBody::Full(self.body.clone()));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(EXIT_CODE, HeaderValue::from(u16::from(self.code)));
@@ -102,7 +102,7 @@ impl ResponseMode {
             // Ignore `Accept` and `TE`: clients must not see stderr, and browsers accept trailers
             // but hide them.
             Self::Client
-        } else if has(ACCEPT, FRAMES) {
+        } else if has(ACCEPT, MULTIPLEXED_CONTENT_TYPE) {
             Self::Frames
         } else if has(TE, "trailers") {
             Self::Trailers
@@ -117,12 +117,12 @@ impl ResponseMode {
 impl ResponseWriter {
     /// Selects the response mode from the event's `headers`.
     pub(super) fn new(headers: &HeaderMap, head: oneshot::Sender<Response<ResponseBody>>) -> Self {
-        let form = ResponseMode::of(headers);
-        let mut answer = Self {
-            form,
+        let mode = ResponseMode::of(headers);
+        let mut reply = Self {
+            mode,
             head: Some(head),
             parts: None,
-            output: Tail::new(match form {
+            output: TailBuffer::new(match mode {
                 ResponseMode::Result => RESULT_MAX,
                 // No cap needed: large output switches to streaming.
                 ResponseMode::Client
@@ -130,18 +130,18 @@ impl ResponseWriter {
                 | ResponseMode::Trailers
                 | ResponseMode::Frames => usize::MAX,
             }),
-            reason: Tail::new(REASON_MAX),
+            reason: TailBuffer::new(REASON_MAX),
         };
-        if let ResponseMode::Trailers | ResponseMode::Frames = form {
-            let kind = if form == ResponseMode::Frames {
-                FRAMES
+        if let ResponseMode::Trailers | ResponseMode::Frames = mode {
+            let kind = if mode == ResponseMode::Frames {
+                MULTIPLEXED_CONTENT_TYPE
             } else {
                 "application/octet-stream"
             };
             let trailer = (TRAILER, HeaderValue::from_name(EXIT_CODE));
-            answer.stream(HeaderValue::from_static(kind), Some(trailer));
+            reply.stream(HeaderValue::from_static(kind), Some(trailer));
         }
-        answer
+        reply
     }
 
     /// Sends the head of a streaming response.
@@ -164,7 +164,7 @@ impl ResponseWriter {
     /// Appends output, with backpressure from a slow client.
     pub(super) async fn push(&mut self, stream: Stream, bytes: &[u8]) {
         self.reason.push(bytes);
-        match self.form {
+        match self.mode {
             ResponseMode::Frames => self.send(frame(stream as u8, bytes)).await,
             ResponseMode::Trailers if stream == Stream::Stdout => {
                 self.send(Bytes::copy_from_slice(bytes)).await;
@@ -184,7 +184,7 @@ impl ResponseWriter {
             return;
         }
         self.output.push(bytes);
-        if self.form != ResponseMode::Result && self.output.len() > COLLECTED_MAX {
+        if self.mode != ResponseMode::Result && self.output.len() > BUFFERED_OUTPUT_MAX {
             let output = self.output.take();
             self.stream(text_or_bytes(&output), None);
             self.send(output).await;
@@ -199,7 +199,7 @@ impl ResponseWriter {
         let Some(parts) = &self.parts else {
             return;
         };
-        let sent = tokio::time::timeout(STALLED_MAX, parts.send(part)).await;
+        let sent = tokio::time::timeout(WRITE_STALL_TIMEOUT, parts.send(part)).await;
         if !matches!(sent, Ok(Ok(()))) {
             self.parts = None;
         }
@@ -207,19 +207,19 @@ impl ResponseWriter {
 
     /// Completes the response. A stream without trailers is aborted if the job failed. Returns the
     /// result for later queries.
-    pub(super) async fn finish(mut self, code: u8) -> Outcome {
+    pub(super) async fn finish(mut self, code: u8) -> JobResult {
         let (status, body) = match code {
             0 => (StatusCode::OK, self.output.take()),
             _ => (StatusCode::INTERNAL_SERVER_ERROR, self.reason.take_lines()),
         };
-        let result = Outcome { status, code, body };
+        let result = JobResult { status, code, body };
         if self.head.is_none() {
-            if self.form == ResponseMode::Frames {
+            if self.mode == ResponseMode::Frames {
                 self.send(frame(EXIT_FRAME, code.to_string().as_bytes()))
                     .await;
             }
             let mut trailers = HeaderMap::new();
-            if let ResponseMode::Trailers | ResponseMode::Frames = self.form {
+            if let ResponseMode::Trailers | ResponseMode::Frames = self.mode {
                 trailers.insert(EXIT_CODE, HeaderValue::from(u16::from(code)));
             }
             if code == 0 || !trailers.is_empty() {
@@ -227,11 +227,11 @@ impl ResponseWriter {
             }
             return result.kept();
         }
-        let mut answer = result.clone();
-        if self.form == ResponseMode::Client && code != 0 {
-            answer.body = Bytes::new();
+        let mut reply = result.clone();
+        if self.mode == ResponseMode::Client && code != 0 {
+            reply.body = Bytes::new();
         }
-        self.send_head(answer.response());
+        self.send_head(reply.response());
         result.kept()
     }
 }
@@ -249,7 +249,7 @@ fn text_or_bytes(output: &[u8]) -> HeaderValue {
     let is_text = match std::str::from_utf8(output) {
         Ok(_) => true,
         // `error_len` is `None` for a truncated final UTF-8 sequence.
-        Err(error) => error.error_len().is_none() && output.len() > COLLECTED_MAX,
+        Err(error) => error.error_len().is_none() && output.len() > BUFFERED_OUTPUT_MAX,
     };
     HeaderValue::from_static(if is_text {
         "text/plain; charset=utf-8"
@@ -264,11 +264,11 @@ mod tests {
 
     #[test]
     fn an_output_that_is_cut_inside_a_character_is_text_only_if_more_follows() {
-        let mut long = vec![b'x'; COLLECTED_MAX];
+        let mut long = vec![b'x'; BUFFERED_OUTPUT_MAX];
         long.push("€".as_bytes()[0]);
         assert_eq!(text_or_bytes(&long), "text/plain; charset=utf-8");
         assert_eq!(
-            text_or_bytes(&long[COLLECTED_MAX..]),
+            text_or_bytes(&long[BUFFERED_OUTPUT_MAX..]),
             "application/octet-stream"
         );
         assert_eq!(text_or_bytes(b"a\0b"), "text/plain; charset=utf-8");

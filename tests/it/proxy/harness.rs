@@ -24,7 +24,7 @@ use maelstrom::model::Component;
 use maelstrom::model::failure::{Failure, Phase};
 use maelstrom::model::source::{Http, Source, Trigger};
 use maelstrom::proxy::admission::{Admission, Destination, PermitRequest, WaitResult};
-use maelstrom::proxy::ingress::{HttpSource, Options, Port, Stream, Tls, TlsKeys};
+use maelstrom::proxy::ingress::{HttpSource, ListenerRole, Options, Stream, Tls, TlsKeys};
 use maelstrom::proxy::router::Table;
 use maelstrom::proxy::{self, Forwarder, OpenStreamFuture, PeerStream, PeerStreamOpener};
 use maelstrom::transport::token::Secret;
@@ -66,21 +66,24 @@ impl Admission for StaticAdmission {
             .fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
 
-    fn wait(&self, ask: PermitRequest) -> Pin<Box<dyn Future<Output = WaitResult> + Send + '_>> {
+    fn wait(
+        &self,
+        request: PermitRequest,
+    ) -> Pin<Box<dyn Future<Output = WaitResult> + Send + '_>> {
         self.waits.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {
             if self.redirects.load(Ordering::SeqCst) {
                 return Ok(None);
             }
             loop {
-                if let Some(endpoint) = ask.endpoints.acquire_waiting(self.random()) {
+                if let Some(endpoint) = request.endpoints.acquire_waiting(self.random()) {
                     return Ok(Some(endpoint));
                 }
-                if self.now() >= ask.deadline {
+                if self.now() >= request.deadline {
                     return Err(Failure::Deadline {
-                        component: ask.component.name.clone(),
+                        component: request.component.name.clone(),
                         phase: Phase::Start,
-                        limit: ask.component.request_timeout,
+                        limit: request.component.request_timeout,
                     });
                 }
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -94,8 +97,9 @@ impl Admission for StaticAdmission {
         avoid: &[NodeId],
         _is_sent: bool,
     ) -> Destination {
-        let ways = self.destinations.lock().expect("no panic");
-        ways.iter()
+        let destinations = self.destinations.lock().expect("no panic");
+        destinations
+            .iter()
             .find(|node| !avoid.contains(node))
             .map_or(Destination::Local, |node| Destination::Node(*node))
     }
@@ -170,18 +174,18 @@ impl IngressNode {
             address: remote.local_addr(),
             silence: silence.clone(),
         };
-        let (local_core, local_endpoints) = (
+        let (local_admission, local_endpoints) = (
             StaticAdmission::new(),
             Arc::new(EndpointSet::new(component.name.clone())),
         );
         let entry = Self {
-            forwarder: local_core.forwarder(peers),
-            core: local_core,
+            forwarder: local_admission.forwarder(peers),
+            admission: local_admission,
             endpoints: local_endpoints,
             far: remote.clone(),
             silence,
         };
-        *entry.core.destinations.lock().expect("no panic") = vec![NodeId(2)];
+        *entry.admission.destinations.lock().expect("no panic") = vec![NodeId(2)];
         let (far, live) = (
             Arc::clone(far),
             (Arc::clone(component), Arc::clone(endpoints)),
@@ -193,10 +197,10 @@ impl IngressNode {
                 let (far, live) = (Arc::clone(&far), live.clone());
                 telemetry::spawn("serve", async move {
                     let find = |_: &ComponentName| Some(live);
-                    let question = far
+                    let unhandled = far
                         .serve_peer(find, PeerStream { send, receive }, abandoned)
                         .await;
-                    assert!(question.is_none(), "nobody asks for anything else here");
+                    assert!(unhandled.is_none(), "nobody asks for anything else here");
                 });
             }
         });
@@ -216,17 +220,17 @@ pub(crate) enum Topology {
 
 /// A server with a certificate for `a`, and a client that trusts it.
 fn tls() -> (Arc<Tls>, TlsConnector) {
-    let made = rcgen::generate_simple_self_signed(["a".to_owned()]).expect("a certificate");
+    let generated = rcgen::generate_simple_self_signed(["a".to_owned()]).expect("a certificate");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-    let pair = CertifiedKey::from_der(vec![made.cert.der().clone()], key.into(), &provider);
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
+    let pair = CertifiedKey::from_der(vec![generated.cert.der().clone()], key.into(), &provider);
     let server = Tls::new(443).expect("TLS");
     server.set_keys(TlsKeys {
         certificates: [("a".to_owned(), Arc::new(pair.expect("a pair")))].into(),
         ..TlsKeys::default()
     });
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(made.cert.der().clone()).expect("a root");
+    roots.add(generated.cert.der().clone()).expect("a root");
     let client =
         rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let client = client
@@ -241,7 +245,7 @@ pub(crate) struct ProxyHarness {
     /// Plaintext listener address.
     pub(crate) address: SocketAddr,
     tls: Option<(SocketAddr, TlsConnector)>,
-    pub(crate) core: Arc<StaticAdmission>,
+    pub(crate) admission: Arc<StaticAdmission>,
     pub(crate) endpoints: Arc<EndpointSet>,
     pub(crate) slots: Mutex<Vec<Arc<Endpoint>>>,
     /// A counter for instance IDs, which are never reused.
@@ -257,7 +261,7 @@ pub(crate) struct ProxyHarness {
 /// The node without instances, in a test with two nodes.
 pub(crate) struct IngressNode {
     pub(crate) forwarder: Arc<Forwarder>,
-    pub(crate) core: Arc<StaticAdmission>,
+    pub(crate) admission: Arc<StaticAdmission>,
     pub(crate) endpoints: Arc<EndpointSet>,
     /// QUIC transport of the remote node that hosts the instances. Closing it simulates the loss of
     /// that node.
@@ -312,17 +316,17 @@ pub(crate) fn quic(node: u64) -> Transport {
 }
 
 impl ProxyHarness {
-    pub(crate) async fn new(way: Topology, instances: &[SocketAddr]) -> Self {
-        Self::with(way, component(), Options::default(), instances).await
+    pub(crate) async fn new(topology: Topology, instances: &[SocketAddr]) -> Self {
+        Self::with(topology, component(), Options::default(), instances).await
     }
 
     pub(crate) async fn with(
-        way: Topology,
+        topology: Topology,
         component: Component,
         mut options: Options,
         instances: &[SocketAddr],
     ) -> Self {
-        let core = StaticAdmission::new();
+        let admission = StaticAdmission::new();
         let endpoints = Arc::new(EndpointSet::new(component.name.clone()));
         let source = Source {
             name: "web".parse().expect("a name"),
@@ -348,9 +352,9 @@ impl ProxyHarness {
             ..source.clone()
         };
         let component = Arc::new(component);
-        let far = core.forwarder(NoPeers);
+        let far = admission.forwarder(NoPeers);
         let entry =
-            (way == Topology::Hop).then(|| IngressNode::before(&component, &far, &endpoints));
+            (topology == Topology::Hop).then(|| IngressNode::before(&component, &far, &endpoints));
         let forwarder = Arc::clone(entry.as_ref().map_or(&far, |entry| &entry.forwarder));
         let shown = entry.as_ref().map_or(&endpoints, |entry| &entry.endpoints);
         let live = Some((Arc::clone(&component), Arc::clone(shown)));
@@ -359,12 +363,12 @@ impl ProxyHarness {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let shutdown = CancellationToken::new();
-        let (mut listeners, mut secure) = (vec![(Port::Http, listener)], None);
-        if way == Topology::Tls {
+        let (mut listeners, mut secure) = (vec![(ListenerRole::Http, listener)], None);
+        if topology == Topology::Tls {
             let (server, client) = tls();
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             secure = Some((listener.local_addr().expect("an address"), client));
-            listeners.push((Port::Https, listener));
+            listeners.push((ListenerRole::Https, listener));
             options.tls = Some(server);
         }
         let source = HttpSource::serve(
@@ -374,10 +378,10 @@ impl ProxyHarness {
             options,
             shutdown.clone(),
         );
-        let rig = Self {
+        let harness = Self {
             address,
             tls: secure,
-            core,
+            admission,
             endpoints,
             slots: Mutex::default(),
             count: AtomicU64::new(0),
@@ -387,8 +391,8 @@ impl ProxyHarness {
             shutdown,
             entry,
         };
-        rig.set(instances);
-        rig
+        harness.set(instances);
+        harness
     }
 
     /// The proxy of the node that receives the requests.
@@ -455,7 +459,7 @@ impl ProxyHarness {
     }
 
     /// The address to which clients connect.
-    pub(crate) fn way_in(&self) -> SocketAddr {
+    pub(crate) fn client_address(&self) -> SocketAddr {
         self.tls
             .as_ref()
             .map_or(self.address, |(address, _)| *address)
@@ -467,7 +471,7 @@ impl ProxyHarness {
 
     /// Opens a client connection that begins with the given PROXY protocol header.
     pub(crate) async fn stream_after(&self, header: &[u8]) -> Box<dyn Stream> {
-        let mut stream = TcpStream::connect(self.way_in())
+        let mut stream = TcpStream::connect(self.client_address())
             .await
             .expect("a connection");
         // Disable Nagle's algorithm, like Node.js and browsers.
@@ -684,17 +688,17 @@ impl Drop for CancelGuard<'_> {
 
 /// Starts an HTTP/1.1 and HTTP/2 instance whose behavior is selected by the request path.
 pub(crate) async fn well_behaved() -> (SocketAddr, Arc<BackendCounters>) {
-    let seen = Arc::<BackendCounters>::default();
-    let shared = Arc::clone(&seen);
+    let counters = Arc::<BackendCounters>::default();
+    let shared = Arc::clone(&counters);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     telemetry::spawn("test instance", async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let seen = Arc::clone(&shared);
+            let counters = Arc::clone(&shared);
             telemetry::spawn("test connection", async move {
                 let service = hyper::service::service_fn(move |request| {
-                    let seen = Arc::clone(&seen);
-                    async move { Ok::<_, Infallible>(serve(request, seen).await) }
+                    let counters = Arc::clone(&counters);
+                    async move { Ok::<_, Infallible>(serve(request, counters).await) }
                 });
                 let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
                 builder
@@ -704,15 +708,18 @@ pub(crate) async fn well_behaved() -> (SocketAddr, Arc<BackendCounters>) {
             });
         }
     });
-    (address, seen)
+    (address, counters)
 }
 
 fn text(text: String) -> Response<AnyBody> {
     Response::new(Full::new(Bytes::from(text)).boxed_unsync())
 }
 
-async fn serve(mut request: Request<Incoming>, seen: Arc<BackendCounters>) -> Response<AnyBody> {
-    seen.requests.fetch_add(1, Ordering::SeqCst);
+async fn serve(
+    mut request: Request<Incoming>,
+    counters: Arc<BackendCounters>,
+) -> Response<AnyBody> {
+    counters.requests.fetch_add(1, Ordering::SeqCst);
     match request.uri().path().to_owned().as_str() {
         // Echo the request head as received.
         "/head" | "/" | "/x" => {
@@ -758,10 +765,10 @@ async fn serve(mut request: Request<Incoming>, seen: Arc<BackendCounters>) -> Re
                 .parse()
                 .expect("a number");
             let stream = futures_util::stream::unfold(total, move |left| {
-                let seen = Arc::clone(&seen);
+                let counters = Arc::clone(&counters);
                 async move {
                     let next = usize::try_from(left).expect("a size").min(CHUNK);
-                    seen.sent.fetch_add(next as u64, Ordering::SeqCst);
+                    counters.sent.fetch_add(next as u64, Ordering::SeqCst);
                     (next > 0).then(|| {
                         (
                             Ok(Frame::data(Bytes::from(vec![b'x'; next]))),
@@ -803,7 +810,7 @@ async fn serve(mut request: Request<Incoming>, seen: Arc<BackendCounters>) -> Re
             response
         }
         "/hang" => {
-            let mut cancelled = CancelGuard(&seen, false);
+            let mut cancelled = CancelGuard(&counters, false);
             tokio::time::sleep(STEP_TIMEOUT).await;
             cancelled.1 = true;
             text("late".into())

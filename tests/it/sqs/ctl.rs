@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use aws_sdk_sqs::types::{MessageAttributeValue, MessageSystemAttributeName as Said};
+use aws_sdk_sqs::types::{MessageAttributeValue, MessageSystemAttributeName};
 use serde_json::Value;
 
 use crate::support::daemon::{self, Daemon};
 use crate::support::fault::{Fault, Proxy};
-use crate::support::maelctl::{Outcome, maelctl};
+use crate::support::maelctl::{CommandOutput, maelctl};
 use crate::support::queue::{self, Kind, Server};
 
-fn json(outcome: Outcome) -> Value {
+fn json(outcome: CommandOutput) -> Value {
     let (code, out, error) = outcome;
     assert_eq!(code, 0, "{error}");
     serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out}"))
@@ -26,7 +26,7 @@ fn node_with(source: &str, queue: &str, endpoint: &str) -> Daemon {
 }
 
 fn put_source(daemon: &Daemon, source: &str, queue: &str, endpoint: &str) -> String {
-    let words = [
+    let args = [
         "es",
         "put",
         source,
@@ -39,9 +39,9 @@ fn put_source(daemon: &Daemon, source: &str, queue: &str, endpoint: &str) -> Str
         "--endpoint",
         endpoint,
     ];
-    let (code, _, said) = maelctl(daemon, &[&words[..], &["--disabled"]].concat());
-    assert_eq!(code, 0, "{said}");
-    said
+    let (code, _, printed) = maelctl(daemon, &[&args[..], &["--disabled"]].concat());
+    assert_eq!(code, 0, "{printed}");
+    printed
 }
 
 test_both_servers!(queues_are_listed_with_their_depth_and_that_of_their_dead_letters);
@@ -79,13 +79,13 @@ async fn queues_are_listed_with_their_depth_and_that_of_their_dead_letters(kind:
         "--path",
         "/",
     ];
-    let (code, _, said) = maelctl(
+    let (code, _, printed) = maelctl(
         &daemon,
         &[&prefix[..], &["--endpoint", &endpoint, "--disabled"]].concat(),
     );
     assert!(
-        code == 0 && said.matches("no redrive policy").count() == 2,
-        "{said}"
+        code == 0 && printed.matches("no redrive policy").count() == 2,
+        "{printed}"
     );
 
     let list = json(maelctl(&daemon, &["queue", "ls", "-o", "json"]));
@@ -199,10 +199,10 @@ async fn dead_letters_go_back_in_order_with_their_attributes_and_none_is_lost(ki
             .expect("sent");
     }
     let daemon = node_with("orders", "orders.fifo", &server.endpoint());
-    let (code, _, refusal) = maelctl(&daemon, &["queue", "redrive", "orders.fifo"]);
+    let (code, _, rejection) = maelctl(&daemon, &["queue", "redrive", "orders.fifo"]);
     assert!(
-        code == 2 && refusal.contains("--yes"),
-        "without a terminal nothing is done: {refusal}"
+        code == 2 && rejection.contains("--yes"),
+        "without a terminal nothing is done: {rejection}"
     );
     let (code, out, error) = maelctl(
         &daemon,
@@ -231,7 +231,7 @@ async fn dead_letters_go_back_in_order_with_their_attributes_and_none_is_lost(ki
             .queue_url(&orders)
             .max_number_of_messages(10);
         let receive = receive
-            .message_system_attribute_names(Said::All)
+            .message_system_attribute_names(MessageSystemAttributeName::All)
             .message_attribute_names("All");
         let got = receive
             .send()
@@ -243,7 +243,7 @@ async fn dead_letters_go_back_in_order_with_their_attributes_and_none_is_lost(ki
         for message in got {
             let group = message
                 .attributes()
-                .and_then(|all| all.get(&Said::MessageGroupId))
+                .and_then(|all| all.get(&MessageSystemAttributeName::MessageGroupId))
                 .cloned();
             let zone = message.message_attributes().and_then(|all| all.get("zone"));
             assert_eq!(
@@ -407,7 +407,7 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
     queue::create(&client, "bare", &[]).await;
     let daemon = node_with("good", "good.fifo", &server.endpoint());
     let nowhere = format!("http://127.0.0.1:{}", daemon::free_port());
-    for (queue, endpoint, said) in [
+    for (queue, endpoint, printed) in [
         ("good.fifo", &server.endpoint(), ""),
         (
             "once",
@@ -426,10 +426,10 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
         ),
         ("far", &nowhere, "note: queue far was not looked at"),
     ] {
-        let told = put_source(&daemon, "tried", queue, endpoint);
+        let reported = put_source(&daemon, "tried", queue, endpoint);
         assert!(
-            told.contains(said) && told.is_empty() == said.is_empty(),
-            "{queue}: {told:?}"
+            reported.contains(printed) && reported.is_empty() == printed.is_empty(),
+            "{queue}: {reported:?}"
         );
         assert_eq!(
             daemon.get_json("/v1/sources/tried")["definition"]["sqs"]["queue"],
@@ -446,7 +446,7 @@ async fn service_error_is_shown_with_a_hint() {
     let client = queue::clients(server.address).await.calls;
     queue::create(&client, "jobs", &[]).await;
     let daemon = node_with("jobs", "jobs", &format!("http://{}", proxy.address));
-    for (fault, words) in [
+    for (fault, args) in [
         (Fault::Expired, ["expired", "renew the credentials"]),
         (Fault::Throttled, ["throttling", "try again"]),
         (Fault::Unavailable, ["GetQueueUrl failed", "try again"]),
@@ -455,12 +455,12 @@ async fn service_error_is_shown_with_a_hint() {
         proxy.set(fault, &[], 1000);
         let (code, _, error) = maelctl(&daemon, &["queue", "peek", "jobs"]);
         assert!(
-            code == 1 && words.iter().all(|word| error.contains(word)),
+            code == 1 && args.iter().all(|word| error.contains(word)),
             "{fault:?}: {error}"
         );
         let (code, table, warning) = maelctl(&daemon, &["queue", "ls"]);
         assert!(
-            code == 0 && table.contains("jobs") && warning.contains(words[1]),
+            code == 0 && table.contains("jobs") && warning.contains(args[1]),
             "{fault:?}: {table}{warning}"
         );
         proxy.heal();
@@ -482,7 +482,7 @@ async fn service_error_is_shown_with_a_hint() {
 async fn a_node_without_credentials_or_region_says_what_is_missing() {
     let server = Server::start(Kind::Fauxqs);
     let endpoint = server.endpoint();
-    for (lacks, more, words) in [
+    for (lacks, more, args) in [
         (
             "AWS_ACCESS_KEY_ID",
             &["--region", "eu-central-1"][..],
@@ -508,17 +508,17 @@ async fn a_node_without_credentials_or_region_says_what_is_missing() {
             "/",
             "--disabled",
         ];
-        let (code, _, said) = maelctl(
+        let (code, _, printed) = maelctl(
             &daemon,
             &[&words_of_put[..], &["--endpoint", &endpoint], more].concat(),
         );
         assert!(
-            code == 0 && said.starts_with("note: queue jobs was not looked at"),
-            "{said}"
+            code == 0 && printed.starts_with("note: queue jobs was not looked at"),
+            "{printed}"
         );
         assert!(
-            words.iter().all(|word| said.contains(word)) && said.lines().count() == 1,
-            "{said}"
+            args.iter().all(|word| printed.contains(word)) && printed.lines().count() == 1,
+            "{printed}"
         );
     }
 }

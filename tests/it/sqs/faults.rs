@@ -67,7 +67,7 @@ impl FaultTestbed {
 
     /// The receive counts with which each message was delivered to the component, by message text.
     fn deliveries(&self) -> BTreeMap<String, Vec<u32>> {
-        let mut handed = BTreeMap::<String, Vec<u32>>::new();
+        let mut deliveries = BTreeMap::<String, Vec<u32>>::new();
         for line in std::fs::read_to_string(&self.log)
             .unwrap_or_default()
             .lines()
@@ -76,22 +76,22 @@ impl FaultTestbed {
                 .strip_prefix("begin ")
                 .and_then(|rest| rest.split_once(' '))
             {
-                handed
+                deliveries
                     .entry(text.to_owned())
                     .or_default()
                     .push(count.parse().expect("a count"));
             }
         }
-        handed
+        deliveries
     }
 
     /// The messages in the order in which they were delivered to the component.
     fn order(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let begun = log
+        let started_at = log
             .lines()
             .filter_map(|line| line.strip_prefix("begin ")?.split_once(' '));
-        begun.map(|(_, text)| text.to_owned()).collect()
+        started_at.map(|(_, text)| text.to_owned()).collect()
     }
 
     async fn until_empty(&self, url: &str) {
@@ -136,45 +136,54 @@ fn texts(count: u32) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn messages_of_a_truncated_response_are_redelivered_and_handled_once() {
-    let stage = FaultTestbed::new().await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
+    let testbed = FaultTestbed::new().await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 5, 30).await;
     let bodies = texts(40);
-    stage.send(&jobs, &bodies).await;
-    stage.proxy.set(Fault::Cut, &["ReceiveMessage"], 1000);
-    stage.read("jobs");
-    stage
+    testbed.send(&jobs, &bodies).await;
+    testbed.proxy.set(Fault::Cut, &["ReceiveMessage"], 1000);
+    testbed.read("jobs");
+    testbed
         .until("answers broke off", || {
-            stage.proxy.count("ReceiveMessage").lost >= 10
+            testbed.proxy.count("ReceiveMessage").lost >= 10
         })
         .await;
-    stage.proxy.heal();
-    stage.until_empty(&jobs).await;
-    let (handed, lost) = (stage.deliveries(), stage.proxy.count("ReceiveMessage").lost);
+    testbed.proxy.heal();
+    testbed.until_empty(&jobs).await;
+    let (deliveries, lost) = (
+        testbed.deliveries(),
+        testbed.proxy.count("ReceiveMessage").lost,
+    );
     assert_eq!(
-        handed.keys().collect::<Vec<_>>(),
+        deliveries.keys().collect::<Vec<_>>(),
         bodies.iter().collect::<Vec<_>>(),
         "none is lost"
     );
-    let again = handed.values().filter(|counts| counts[..] != [1]).count() as u64;
+    let again = deliveries
+        .values()
+        .filter(|counts| counts[..] != [1])
+        .count() as u64;
     assert!(
-        handed.values().all(|counts| counts.len() == 1),
-        "each is handed over once: {handed:?}"
+        deliveries.values().all(|counts| counts.len() == 1),
+        "each is handed over once: {deliveries:?}"
     );
     // The same message may be in several truncated responses, so fewer distinct messages may be
     // redelivered than were lost.
     assert!(
         (1..=lost).contains(&again),
-        "{again} came back of {lost} that were lost: {handed:?}"
+        "{again} came back of {lost} that were lost: {deliveries:?}"
     );
-    let receives: u32 = handed.values().flatten().sum();
+    let receives: u32 = deliveries.values().flatten().sum();
     assert_eq!(
         u64::from(receives),
         40 + lost,
         "each loss is one more receive, and there are no others"
     );
-    stage.until_deleted(40).await;
+    testbed.until_deleted(40).await;
     assert_eq!(
-        (stage.deleted(), queue::depth(&stage.client, &dead).await),
+        (
+            testbed.deleted(),
+            queue::depth(&testbed.client, &dead).await
+        ),
         (40, (0, 0))
     );
 }
@@ -182,22 +191,22 @@ async fn messages_of_a_truncated_response_are_redelivered_and_handled_once() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn lost_fifo_receive_is_retried_with_the_same_attempt_id_in_order() {
-    let stage = FaultTestbed::new().await;
-    let (line, _) = queue::create_with_dlq(&stage.client, "line.fifo", 9, 30).await;
+    let testbed = FaultTestbed::new().await;
+    let (line, _) = queue::create_with_dlq(&testbed.client, "line.fifo", 9, 30).await;
     let bodies: Vec<String> = (0..30)
         .map(|number| format!("g{}-{number:03}", number % 3))
         .collect();
-    stage.proxy.set(Fault::Cut, &["ReceiveMessage"], 1000);
-    stage.read("line.fifo");
-    stage.send(&line, &bodies).await;
-    stage
+    testbed.proxy.set(Fault::Cut, &["ReceiveMessage"], 1000);
+    testbed.read("line.fifo");
+    testbed.send(&line, &bodies).await;
+    testbed
         .until("an answer with messages broke off", || {
-            stage.proxy.count("ReceiveMessage").lost > 0
+            testbed.proxy.count("ReceiveMessage").lost > 0
         })
         .await;
-    stage.proxy.heal();
-    stage.until_empty(&line).await;
-    let names: Vec<String> = stage
+    testbed.proxy.heal();
+    testbed.until_empty(&line).await;
+    let names: Vec<String> = testbed
         .proxy
         .calls_of("ReceiveMessage")
         .iter()
@@ -211,7 +220,7 @@ async fn lost_fifo_receive_is_retried_with_the_same_attempt_id_in_order() {
         names.windows(2).any(|pair| pair[0] == pair[1]),
         "no receive was repeated: {names:?}"
     );
-    let order = stage.order();
+    let order = testbed.order();
     assert_eq!(order.len(), 30, "each once: {order:?}");
     for group in ["g0", "g1", "g2"] {
         let of: Vec<_> = order
@@ -220,8 +229,8 @@ async fn lost_fifo_receive_is_retried_with_the_same_attempt_id_in_order() {
             .collect();
         assert!(of.len() == 10 && of.is_sorted(), "{of:?}");
     }
-    stage.until_deleted(30).await;
-    assert_eq!(stage.deleted(), 30);
+    testbed.until_deleted(30).await;
+    assert_eq!(testbed.deleted(), 30);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -237,44 +246,47 @@ async fn while_deletes_are_throttled_messages_stay_invisible_and_are_not_handled
 }
 
 async fn without_deletes(fault: Fault) {
-    let stage = FaultTestbed::new().await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
-    stage
+    let testbed = FaultTestbed::new().await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 5, 30).await;
+    testbed
         .proxy
         .set(fault, &["DeleteMessage", "DeleteMessageBatch"], 1000);
-    stage.send(&jobs, &texts(10)).await;
-    stage.read("jobs");
-    stage
-        .until("all are handled", || stage.deliveries().len() == 10)
+    testbed.send(&jobs, &texts(10)).await;
+    testbed.read("jobs");
+    testbed
+        .until("all are handled", || testbed.deliveries().len() == 10)
         .await;
     // Wait longer than the visibility timeout, so that the source must extend it.
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert_eq!(
-        queue::depth(&stage.client, &jobs).await,
+        queue::depth(&testbed.client, &jobs).await,
         (0, 10),
         "{fault:?}: they are handled, and still ours"
     );
-    stage.proxy.heal();
-    stage.until_empty(&jobs).await;
-    let handed = stage.deliveries();
+    testbed.proxy.heal();
+    testbed.until_empty(&jobs).await;
+    let deliveries = testbed.deliveries();
     assert!(
-        handed.values().all(|counts| counts[..] == [1]),
-        "{fault:?}: {handed:?}"
+        deliveries.values().all(|counts| counts[..] == [1]),
+        "{fault:?}: {deliveries:?}"
     );
-    stage.until_deleted(10).await;
+    testbed.until_deleted(10).await;
     assert_eq!(
-        (stage.deleted(), queue::depth(&stage.client, &dead).await),
+        (
+            testbed.deleted(),
+            queue::depth(&testbed.client, &dead).await
+        ),
         (10, (0, 0)),
         "{fault:?}"
     );
-    stage
-        .until("it is told", || stage.poller()["deleted"] == 10)
+    testbed
+        .until("it is told", || testbed.poller()["deleted"] == 10)
         .await;
     assert_eq!(
-        stage.poller()["lease_lost"],
+        testbed.poller()["lease_lost"],
         0,
         "{fault:?}: {}",
-        stage.poller()
+        testbed.poller()
     );
 }
 
@@ -298,21 +310,21 @@ async fn expired_credentials_cause_few_calls_and_the_problem_says_what_to_do() {
 
 /// Tests a source while every receive fails for some time.
 async fn storm(fault: Fault) {
-    let stage = FaultTestbed::new().await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
-    stage.send(&jobs, &texts(50)).await;
-    stage.proxy.set(fault, &["ReceiveMessage"], 1000);
-    stage.read("jobs");
-    stage
+    let testbed = FaultTestbed::new().await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 5, 30).await;
+    testbed.send(&jobs, &texts(50)).await;
+    testbed.proxy.set(fault, &["ReceiveMessage"], 1000);
+    testbed.read("jobs");
+    testbed
         .until("it tries and tries", || {
-            stage.proxy.count("ReceiveMessage").faults >= 4
+            testbed.proxy.count("ReceiveMessage").faults >= 4
         })
         .await;
     let mut problem = String::new();
-    stage
+    testbed
         .until("people are told", || {
-            let told = stage.poller()["problem"].as_str().map(str::to_owned);
-            problem = told.unwrap_or_default();
+            let reported = testbed.poller()["problem"].as_str().map(str::to_owned);
+            problem = reported.unwrap_or_default();
             !problem.is_empty()
         })
         .await;
@@ -322,45 +334,51 @@ async fn storm(fault: Fault) {
             "{problem}"
         );
     }
-    stage.proxy.heal();
-    stage.until_empty(&jobs).await;
-    let handed = stage.deliveries();
+    testbed.proxy.heal();
+    testbed.until_empty(&jobs).await;
+    let deliveries = testbed.deliveries();
     assert!(
-        handed.len() == 50 && handed.values().all(|counts| counts[..] == [1]),
-        "{fault:?}: {handed:?}"
+        deliveries.len() == 50 && deliveries.values().all(|counts| counts[..] == [1]),
+        "{fault:?}: {deliveries:?}"
     );
-    stage.until_deleted(50).await;
+    testbed.until_deleted(50).await;
     assert_eq!(
-        (stage.deleted(), queue::depth(&stage.client, &dead).await),
+        (
+            testbed.deleted(),
+            queue::depth(&testbed.client, &dead).await
+        ),
         (50, (0, 0)),
         "{fault:?}"
     );
-    stage
-        .until("it is well again", || stage.poller()["problem"].is_null())
+    testbed
+        .until("it is well again", || testbed.poller()["problem"].is_null())
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
 async fn slow_responses_cause_no_duplicate_work() {
-    let stage = FaultTestbed::new().await;
-    let (jobs, dead) = queue::create_with_dlq(&stage.client, "jobs", 5, 30).await;
-    stage.send(&jobs, &texts(30)).await;
+    let testbed = FaultTestbed::new().await;
+    let (jobs, dead) = queue::create_with_dlq(&testbed.client, "jobs", 5, 30).await;
+    testbed.send(&jobs, &texts(30)).await;
     // The delay is below both the call deadline and a third of the visibility timeout.
-    stage
+    testbed
         .proxy
         .set(Fault::Slow(Duration::from_secs(3)), &[], 1000);
-    stage.read("jobs");
+    testbed.read("jobs");
     // Wait for the delayed delete responses, which arrive after the queue is already empty.
-    stage.until_deleted(30).await;
-    stage.until_empty(&jobs).await;
-    let handed = stage.deliveries();
+    testbed.until_deleted(30).await;
+    testbed.until_empty(&jobs).await;
+    let deliveries = testbed.deliveries();
     assert!(
-        handed.len() == 30 && handed.values().all(|counts| counts[..] == [1]),
-        "{handed:?}"
+        deliveries.len() == 30 && deliveries.values().all(|counts| counts[..] == [1]),
+        "{deliveries:?}"
     );
     assert_eq!(
-        (stage.deleted(), queue::depth(&stage.client, &dead).await),
+        (
+            testbed.deleted(),
+            queue::depth(&testbed.client, &dead).await
+        ),
         (30, (0, 0))
     );
 }

@@ -157,8 +157,8 @@ async fn a_long_poll_ends_with_the_message_it_waited_for(kind: Kind) {
     let proxy = Proxy::start(server.address);
     let clients = queue::clients(proxy.address).await;
     let url = queue::create(&clients.calls, "late", &[]).await;
-    let (polls, place) = (clients.polls.clone(), url.clone());
-    let waiting = tokio::spawn(async move { receive(&polls, &place, 20).await });
+    let (polls, node_index) = (clients.polls.clone(), url.clone());
+    let waiting = tokio::spawn(async move { receive(&polls, &node_index, 20).await });
     // Wait until the poll has reached the server before there is anything to receive.
     let end = Instant::now() + Duration::from_secs(30);
     while proxy.count("ReceiveMessage").calls == 0 {
@@ -211,12 +211,12 @@ fn stub(body: &'static str) -> (SocketAddr, std::sync::Arc<std::sync::atomic::At
     (address, seen)
 }
 
-const TWO: &str = r#"{"Messages":[{"MessageId":"1","ReceiptHandle":"a","Body":"x"},{"MessageId":"2","ReceiptHandle":"b","Body":"y"}]}"#;
+const TWO_MESSAGES_RESPONSE: &str = r#"{"Messages":[{"MessageId":"1","ReceiptHandle":"a","Body":"x"},{"MessageId":"2","ReceiptHandle":"b","Body":"y"}]}"#;
 
 #[tokio::test]
 async fn a_fault_affects_the_actions_it_names_until_it_is_removed() {
     use std::sync::atomic::Ordering;
-    let (server, seen) = stub(TWO);
+    let (server, seen) = stub(TWO_MESSAGES_RESPONSE);
     let proxy = Proxy::start(server);
     let client = queue::clients(proxy.address).await.calls;
     let receive = || client.receive_message().queue_url("http://x/1/q").send();
@@ -261,7 +261,7 @@ async fn a_fault_affects_the_actions_it_names_until_it_is_removed() {
 #[tokio::test]
 async fn cut_response_is_sent_by_the_server_but_never_arrives() {
     use std::sync::atomic::Ordering;
-    let (server, seen) = stub(TWO);
+    let (server, seen) = stub(TWO_MESSAGES_RESPONSE);
     let proxy = Proxy::start(server);
     let client = queue::clients(proxy.address).await.calls;
     proxy.set(Fault::Cut, &[], 1000);
@@ -286,11 +286,11 @@ async fn cut_response_is_sent_by_the_server_but_never_arrives() {
 
 #[tokio::test]
 async fn slow_response_is_complete_and_faults_can_be_partial() {
-    let (server, _) = stub(TWO);
+    let (server, _) = stub(TWO_MESSAGES_RESPONSE);
     let proxy = Proxy::start(server);
     let client = queue::clients(proxy.address).await.calls;
     proxy.set(Fault::Slow(Duration::from_millis(50)), &[], 1000);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let got = client
         .receive_message()
         .queue_url("http://x/1/q")
@@ -298,7 +298,7 @@ async fn slow_response_is_complete_and_faults_can_be_partial() {
         .await
         .expect("slow, and whole");
     assert_eq!(got.messages().len(), 2);
-    assert!(begun.elapsed() >= Duration::from_millis(50));
+    assert!(started_at.elapsed() >= Duration::from_millis(50));
     proxy.heal();
     proxy.set(Fault::Throttled, &[], 300);
     let mut failed = 0;

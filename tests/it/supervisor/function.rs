@@ -52,7 +52,7 @@ fn state(function: &Supervisor) -> (u32, u32) {
 }
 
 #[test]
-fn one_process_answers_one_http_event_after_another() {
+fn one_process_handles_consecutive_http_events() {
     let function = function(json!({}));
     let (process, calls) = state(&function);
     assert_eq!((calls, state(&function)), (1, (process, 2)));
@@ -246,7 +246,7 @@ fn response_is_streamed_and_truncation_is_visible() {
     assert!(rest.ends_with(b"two\r\n0\r\n\r\n"), "{rest:?}");
     let broken = get(&function, "/broken");
     assert_eq!(
-        (broken.status, broken.text(), broken.is_whole),
+        (broken.status, broken.text(), broken.is_complete),
         (206, "one ", false)
     );
 }
@@ -283,16 +283,16 @@ fn the_log_has_the_lines_of_the_function_before_the_report() {
     let log = until("the event is over", || {
         Some(function.log()).filter(|log| log.contains("REPORT"))
     });
-    let words: Vec<_> = log.lines().map(|line| line.split(' ').next()).collect();
+    let args: Vec<_> = log.lines().map(|line| line.split(' ').next()).collect();
     let expected = ["START", "Error", "", "END", "REPORT"].map(Some);
-    assert_eq!(words, expected, "{log}");
+    assert_eq!(args, expected, "{log}");
 }
 
 #[test]
 fn extension_receives_invoke_and_shutdown_events() {
-    let folder = tempfile::tempdir().expect("a directory");
-    std::fs::copy(sample(), folder.path().join("watcher")).expect("an extension");
-    let mut function = function(json!({"extensions": folder.path()}));
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    std::fs::copy(sample(), temp_dir.path().join("watcher")).expect("an extension");
+    let mut function = function(json!({"extensions": temp_dir.path()}));
     let (process, _) = state(&function);
     assert_eq!(state(&function), (process, 2));
     function.signal("TERM");

@@ -34,8 +34,8 @@ fn request_body_is_stdin_and_stdout_is_the_response() {
 fn a_job_says_whether_it_has_its_event() {
     let mut cat = job(&["cat"]);
     let taken = |cat: &Supervisor| {
-        let answer = cat.ask("GET / HTTP/1.1\r\nmaelstrom-taken: ?", b"");
-        answer.header("maelstrom-taken").to_owned()
+        let response = cat.ask("GET / HTTP/1.1\r\nmaelstrom-taken: ?", b"");
+        response.header("maelstrom-taken").to_owned()
     };
     assert_eq!((taken(&cat), taken(&cat)), ("no".into(), "no".into()));
     let mut event = cat.connect();
@@ -86,7 +86,7 @@ fn job_survives_node_disconnect_and_its_result_can_be_fetched() {
 }
 
 #[test]
-fn job_can_be_cancelled_by_delivery_id() {
+fn job_can_be_canceled_by_delivery_id() {
     let mut job = shell("trap 'echo asked; exit 7' INT; echo begun; while :; do sleep 0.01; done");
     begin_and_leave(&job, "schedule");
     for id in ["nightly/2", "nightly/1"] {
@@ -206,11 +206,11 @@ fn a_long_output_is_whole_only_if_the_job_succeeds() {
     let print = "head -c 7000000 /dev/zero";
     let reply = shell(print).ask(GET, b"");
     assert_eq!(
-        (reply.status, reply.body.len(), reply.is_whole),
+        (reply.status, reply.body.len(), reply.is_complete),
         (200, 7_000_000, true)
     );
     let reply = shell(&format!("{print}; exit 1")).ask(GET, b"");
-    assert_eq!((reply.status, reply.is_whole), (200, false));
+    assert_eq!((reply.status, reply.is_complete), (200, false));
 }
 
 #[test]
@@ -231,11 +231,11 @@ fn manual_invocation_gets_full_output_or_the_error() {
 
 #[test]
 fn a_gigabyte_of_output_needs_no_memory_and_its_reader_may_go_away() {
-    let folder = tempfile::tempdir().expect("a directory");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let nowhere = File::create("/dev/null").expect("nowhere");
     let script = "head -c 1000000000 /dev/zero; grep VmHWM /proc/$PPID/status > memory";
     let command = ["sh", "-c", script];
-    let mut loud = Supervisor::start_with_log(json!({"kind": "job"}), &command, folder, nowhere);
+    let mut loud = Supervisor::start_with_log(json!({"kind": "job"}), &command, temp_dir, nowhere);
     let mut stream = loud.connect();
     stream
         .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
@@ -254,7 +254,7 @@ fn a_gigabyte_of_output_needs_no_memory_and_its_reader_may_go_away() {
 #[test]
 fn input_that_a_job_does_not_read_is_no_error() {
     let reply = job(&["true"]).ask("POST / HTTP/1.1", &vec![b'x'; 5_000_000]);
-    assert_eq!((reply.status, reply.is_whole), (200, true));
+    assert_eq!((reply.status, reply.is_complete), (200, true));
 }
 
 #[test]

@@ -130,19 +130,19 @@ impl LocalArtifacts {
         image: &LocalImage,
         context: &Context,
     ) -> Result<(), Failure> {
-        let processor = &image.architecture;
+        let architecture = &image.architecture;
         let others = Vec::from_iter(
             self.architectures
                 .iter()
-                .filter(|one| *one != processor)
+                .filter(|one| *one != architecture)
                 .map(String::as_str),
         );
         if let Some(other) = others.first() {
             let problem = format!(
-                "image {name} is made for {processor}, and nodes have {}",
+                "image {name} is made for {architecture}, and nodes have {}",
                 others.join(" and ")
             );
-            if !self.architectures.contains(processor) {
+            if !self.architectures.contains(architecture) {
                 let hint =
                     format!("nothing was sent; build or pull it with `--platform linux/{other}`");
                 return Err(Failure::new(Exit::Failure, problem).hint(hint));
@@ -186,16 +186,22 @@ impl LocalArtifacts {
 
     /// Uploads missing blobs. With `seed_volumes`, also uploads the initial contents of volumes
     /// that do not exist yet.
-    pub(super) async fn send(&mut self, fills: bool, context: &Context) -> Result<(), Failure> {
-        if fills && !self.folders.is_empty() {
+    pub(super) async fn send(
+        &mut self,
+        seed_volumes: bool,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        if seed_volumes && !self.folders.is_empty() {
             let volumes = context.client.volumes().await?.items;
-            for (name, folder) in &self.folders {
+            for (name, dir) in &self.folders {
                 if volumes.iter().any(|one| one.name == *name) {
-                    let folder = folder.display();
-                    context.print_status(&format!("note: volume {name} exists and keeps its data; {folder} is not copied again"));
+                    let dir = dir.display();
+                    context.print_status(&format!(
+                        "note: volume {name} exists and keeps its data; {dir} is not copied again"
+                    ));
                     continue;
                 }
-                let blob = Blob::of_volume(name, folder).map_err(|error| {
+                let blob = Blob::of_volume(name, dir).map_err(|error| {
                     let hint = "stop the containers that use the folder, and run this as a user who can read it";
                     failed(format!("cannot fill volume {name}: {error}")).hint(hint)
                 })?;

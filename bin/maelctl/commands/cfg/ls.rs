@@ -1,6 +1,6 @@
 //! `maelctl cfg ls`: lists settings.
 
-use maelstrom::admin::api::CfgView;
+use maelstrom::admin::api::SettingView;
 
 use super::ScopeArgs;
 use crate::context::Context;
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     } else {
         "no settings; `maelctl cfg put NAME=VALUE` creates one"
     };
-    let state = |setting: &CfgView| match setting.conflict {
+    let state = |setting: &SettingView| match setting.conflict {
         Some(_) => "conflict",
         None => "ok",
     };
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Returns the value, or a placeholder if it is withheld.
-pub(super) fn value(setting: &CfgView) -> String {
+pub(super) fn value(setting: &SettingView) -> String {
     match (&setting.value, setting.size) {
         (Some(value), _) => value.clone(),
         (None, Some(size)) => format!("({})", bytes(size)),

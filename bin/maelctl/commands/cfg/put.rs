@@ -22,13 +22,13 @@ Examples:
   pass show db | maelctl cfg put DATABASE_URL --secret --file -
 ";
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     Secrets are stored encrypted and are never displayed. Pass secret values with --file, because \
     command-line arguments are visible to other local users and are saved in your shell history. \
     Trailing newlines are stripped from environment variables but preserved in files.";
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
     /// Name and value of the setting. Omit the value when you use --file
     #[arg(value_name = "NAME[=VALUE]", required_unless_present = "env_file")]
@@ -63,9 +63,9 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let what = if args.secret { "secret" } else { "setting" };
     let put = async |(name, value): &(CfgName, Vec<u8>)| {
         let key = args.scope.key(name);
-        let answer =
+        let response =
             (context.client).put_setting(&key, value.clone(), args.secret, &expect, args.dry_run);
-        context.put(what, answer.await, args.dry_run)
+        context.put(what, response.await, args.dry_run)
     };
     context.each(&all, put).await
 }
@@ -74,14 +74,18 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = String::from_utf8(input::read(path, BODY_MAX)?);
     let text = text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not UTF-8")))?;
-    let notes = Diagnostics::default();
-    let mut all = read_env_file(&text, path, input::environment(), &notes);
+    let diagnostics = Diagnostics::default();
+    let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
         context.print_status(
             "note: PORT is left out; `maelctl comp set NAME --port` sets the port of a component",
         );
     }
-    let all = report_diagnostics((!notes.has_errors()).then_some(all), &notes, context)?;
+    let all = report_diagnostics(
+        (!diagnostics.has_errors()).then_some(all),
+        &diagnostics,
+        context,
+    )?;
     all.iter()
         .map(|(name, text)| value(&format!("{name}={text}"), None))
         .collect()

@@ -1,6 +1,6 @@
 //! `maelctl comp ls`: lists components.
 
-use maelstrom::admin::api::{ComponentView, Rates, RecentRates};
+use maelstrom::admin::api::{ComponentView, RecentRates, RequestRates};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -8,7 +8,7 @@ use crate::exit::Failure;
 use crate::output::optional;
 
 /// Maximum width of the image/command column without `-o wide`.
-const RUNS_MAX: usize = 40;
+const WORKLOAD_WIDTH: usize = 40;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.components().await?;
@@ -27,8 +27,8 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("ERRORS", |component| recent.errors(component))
         .column("P95", |component| recent.p95(component))
         .column("SOURCES", |component| component.sources.len())
-        .long("IMAGE/COMMAND", RUNS_MAX, |component| {
-            runs(&component.definition)
+        .long("IMAGE/COMMAND", WORKLOAD_WIDTH, |component| {
+            workload_summary(&component.definition)
         })
         .wide("VERSION", |component| &component.version)
         .column("AGE", |component| context.ago(&component.updated_at))
@@ -56,7 +56,11 @@ impl RecentMetrics {
         Self(context.client.rates().await.unwrap_or_default())
     }
 
-    fn cell(&self, component: &ComponentView, text: impl Fn(&Rates, f64) -> String) -> String {
+    fn cell(
+        &self,
+        component: &ComponentView,
+        text: impl Fn(&RequestRates, f64) -> String,
+    ) -> String {
         let rates = self
             .0
             .rates
@@ -164,7 +168,7 @@ pub(super) fn instances(component: &ComponentView) -> String {
 }
 
 /// Returns a component's image reference, or else its command on one line.
-pub(super) fn runs(definition: &Value) -> String {
+pub(super) fn workload_summary(definition: &Value) -> String {
     let image = definition.get("image");
     let reference =
         image.and_then(|image| image.as_str().or_else(|| image.get("reference")?.as_str()));

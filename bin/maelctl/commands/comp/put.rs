@@ -65,7 +65,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
-    let (wait, forgets) = (args.wait.then_some(args.time), args.forget_files);
+    let (wait, purge_assets) = (args.wait.then_some(args.time), args.forget_files);
     let file = args.put.document()?;
     let document = document(args, file)?;
     if document.is_empty() {
@@ -78,11 +78,11 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let is_default = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
     let put = || client.put(kind, &name, &document, &expect, dry_run);
-    let answer = retry_while_busy(put, context).await?;
-    if forgets && answer.is_ok() {
+    let response = retry_while_busy(put, context).await?;
+    if purge_assets && response.is_ok() {
         forget_files(&name, context).await?;
     }
-    finish(&name, answer, dry_run, wait, context).await?;
+    finish(&name, response, dry_run, wait, context).await?;
     if wait.is_some() && is_default && !dry_run {
         let current = context.client.component(&name).await?;
         if current
@@ -111,7 +111,7 @@ async fn forget_files(name: &str, context: &Context) -> Result<(), Failure> {
 /// `maelctl comp set`: changes the given values and keeps the others.
 pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, mut expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
-    let (wait, forgets) = (args.wait.then_some(args.time), args.forget_files);
+    let (wait, purge_assets) = (args.wait.then_some(args.time), args.forget_files);
     let mut changes = args.put.document()?;
     let paths = args.fields.values.keys().copied();
     let lists = Vec::from_iter(paths.filter(|path| is_merged_list(path)));
@@ -123,10 +123,10 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
         }
     }
     let changes = document(args, changes)?;
-    if forgets {
+    if purge_assets {
         forget_files(&name, context).await?;
     }
-    if changes.is_empty() && forgets {
+    if changes.is_empty() && purge_assets {
         return Ok(());
     }
     if changes.is_empty() {
@@ -151,8 +151,8 @@ pub(crate) async fn change(
     context: &Context,
 ) -> Result<(), Failure> {
     let change = || context.client.change(name, changes, expect, query);
-    let answer = retry_while_busy(change, context).await?;
-    finish(name, answer, query.dry_run, wait, context).await
+    let response = retry_while_busy(change, context).await?;
+    finish(name, response, query.dry_run, wait, context).await
 }
 
 /// Retry interval while another deploy holds the lock.
@@ -166,57 +166,59 @@ async fn retry_while_busy<F>(
 where
     F: Future<Output = Result<PutResponse, ClientError>>,
 {
-    let mut told = String::new();
-    let answer = async {
+    let mut last_message = String::new();
+    let response = async {
         loop {
             match with_slow_notice(change(), context).await {
                 Err(ClientError::Api(error)) if error.code == ErrorCode::Busy => {
-                    if error.message != told {
+                    if error.message != last_message {
                         context.print_status(&format!("waiting: {}", error.message));
-                        told = error.message;
+                        last_message = error.message;
                     }
                 }
-                answer => return answer,
+                response => return response,
             }
             tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
         }
     };
-    let at_once =
+    let interrupt_message =
         "no job was running for this change; `maelctl comp show` says whether it was made";
-    interrupt::cancel_on_interrupt(answer, at_once, context).await
+    interrupt::cancel_on_interrupt(response, interrupt_message, context).await
 }
 
 /// Latency after which a "still waiting" notice is printed.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Awaits a response, printing a notice if it is slow.
-async fn with_slow_notice<T>(answer: impl Future<Output = T>, context: &Context) -> T {
-    let mut answer = std::pin::pin!(answer);
+async fn with_slow_notice<T>(response: impl Future<Output = T>, context: &Context) -> T {
+    let mut response = std::pin::pin!(response);
     tokio::select! {
-        answer = &mut answer => return answer,
+        response = &mut response => return response,
         () = tokio::time::sleep(SLOW_THRESHOLD) => {}
     }
     context.print_status(
         "still waiting: the node asks the registry for the image, or runs the job in `before`",
     );
-    answer.await
+    response.await
 }
 
 async fn finish(
     name: &str,
-    answer: Result<PutResponse, ClientError>,
+    response: Result<PutResponse, ClientError>,
     dry_run: bool,
     wait: Option<WaitOptions>,
     context: &Context,
 ) -> Result<(), Failure> {
     let Some(time) = wait else {
-        return context.put("component", answer, dry_run);
+        return context.put("component", response, dry_run);
     };
     // For JSON and YAML output, omit the put response so that the rollout result is the only
     // document printed.
     match context.format {
-        Format::Table | Format::Wide | Format::Name => context.put("component", answer, dry_run)?,
-        Format::Json | Format::Yaml => drop(answer?),
+        Format::Table | Format::Wide | Format::Name => {
+            context.put("component", response, dry_run)?
+        }
+        Format::Json | Format::Yaml => drop(response?),
     }
     rollout::wait(name, time, context).await
 }

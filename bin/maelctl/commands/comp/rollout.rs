@@ -20,21 +20,21 @@ const REASON_MAX: usize = 60;
                    maelctl comp rollout undo hello\n",
     disable_help_subcommand = true
 )]
-pub(crate) enum Rollout {
+pub(crate) enum RolloutCommand {
     /// Show the progress of the current rollout, and exit with code 1 if it failed
-    Status(Status),
+    Status(StatusArgs),
     /// Roll back a component to an earlier revision
     #[command(visible_alias = "rollback")]
-    Undo(Undo),
+    Undo(UndoArgs),
     /// List the revisions of a component
-    History(History),
+    History(HistoryArgs),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl comp rollout status hello\n  maelctl comp rollout status hello --wait --timeout 2m\n"
 )]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
@@ -52,7 +52,7 @@ pub(crate) struct Status {
                   including its scaling limits. Each additional rollback goes further back in the \
                   revision history."
 )]
-pub(crate) struct Undo {
+pub(crate) struct UndoArgs {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
@@ -70,7 +70,7 @@ pub(crate) struct Undo {
 #[command(
     before_help = "Examples:\n  maelctl comp rollout history hello\n  maelctl comp rollout history hello --revision 3\n"
 )]
-pub(crate) struct History {
+pub(crate) struct HistoryArgs {
     /// Name of the component
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
@@ -79,15 +79,15 @@ pub(crate) struct History {
     revision: Option<u32>,
 }
 
-pub(crate) async fn run(command: Rollout, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(command: RolloutCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        Rollout::Status(args) => status(&args, context).await,
-        Rollout::Undo(args) => undo(&args, context).await,
-        Rollout::History(args) => history(&args, context).await,
+        RolloutCommand::Status(args) => status(&args, context).await,
+        RolloutCommand::Undo(args) => undo(&args, context).await,
+        RolloutCommand::History(args) => history(&args, context).await,
     }
 }
 
-async fn status(args: &Status, context: &Context) -> Result<(), Failure> {
+async fn status(args: &StatusArgs, context: &Context) -> Result<(), Failure> {
     if args.wait {
         return wait(&args.name, args.time, context).await;
     }
@@ -96,12 +96,12 @@ async fn status(args: &Status, context: &Context) -> Result<(), Failure> {
     check_outcome(&view)
 }
 
-async fn undo(args: &Undo, context: &Context) -> Result<(), Failure> {
-    let answer = context.client.undo(&args.name, args.to).await;
+async fn undo(args: &UndoArgs, context: &Context) -> Result<(), Failure> {
+    let response = context.client.undo(&args.name, args.to).await;
     if !args.wait {
-        return context.put("component", answer, false);
+        return context.put("component", response, false);
     }
-    context.print_status(&format!("component {} {}", args.name, answer?.changed));
+    context.print_status(&format!("component {} {}", args.name, response?.changed));
     wait(&args.name, args.time, context).await
 }
 
@@ -119,8 +119,8 @@ pub(in crate::commands) async fn wait(
     time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
-    let (mut printed, mut steady, mut is_asked) = (String::new(), 0, false);
-    let (mut was_ready, mut doubtful) = (false, 0);
+    let (mut printed, mut stable_polls, mut is_start_requested) = (String::new(), 0, false);
+    let (mut was_ready, mut inconclusive_polls) = (false, 0);
     let problem = format!("component {name} is not ready yet");
     let hint = format!(
         "the rollout continues; `maelctl comp rollout status {name}` says what it waits for"
@@ -130,29 +130,29 @@ pub(in crate::commands) async fn wait(
         if view.state == RolloutState::Done
             && !view.healthy
             && view.ready == 0
-            && !std::mem::replace(&mut is_asked, true)
+            && !std::mem::replace(&mut is_start_requested, true)
         {
             context.client.start(name).await?;
         }
         was_ready |= view.ready > 0;
         // An instance that was ready and has since been stopped as idle still counts as a success.
         let is_idle = was_ready && view.coming == 0 && view.problem.is_none();
-        steady = if view.state == RolloutState::Done && (view.ready > 0 || is_idle) {
-            steady + 1
+        stable_polls = if view.state == RolloutState::Done && (view.ready > 0 || is_idle) {
+            stable_polls + 1
         } else {
             0
         };
-        let is_in_doubt = view.trial.is_some_and(|trial| trial.in_doubt);
-        if is_in_doubt && doubtful == 0 {
+        let is_inconclusive = view.trial.is_some_and(|bake| bake.in_doubt);
+        if is_inconclusive && inconclusive_polls == 0 {
             context.print_status(&format!(
                 "revision {} fails requests; waiting for the verdict",
                 view.revision
             ));
         }
-        doubtful += u32::from(is_in_doubt);
+        inconclusive_polls += u32::from(is_inconclusive);
         let is_done = view.state == RolloutState::Done
-            && (view.healthy || steady >= STABLE_POLLS)
-            && (!is_in_doubt || doubtful > INCONCLUSIVE_POLLS_MAX);
+            && (view.healthy || stable_polls >= STABLE_POLLS)
+            && (!is_inconclusive || inconclusive_polls > INCONCLUSIVE_POLLS_MAX);
         let is_over = is_done
             || matches!(
                 view.state,
@@ -189,8 +189,8 @@ fn check_outcome(view: &RolloutView) -> Result<(), Failure> {
 
 fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
     let updated = context.ago(&view.updated_at);
-    let instances = |ready: u32, coming: u32, old: u32| {
-        format!("new: {ready} ready, {coming} starting; old: {old} running")
+    let instances = |ready: u32, starting: u32, old: u32| {
+        format!("new: {ready} ready, {starting} starting; old: {old} running")
     };
     let nodes = view.nodes.iter().map(|node| {
         let problem = node.problem.as_ref();
@@ -198,9 +198,9 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         let instances = instances(node.ready, node.coming, node.old);
         format!("{}: {instances}{problem}", node.node)
     });
-    let trial = view.trial.map(|trial| match trial.answers {
+    let bake = view.trial.map(|bake| match bake.answers {
         0 => "no request yet".to_owned(),
-        answers => format!("{} of {answers} requests failed", trial.failed),
+        responses => format!("{} of {responses} requests failed", bake.failed),
     });
     let mut details = DetailView::default();
     details
@@ -212,12 +212,12 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         )
         .field("instances", instances(view.ready, view.coming, view.old))
         .field("nodes", Vec::from_iter(nodes).join("\n"))
-        .field("trial", optional(trial))
+        .field("trial", optional(bake))
         .field("problem", optional(view.problem.as_ref()));
     context.show(view, &view.name, details)
 }
 
-async fn history(args: &History, context: &Context) -> Result<(), Failure> {
+async fn history(args: &HistoryArgs, context: &Context) -> Result<(), Failure> {
     let list = context.client.revisions(&args.name).await?;
     if let Some(wanted) = args.revision {
         let Some(revision) = list.items.iter().find(|item| item.revision == wanted) else {
@@ -238,7 +238,9 @@ async fn history(args: &History, context: &Context) -> Result<(), Failure> {
         .column("AGE", |item| context.ago(&item.at))
         .long("REASON", REASON_MAX, |item| &item.reason)
         .wide("VERSION", |item| &item.version)
-        .column("IMAGE/COMMAND", |item| super::ls::runs(&item.definition));
+        .column("IMAGE/COMMAND", |item| {
+            super::ls::workload_summary(&item.definition)
+        });
     context.list(&list, &table, "no revisions")
 }
 

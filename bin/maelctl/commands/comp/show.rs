@@ -31,13 +31,13 @@ fn brief(component: &ComponentView) -> Value {
 }
 
 /// Describes a component's node binding and its reason.
-fn describe_binding(component: &str, home: &NodeBindingView) -> String {
-    let NodeBindingView { id, node, .. } = home;
-    let why = match home.volumes.as_slice() {
+fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
+    let NodeBindingView { id, node, .. } = binding;
+    let reason = match binding.volumes.as_slice() {
         [] => "a constraint names it".to_owned(),
         volumes => format!("it has the volume {}", volumes.join(", ")),
     };
-    let removed = if home.removed {
+    let removed = if binding.removed {
         format!(
             "; that node was removed, so the component waits until its machine joins again, or until \
              `maelctl comp set {component} --constraint node=OTHER` starts it on another node with \
@@ -46,7 +46,7 @@ fn describe_binding(component: &str, home: &NodeBindingView) -> String {
     } else {
         String::new()
     };
-    format!("{node} ({id}): {why}{removed}")
+    format!("{node} ({id}): {reason}{removed}")
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {

@@ -41,22 +41,22 @@ pub(crate) struct Args {
     #[command(flatten)]
     put: PutFlags,
     #[command(flatten)]
-    http: Http,
+    http: HttpFlags,
     #[command(flatten)]
-    tcp: Tcp,
+    tcp: TcpFlags,
     #[command(flatten)]
-    cron: Cron,
+    cron: CronFlags,
     #[command(flatten)]
-    sqs: Sqs,
+    sqs: SqsFlags,
     #[command(flatten)]
-    request: Request,
+    request: RequestFlags,
 }
 
 // Each flag serializes to its field name in the corresponding document section.
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "HTTP routes (ingress)")]
-struct Http {
+struct HttpFlags {
     /// Hostname to match, such as `api.example.com` or `*.example.com` [default: any host]
     #[arg(long, value_name = "HOST")]
     #[serde(rename = "host")]
@@ -93,7 +93,7 @@ struct Http {
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "TCP ports")]
-struct Tcp {
+struct TcpFlags {
     /// TCP port to publish on every node
     #[arg(long = "tcp", value_name = "PORT")]
     listen: Option<u16>,
@@ -101,7 +101,7 @@ struct Tcp {
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "Cron schedules")]
-struct Cron {
+struct CronFlags {
     /// Cron expression with five fields, or six with leading seconds. `@daily`, `@every 5m` and the
     /// AWS forms `rate(5 minutes)` and `cron(0 8 ? * 2-6 *)` are also accepted
     #[arg(long = "cron", value_name = "EXPR")]
@@ -153,7 +153,7 @@ struct Cron {
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(next_help_heading = "SQS queues")]
-struct Sqs {
+struct SqsFlags {
     /// Name, URL or ARN of an SQS queue
     #[arg(long = "sqs", value_name = "QUEUE")]
     queue: Option<String>,
@@ -196,7 +196,7 @@ struct Sqs {
 /// The flags for schedules and queues, which send requests.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Requests sent by schedules and queues")]
-struct Request {
+struct RequestFlags {
     /// HTTP request path, such as /tasks/clean [default: /]
     #[arg(long)]
     path: Option<String>,
@@ -217,7 +217,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             ),
         );
     }
-    let answer = context
+    let response = context
         .client
         .put(
             DefinitionKind::Source,
@@ -227,7 +227,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             dry_run,
         )
         .await;
-    context.put("event source", answer, dry_run)
+    context.put("event source", response, dry_run)
 }
 
 fn document(args: Args) -> Result<Document, Failure> {
@@ -269,7 +269,7 @@ fn document(args: Args) -> Result<Document, Failure> {
             section.ok_or_else(|| Failure::usage("--port only works with a route or --tcp"))?;
         doc.set(&format!("{section}.port"), port);
     }
-    let Request { path, timeout } = args.request;
+    let RequestFlags { path, timeout } = args.request;
     for (flag, field, value) in [("--path", "path", path), ("--timeout", "timeout", timeout)] {
         let Some(value) = value else { continue };
         let Some(section) = Trigger::NAMES

@@ -1,6 +1,6 @@
 //! `maelctl es enable`, `disable`, `hold` and `resume`.
 
-use maelstrom::admin::api::{Change, VersionPrecondition};
+use maelstrom::admin::api::{PutOutcome, VersionPrecondition};
 use maelstrom::admin::client::DefinitionKind;
 
 use crate::cli;
@@ -18,17 +18,17 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, enabled: bool, context: &Context) -> Result<(), Failure> {
     context
         .each(&args.names, async |name| {
-            let answer = context.client.set_source_enabled(name, enabled).await?;
-            for warning in &answer.warnings {
+            let response = context.client.set_source_enabled(name, enabled).await?;
+            for warning in &response.warnings {
                 context.print_status(&format!("warning: {warning}"));
             }
             let word = if enabled { "enabled" } else { "disabled" };
-            let already = match answer.changed {
-                Change::Unchanged => " already",
-                Change::Created | Change::Updated => "",
+            let already = match response.changed {
+                PutOutcome::Unchanged => " already",
+                PutOutcome::Created | PutOutcome::Updated => "",
             };
             let text = format!("event source {name}{already} {word}");
-            context.show(&answer, name, text)
+            context.show(&response, name, text)
         })
         .await
 }

@@ -12,7 +12,7 @@ use crate::exit::Failure;
     after_help = "Components select nodes by label with --constraint. Labels set with this command \
                   override the labels in the node configuration."
 )]
-pub(crate) struct Label {
+pub(crate) struct LabelArgs {
     /// Name or ID of the node
     #[arg(value_parser = cli::name)]
     name: String,
@@ -27,7 +27,7 @@ pub(crate) struct Label {
     after_help = "Renaming a node does not move the components that are bound to it. Logs and \
                   events show the new name after the node's next reload."
 )]
-pub(crate) struct Rename {
+pub(crate) struct RenameArgs {
     /// Name or ID of the node
     #[arg(value_parser = cli::name)]
     name: String,
@@ -54,7 +54,10 @@ pub(super) fn all(node: &NodeView) -> String {
     .join(",")
 }
 
-pub(crate) async fn run(Label { name, labels }: Label, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(
+    LabelArgs { name, labels }: LabelArgs,
+    context: &Context,
+) -> Result<(), Failure> {
     let change = NodeChange {
         name: None,
         labels: labels.into_iter().collect(),
@@ -72,7 +75,10 @@ pub(crate) async fn run(Label { name, labels }: Label, context: &Context) -> Res
     )
 }
 
-pub(crate) async fn rename(Rename { name, new }: Rename, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn rename(
+    RenameArgs { name, new }: RenameArgs,
+    context: &Context,
+) -> Result<(), Failure> {
     let change = NodeChange {
         name: Some(new),
         ..NodeChange::default()

@@ -17,10 +17,10 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             format!("{}/{}", bytes(used), bytes(memory.total))
         }))
     };
-    let asked = list.items.iter().find(|node| node.own);
-    let reached = |node: &NodeView| match asked {
-        Some(asked) if !node.answered && node.state == NodeState::Alive => {
-            format!("{}, not reached from {}", node.state, asked.name)
+    let queried = list.items.iter().find(|node| node.own);
+    let reached = |node: &NodeView| match queried {
+        Some(queried) if !node.answered && node.state == NodeState::Alive => {
+            format!("{}, not reached from {}", node.state, queried.name)
         }
         Some(_) | None => state(node),
     };

@@ -16,7 +16,7 @@ use crate::wait::WaitOptions;
                   with a local volume, keep running unless you pass --force. The node remains \
                   drained, even across restarts, until you run `maelctl node uncordon`."
 )]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     #[command(flatten)]
     which: NodeSelector,
     /// Wait for the drain to finish, and exit with code 9 if some instances cannot move
@@ -50,7 +50,7 @@ pub(crate) async fn run(
         .await
 }
 
-pub(crate) async fn drain(args: &Drain, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Failure> {
     context
         .each(&args.which.names, async |name| {
             let (mode, force) = (NodeMode::Draining, args.which.force);

@@ -35,8 +35,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 /// Warns about components whose volumes were on the removed node.
 async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<(), Failure> {
     for component in context.client.components().await?.items {
-        let home = component.home.filter(|home| home.id == node.id);
-        let Some(home) = home.filter(|home| !home.volumes.is_empty()) else {
+        let binding = component.home.filter(|binding| binding.id == node.id);
+        let Some(binding) = binding.filter(|binding| !binding.volumes.is_empty()) else {
             continue;
         };
         context.print_status(&format!(
@@ -44,8 +44,8 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
              machine joins again with its volumes. To start it on another node, with whatever is \
              there: `maelctl comp set {name} --constraint node=OTHER`",
             name = component.name,
-            node = home.node,
-            volumes = home.volumes.join(", "),
+            node = binding.node,
+            volumes = binding.volumes.join(", "),
         ));
     }
     Ok(())

@@ -10,7 +10,7 @@ use crate::output::{bytes, optional};
 /// Maximum width of the body column without `-o wide`.
 const BODY_WIDTH: usize = 60;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     Peeking receives each message and releases it immediately, which increments the message's \
     receive count. If the queue has a redrive policy, repeated peeking can move messages to the \
     dead-letter queue. In a FIFO queue, peeking briefly blocks the message group, and groups that \
@@ -19,7 +19,7 @@ const AFTER: &str = "\
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl queue peek jobs\n  maelctl queue peek jobs --dlq -n 50 -o json\n",
-    after_help = AFTER
+    after_help = AFTER_HELP
 )]
 pub(crate) struct Args {
     #[command(flatten)]

@@ -6,7 +6,7 @@ use super::{QueueSelector, confirm, messages};
 use crate::context::Context;
 use crate::exit::Failure;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
     If the queue service supports native redrive, as Amazon SQS does, the messages move in the \
     background. If it does not, or if you pass --max, the node moves the messages one at a time \
     and preserves their order and attributes. An interrupted redrive can leave a message in both \
@@ -15,7 +15,7 @@ const AFTER: &str = "\
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl queue redrive jobs\n  maelctl queue redrive jobs --max 10 --yes\n",
-    after_help = AFTER
+    after_help = AFTER_HELP
 )]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -30,11 +30,11 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let QueueSelector { queue, source } = &args.which;
-    let most = args
+    let amount = args
         .max
         .map_or_else(|| "all".to_owned(), |max| format!("up to {max}"));
     confirm(
-        &format!("Move {most} dead letters back to queue {queue}?"),
+        &format!("Move {amount} dead letters back to queue {queue}?"),
         args.yes,
         context,
     )?;

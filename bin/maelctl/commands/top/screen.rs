@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use maelstrom::admin::api::{NodeState, Overview, ProblemView, Rates, Usage};
+use maelstrom::admin::api::{ByteUsage, NodeState, Overview, ProblemView, RequestRates};
 use maelstrom::base::time::Wall;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
@@ -57,12 +57,20 @@ impl<'a> Screen<'a> {
             self.queues(),
         ];
         parts.retain(|part| !part.is_empty());
-        let height = |most: usize| parts.iter().map(|it| it.len().min(most) + 1).sum::<usize>() - 1;
+        let height = |max_lines: usize| {
+            parts
+                .iter()
+                .map(|it| it.len().min(max_lines) + 1)
+                .sum::<usize>()
+                - 1
+        };
         let longest = parts.iter().map(Vec::len).max().unwrap_or(0);
-        let most = (3..=longest).rev().find(|most| height(*most) <= rows);
-        let most = most.unwrap_or(3);
-        for part in parts.iter_mut().filter(|part| part.len() > most) {
-            let hidden = part.drain(most - 1..).count();
+        let max_lines = (3..=longest)
+            .rev()
+            .find(|max_lines| height(*max_lines) <= rows);
+        let max_lines = max_lines.unwrap_or(3);
+        for part in parts.iter_mut().filter(|part| part.len() > max_lines) {
+            let hidden = part.drain(max_lines - 1..).count();
             part.push(format!("... {hidden} more lines: maelctl top --once"));
         }
         let lines = parts.join(&String::new());
@@ -75,7 +83,7 @@ impl<'a> Screen<'a> {
     fn summary(&self) -> Vec<String> {
         let Overview { nodes, rates, .. } = self.overview;
         let at = Wall(self.overview.at / 1000 * 1000);
-        let answer = match (self.stale_reason, self.problems.len()) {
+        let headline = match (self.stale_reason, self.problems.len()) {
             (Some(why), _) => self.painted(RED, &format!("Unknown: {why}. This is from {at}.")),
             (None, 0) => self.painted(GREEN, "All green."),
             (None, count) => self.painted(RED, &format!("{}.", pluralize(count, "problem"))),
@@ -84,21 +92,21 @@ impl<'a> Screen<'a> {
             .values()
             .filter(|node| node.state != NodeState::Left)
             .count();
-        let answering = nodes.values().filter(|node| node.answered).count();
-        let total = Rates {
+        let responding = nodes.values().filter(|node| node.answered).count();
+        let total = RequestRates {
             requests: rates.values().fold(0.0, |sum, it| sum + it.requests),
             errors: rates.values().fold(0.0, |sum, it| sum + it.errors),
-            ..Rates::default()
+            ..RequestRates::default()
         };
-        let facts = format!(
-            "{answering} of {} up, {}, {}, {:.1} req/s, {} errors",
+        let totals = format!(
+            "{responding} of {} up, {}, {}, {:.1} req/s, {} errors",
             pluralize(members, "node"),
             pluralize(self.overview.components.len(), "component"),
             pluralize(self.overview.instances.len(), "instance"),
             total.requests,
             error_rate(&total),
         );
-        vec![answer, facts]
+        vec![headline, totals]
     }
 
     fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {
@@ -122,7 +130,7 @@ impl<'a> Screen<'a> {
 
     fn nodes(&self) -> Vec<String> {
         let nodes: Vec<_> = self.overview.nodes.iter().collect();
-        let usage = |usage: Usage| format!("{}/{}", bytes(usage.used), bytes(usage.total));
+        let usage = |usage: ByteUsage| format!("{}/{}", bytes(usage.used), bytes(usage.total));
         let table = Table::new(&nodes, self.style, |it| it.0)
             .column("NODE", |it| it.0)
             .column("STATE", |(_, node)| match node.mode {
@@ -151,20 +159,20 @@ impl<'a> Screen<'a> {
             states.push(instance.state);
         }
         let states = |name: &str| states.get(name).map_or(&[][..], Vec::as_slice);
-        let is_ill = |name: &str| {
+        let is_failing = |name: &str| {
             let mut problems = self.problems.iter();
             problems.any(|problem| problem.component.as_deref() == Some(name))
         };
-        let rate = |name: &str, cell: fn(&Rates) -> String| {
+        let rate = |name: &str, cell: fn(&RequestRates) -> String| {
             let rates = self.overview.rates.get(name);
             optional(rates.filter(|rates| rates.requests > 0.0).map(cell))
         };
         let mut components: Vec<_> = self.overview.components.iter().collect();
-        components.sort_by_key(|(name, _)| (!is_ill(name), states(name).is_empty()));
+        components.sort_by_key(|(name, _)| (!is_failing(name), states(name).is_empty()));
         let table = Table::new(&components, self.style, |it| it.0)
             .column("COMPONENT", |it| it.0)
             .column("STATE", |(name, component)| match states(name) {
-                _ if is_ill(name) => "failing".to_owned(),
+                _ if is_failing(name) => "failing".to_owned(),
                 _ if component.stopped => "stopped".to_owned(),
                 all if all.contains(&InstanceState::Ready) => "ready".to_owned(),
                 [first, ..] => first.to_string(),
@@ -224,7 +232,7 @@ impl<'a> Screen<'a> {
     }
 
     fn painted(&self, code: &str, text: &str) -> String {
-        if self.style.colour {
+        if self.style.color {
             format!("\u{1b}[{code}m{}\u{1b}[0m", sanitized(text))
         } else {
             sanitized(text).into_owned()
@@ -236,11 +244,11 @@ impl<'a> Screen<'a> {
     }
 }
 
-fn pluralize(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-fn error_rate(rates: &Rates) -> String {
+fn error_rate(rates: &RequestRates) -> String {
     if rates.errors > 0.0 && rates.requests > 0.0 {
         format!("{:.1}%", rates.errors / rates.requests * 100.0)
     } else {
@@ -265,18 +273,18 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
 /// Truncates a line so that the last column stays empty, because terminals handle that column
 /// inconsistently. Color codes count as zero width.
 fn truncate_line(line: &str, columns: usize) -> String {
-    let room = columns.saturating_sub(1);
-    if sanitized(line).chars().count() <= room {
+    let max_width = columns.saturating_sub(1);
+    if sanitized(line).chars().count() <= max_width {
         return line.to_owned();
     }
     let (mut shown, mut is_code) = (0, false);
-    let kept = line.chars().filter(|&sign| {
-        if is_code || sign == '\u{1b}' {
-            is_code = sign != 'm';
+    let kept = line.chars().filter(|&ch| {
+        if is_code || ch == '\u{1b}' {
+            is_code = ch != 'm';
             return true;
         }
         shown += 1;
-        shown < room
+        shown < max_width
     });
     kept.chain(['…']).collect()
 }
@@ -307,11 +315,11 @@ mod tests {
         }
     }
 
-    fn style(colour: bool) -> Style {
+    fn style(color: bool) -> Style {
         Style {
             wide: false,
             headers: true,
-            colour,
+            color,
         }
     }
 
@@ -328,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn no_escape_sequences_without_colour() {
+    fn no_escape_sequences_without_color() {
         let lines = Screen::new(&overview(), style(false), usize::MAX).lines(usize::MAX);
         assert!(!lines.concat().contains('\u{1b}'), "{lines:#?}");
         assert!(lines.last().is_some_and(|line| line.starts_with("c48")));

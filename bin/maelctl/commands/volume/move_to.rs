@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::api::{ErrorCode, MoveState, MoveView};
+use maelstrom::admin::api::{ErrorCode, MoveState, VolumeMoveView};
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
 use maelstrom::model::units::round_bytes;
@@ -37,34 +37,39 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let Args { volume, to } = args;
-    let begun = context.client.move_volume(volume, to).await?;
-    if begun.number == 0 {
-        let text = format!("volume {volume} is on node {} already", begun.to);
-        return context.show(&begun, volume, text);
+    let started = context.client.move_volume(volume, to).await?;
+    if started.number == 0 {
+        let text = format!("volume {volume} is on node {} already", started.to);
+        return context.show(&started, volume, text);
     }
-    let goes_on = "the move goes on; the same command shows its progress again";
-    let ended = interrupt::detach_on_interrupt(watch(volume, begun, context), goes_on).await?;
-    let MoveView { from, to, .. } = &ended;
-    if ended.state == MoveState::Stalled {
+    let detach_message = "the move goes on; the same command shows its progress again";
+    let finished =
+        interrupt::detach_on_interrupt(watch(volume, started, context), detach_message).await?;
+    let VolumeMoveView { from, to, .. } = &finished;
+    if finished.state == MoveState::Stalled {
         let text = format!("node {from}, which has volume {volume}, is down");
         let hint =
             "the move ends when that node is back; `maelctl volume ls` then shows the result";
         return Err(Failure::new(Exit::Failure, text).hint(hint));
     }
-    if let Some(problem) = &ended.problem {
+    if let Some(problem) = &finished.problem {
         let text = format!("volume {volume} stays on node {from}: {problem}");
         return Err(Failure::new(Exit::Failure, text));
     }
-    let volumes = ended.volumes.join(" ");
+    let volumes = finished.volumes.join(" ");
     context.print_status(&format!(
         "node {from} keeps an old copy; `maelctl volume rm {volumes} --on {from}` removes it"
     ));
-    let text = format!("volume {} moved to node {to}", ended.volumes.join(", "));
-    context.show(&ended, volume, text)
+    let text = format!("volume {} moved to node {to}", finished.volumes.join(", "));
+    context.show(&finished, volume, text)
 }
 
 /// Shows the progress of a move until it has ended or stalled.
-async fn watch(volume: &str, mut view: MoveView, context: &Context) -> Result<MoveView, Failure> {
+async fn watch(
+    volume: &str,
+    mut view: VolumeMoveView,
+    context: &Context,
+) -> Result<VolumeMoveView, Failure> {
     let (mut shown, mut requests) = (String::new(), 0);
     let label = format!("copying to node {}", sanitized(&view.to));
     let bar = transfer_bar(None).with_message(label.clone());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::super::history::{Fault, History, Sample};
-use super::{Verdict, active_faults, is_fault_free, node_name, seconds};
+use super::{CheckResult, active_faults, is_fault_free, node_name, seconds};
 
 /// Time after a fault during which a node may still appear dead. Rejoining takes up to ten seconds;
 /// the margin covers one-second sampling and all nodes sharing a machine.
@@ -22,7 +22,7 @@ const NODE_LOCAL_FAULTS: [&str; 8] = [
 ];
 
 /// Long after the last fault, every responding node must see all nodes as alive.
-pub(super) fn all_alive_without_faults(history: &History, verdict: &mut Verdict) {
+pub(super) fn all_alive_without_faults(history: &History, verdict: &mut CheckResult) {
     for sample in &history.samples {
         if is_fault_free(history, sample.at_ms, sample.at_ms, REJOIN_MS) {
             let incomplete_views = incomplete_views(history, sample);
@@ -38,7 +38,7 @@ pub(super) fn all_alive_without_faults(history: &History, verdict: &mut Verdict)
 }
 
 /// While faults affect only individual nodes, the healthy nodes must still see each other.
-pub(super) fn no_false_failure_detection(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_false_failure_detection(history: &History, verdict: &mut CheckResult) {
     for sample in &history.samples {
         let active_faults: Vec<&Fault> =
             active_faults(history, sample.at_ms, sample.at_ms, REJOIN_MS).collect();
@@ -49,19 +49,19 @@ pub(super) fn no_false_failure_detection(history: &History, verdict: &mut Verdic
         {
             continue;
         }
-        let struck: BTreeSet<usize> = active_faults
+        let faulted: BTreeSet<usize> = active_faults
             .iter()
             .flat_map(|fault| fault.nodes.iter().copied())
             .collect();
-        let well = history.nodes.len() - struck.len();
+        let healthy = history.nodes.len() - faulted.len();
         for (node, seen) in sample
             .alive
             .iter()
-            .filter(|(node, _)| !struck.contains(node))
+            .filter(|(node, _)| !faulted.contains(node))
         {
-            verdict.case(sample.at_ms, *seen as usize >= well, || {
+            verdict.case(sample.at_ms, *seen as usize >= healthy, || {
                 let (name, at) = (node_name(history, *node), seconds(sample.at_ms));
-                format!("{name} sees {seen} nodes alive at {at}, while {well} are well")
+                format!("{name} sees {seen} nodes alive at {at}, while {healthy} are well")
             });
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn no_false_failure_detection(history: &History, verdict: &mut Verdic
 
 /// In the last sample, every node must respond and see all nodes as alive, however short the quiet
 /// phase was.
-pub(super) fn membership_converges(history: &History, verdict: &mut Verdict) {
+pub(super) fn membership_converges(history: &History, verdict: &mut CheckResult) {
     let Some(last) = history.samples.last() else {
         return;
     };
@@ -89,11 +89,11 @@ pub(super) fn membership_converges(history: &History, verdict: &mut Verdict) {
 
 /// In the quiet phase, instance counts must match the definitions: no orphans, duplicates or
 /// missing instances.
-pub(super) fn instance_count_converges(history: &History, verdict: &mut Verdict) {
-    if let (Some((least, most)), Some(last)) = (history.wanted, history.samples.last()) {
-        verdict.case(last.at_ms, (least..=most).contains(&last.instances), || {
+pub(super) fn instance_count_converges(history: &History, verdict: &mut CheckResult) {
+    if let (Some((min, max)), Some(last)) = (history.wanted, history.samples.last()) {
+        verdict.case(last.at_ms, (min..=max).contains(&last.instances), || {
             format!(
-                "{} instances run in the end, and {least} to {most} should",
+                "{} instances run in the end, and {min} to {max} should",
                 last.instances
             )
         });
@@ -102,7 +102,7 @@ pub(super) fn instance_count_converges(history: &History, verdict: &mut Verdict)
 
 /// Reports each anomaly that the test harness detected directly, such as an orphaned container, as
 /// a violation.
-pub(super) fn no_harness_findings(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_harness_findings(history: &History, verdict: &mut CheckResult) {
     verdict.cases += 1;
     for found in &history.found {
         verdict.case(history.length_ms, false, || found.clone());

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::history::{ClientOutcome, Fault, History, Write};
-use super::{CLOCK_SKEW_MAX_MS, Verdict, is_clock_wrong, is_good, node_name, seconds};
+use super::{CLOCK_SKEW_MAX_MS, CheckResult, is_clock_wrong, is_good, node_name, seconds};
 
 /// Time after a fault during which a timed-out write may still be applied: a paused process handles
 /// buffered requests on resume. One second is 100 times the write latency.
@@ -14,31 +14,35 @@ const LATE_WRITE_MS: u64 = 1_000;
 
 /// Window in which writes on different nodes may be reordered. This is the tolerated skew between
 /// correct clocks, ten times what NTP allows.
-const ORDER_MS: u64 = 500;
+const REORDER_WINDOW_MS: u64 = 500;
 
 /// At the end every node must have the last acknowledged write of each key, or one that was
 /// concurrent with it.
-pub(super) fn acknowledged_writes_are_kept(history: &History, verdict: &mut Verdict) {
-    for end in final_states(history).iter().filter(|end| !end.is_deleted()) {
+pub(super) fn acknowledged_writes_are_kept(history: &History, verdict: &mut CheckResult) {
+    for state in final_states(history)
+        .iter()
+        .filter(|state| !state.is_deleted())
+    {
         verdict.case(
-            end.written(),
-            end.last
+            state.written(),
+            state
+                .last
                 .iter()
-                .any(|write| write.value.as_deref() == end.held),
+                .any(|write| write.value.as_deref() == state.held),
             || {
-                let wanted = end.last.iter().map(|write| {
+                let expected = state.last.iter().map(|write| {
                     format!(
                         "{}, written {}",
                         value(write.value.as_deref()),
                         describe_write(history, write)
                     )
                 });
-                let wanted = wanted.collect::<Vec<_>>().join(", or ");
+                let expected = expected.collect::<Vec<_>>().join(", or ");
                 format!(
-                    "`{}` is {} on {} in the end, and should be {wanted}",
-                    end.key,
-                    value(end.held),
-                    end.nodes
+                    "`{}` is {} on {} in the end, and should be {expected}",
+                    state.key,
+                    value(state.held),
+                    state.nodes
                 )
             },
         );
@@ -47,35 +51,38 @@ pub(super) fn acknowledged_writes_are_kept(history: &History, verdict: &mut Verd
 
 /// If the last acknowledged write of a key is a delete without concurrent writes, no node may have
 /// the key at the end.
-pub(super) fn deleted_stays_deleted(history: &History, verdict: &mut Verdict) {
-    for end in final_states(history).iter().filter(|end| end.is_deleted()) {
-        verdict.case(end.written(), end.held.is_none(), || {
-            let by = end
+pub(super) fn deleted_stays_deleted(history: &History, verdict: &mut CheckResult) {
+    for state in final_states(history)
+        .iter()
+        .filter(|state| state.is_deleted())
+    {
+        verdict.case(state.written(), state.held.is_none(), || {
+            let by = state
                 .last
                 .first()
                 .map(|write| describe_write(history, write))
                 .unwrap_or_default();
             format!(
                 "`{}` was deleted {by}, and is {} on {} in the end",
-                end.key,
-                value(end.held),
-                end.nodes
+                state.key,
+                value(state.held),
+                state.nodes
             )
         });
     }
 }
 
 /// All nodes must agree on every key at the end, even if several values are possible.
-pub(super) fn replicas_converge(history: &History, verdict: &mut Verdict) {
+pub(super) fn replicas_converge(history: &History, verdict: &mut CheckResult) {
     for key in keys(history) {
         let held = held(history, key);
         verdict.case(history.length_ms, held.len() < 2, || {
-            let said = held
+            let values = held
                 .iter()
                 .map(|(held, nodes)| format!("{} on {}", value(*held), nodes.join(", ")));
             format!(
                 "`{key}` is {} in the end",
-                said.collect::<Vec<_>>().join("; ")
+                values.collect::<Vec<_>>().join("; ")
             )
         });
     }
@@ -107,7 +114,7 @@ impl FinalState<'_> {
 
 /// Collects final states. Skips keys without acknowledged writes, which may hold any earlier value.
 fn final_states(history: &History) -> Vec<FinalState<'_>> {
-    let mut ends = Vec::new();
+    let mut states = Vec::new();
     for key in keys(history) {
         let writes: Vec<&Write> = history
             .writes
@@ -122,7 +129,7 @@ fn final_states(history: &History) -> Vec<FinalState<'_>> {
             };
             let last: Vec<&Write> = writes.iter().copied().filter(is_last).collect();
             let held = held(history, key).into_iter();
-            ends.extend(held.map(|(held, nodes)| FinalState {
+            states.extend(held.map(|(held, nodes)| FinalState {
                 key,
                 held,
                 nodes: nodes.join(", "),
@@ -130,7 +137,7 @@ fn final_states(history: &History) -> Vec<FinalState<'_>> {
             }));
         }
     }
-    ends
+    states
 }
 
 fn keys(history: &History) -> BTreeSet<&str> {
@@ -144,8 +151,8 @@ fn keys(history: &History) -> BTreeSet<&str> {
 /// The final values of a key on the responding nodes, with the names of the nodes holding each.
 fn held<'a>(history: &'a History, key: &str) -> BTreeMap<Option<&'a str>, Vec<String>> {
     let mut held = BTreeMap::<Option<&str>, Vec<String>>::new();
-    for (node, end) in &history.ends {
-        held.entry(end.get(key).map(String::as_str))
+    for (node, state) in &history.ends {
+        held.entry(state.get(key).map(String::as_str))
             .or_default()
             .push(node_name(history, *node));
     }
@@ -162,13 +169,13 @@ pub(super) fn is_superseded(history: &History, write: &Write, later: &Write) -> 
     let slack = if write.node == later.node {
         0
     } else {
-        ORDER_MS
+        REORDER_WINDOW_MS
     };
     // Under clock skew the earlier write may win, even on nodes that only inherited the skewed
     // timestamp by overwriting a value.
-    let is_wrong = |write: &&Write| is_clock_wrong(history, None, write.ended_ms);
-    let wrong = [write, later].into_iter().filter(is_wrong).count() as u64 * CLOCK_SKEW_MAX_MS;
-    is_good(&later.answer) && done_by(history, write) + slack + wrong < later.at_ms
+    let is_skewed = |write: &&Write| is_clock_wrong(history, None, write.ended_ms);
+    let skew_ms = [write, later].into_iter().filter(is_skewed).count() as u64 * CLOCK_SKEW_MAX_MS;
+    is_good(&later.answer) && done_by(history, write) + slack + skew_ms < later.at_ms
 }
 
 /// Whether the write was rejected and so had no effect. A 5xx may occur after the write was
@@ -183,8 +190,8 @@ fn done_by(history: &History, write: &Write) -> u64 {
     if is_good(&write.answer) {
         return write.ended_ms;
     }
-    let strikes = |fault: &&Fault| fault.nodes.is_empty() || fault.nodes.contains(&write.node);
-    let faults = history.faults.iter().filter(strikes);
+    let affects_node = |fault: &&Fault| fault.nodes.is_empty() || fault.nodes.contains(&write.node);
+    let faults = history.faults.iter().filter(affects_node);
     let during =
         faults.filter(|fault| fault.from_ms <= write.ended_ms && write.at_ms <= fault.to_ms);
     during

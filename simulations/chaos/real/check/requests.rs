@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 use super::super::history::{ClientOutcome, Fault, History, Request, Write};
 use super::registry::{component_key, describe_write, is_superseded};
 use super::{
-    RECOVERY_MS, Verdict, active_faults, is_fault_free, is_good, node_name, outcome, seconds,
+    CheckResult, RECOVERY_MS, active_faults, is_fault_free, is_good, node_name, outcome, seconds,
 };
 
 /// Fault-free time after a change during which the previous version may still serve. A node rejoins
 /// within ten seconds. Then one node rolls out, followed by the rest (`series-first`), each needing
 /// a few seconds for readiness.
-const REPLACED_MS: u64 = 20_000;
+const ROLLOUT_DEADLINE_MS: u64 = 20_000;
 
 /// Time within which two nodes with a cut link must fall back to a relay. An unresponsive
 /// connection times out after five seconds.
-const BYPASSED_MS: u64 = 10_000;
+const RELAY_FALLBACK_MS: u64 = 10_000;
 
 /// A request must get a 2xx response unless a fault was active during or shortly before it.
-pub(super) fn no_failures_without_faults(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_failures_without_faults(history: &History, verdict: &mut CheckResult) {
     for request in &history.requests {
         if is_fault_free(history, request.due_ms, request.ended_ms, RECOVERY_MS) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
@@ -37,7 +37,7 @@ pub(super) fn no_failures_without_faults(history: &History, verdict: &mut Verdic
 
 /// While nodes are only restarted gracefully, requests to other nodes must not fail: running ones
 /// are finished, and new ones go elsewhere.
-pub(super) fn graceful_stops_fail_no_requests(history: &History, verdict: &mut Verdict) {
+pub(super) fn graceful_stops_fail_no_requests(history: &History, verdict: &mut CheckResult) {
     for request in &history.requests {
         let mut active_faults =
             active_faults(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
@@ -62,12 +62,12 @@ pub(super) fn graceful_stops_fail_no_requests(history: &History, verdict: &mut V
 }
 
 /// No request may fail once two disconnected nodes have fallen back to a relay.
-pub(super) fn cut_links_fail_no_requests(history: &History, verdict: &mut Verdict) {
+pub(super) fn cut_links_fail_no_requests(history: &History, verdict: &mut CheckResult) {
     for request in &history.requests {
         let mut active_faults =
             active_faults(history, request.due_ms, request.ended_ms, RECOVERY_MS).peekable();
         let is_bypassed = |fault: &Fault| {
-            fault.kind == "cut link" && fault.from_ms + BYPASSED_MS < request.due_ms
+            fault.kind == "cut link" && fault.from_ms + RELAY_FALLBACK_MS < request.due_ms
         };
         if active_faults.peek().is_some() && active_faults.all(is_bypassed) {
             verdict.case(request.due_ms, is_good(&request.answer), || {
@@ -82,7 +82,7 @@ pub(super) fn cut_links_fail_no_requests(history: &History, verdict: &mut Verdic
 }
 
 /// Under any fault, error responses must be 502, 503 or 504.
-pub(super) fn failures_are_gateway_errors(history: &History, verdict: &mut Verdict) {
+pub(super) fn failures_are_gateway_errors(history: &History, verdict: &mut CheckResult) {
     for request in &history.requests {
         let is_known = match &request.answer {
             ClientOutcome::Status(status, _) => matches!(status, 200..=299 | 502..=504),
@@ -101,7 +101,7 @@ pub(super) fn failures_are_gateway_errors(history: &History, verdict: &mut Verdi
 }
 
 /// A 2xx response must come from a component that recorded the request.
-pub(super) fn success_implies_handled(history: &History, verdict: &mut Verdict) {
+pub(super) fn success_implies_handled(history: &History, verdict: &mut CheckResult) {
     for request in history
         .requests
         .iter()
@@ -119,7 +119,7 @@ pub(super) fn success_implies_handled(history: &History, verdict: &mut Verdict) 
 
 /// A request with an unsafe method must be handled at most once, whatever response the client got:
 /// it may be retried only if no byte was sent.
-pub(super) fn unsafe_methods_are_handled_once(history: &History, verdict: &mut Verdict) {
+pub(super) fn unsafe_methods_are_handled_once(history: &History, verdict: &mut CheckResult) {
     for request in history.requests.iter().filter(|request| !is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 1, || {
             let outcome = outcome(&request.answer);
@@ -134,7 +134,7 @@ pub(super) fn unsafe_methods_are_handled_once(history: &History, verdict: &mut V
 
 /// A safe request is retried at most once after being sent, so that a poison request cannot crash
 /// every instance.
-pub(super) fn safe_methods_are_retried_once(history: &History, verdict: &mut Verdict) {
+pub(super) fn safe_methods_are_retried_once(history: &History, verdict: &mut CheckResult) {
     for request in history.requests.iter().filter(|request| is_safe(request)) {
         verdict.case(request.due_ms, request.handled <= 2, || {
             format!(
@@ -148,7 +148,7 @@ pub(super) fn safe_methods_are_retried_once(history: &History, verdict: &mut Ver
 
 /// A replaced or removed version must not serve requests long afterwards. Each write has a unique
 /// version marker, which instances echo in responses.
-pub(super) fn replaced_versions_stop_serving(history: &History, verdict: &mut Verdict) {
+pub(super) fn replaced_versions_stop_serving(history: &History, verdict: &mut CheckResult) {
     let replaced = replaced(history);
     for request in &history.requests {
         let ClientOutcome::Status(_, version) = &request.answer else {
@@ -157,8 +157,15 @@ pub(super) fn replaced_versions_stop_serving(history: &History, verdict: &mut Ve
         let Some(by) = replaced.get(&(component_key(&request.component), version.as_str())) else {
             continue;
         };
-        let since = by.map_or(u64::MAX, |write| write.ended_ms.saturating_add(REPLACED_MS));
-        if is_fault_free(history, request.due_ms, request.ended_ms, REPLACED_MS) {
+        let since = by.map_or(u64::MAX, |write| {
+            write.ended_ms.saturating_add(ROLLOUT_DEADLINE_MS)
+        });
+        if is_fault_free(
+            history,
+            request.due_ms,
+            request.ended_ms,
+            ROLLOUT_DEADLINE_MS,
+        ) {
             verdict.case(request.due_ms, request.due_ms < since, || {
                 let by = by
                     .map(|write| describe_write(history, write))

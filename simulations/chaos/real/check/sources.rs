@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use super::super::history::{CronFiring, History, Message};
-use super::{Verdict, is_clock_wrong, is_fault_free, seconds};
+use super::{CheckResult, is_clock_wrong, is_fault_free, seconds};
 
 /// Time after a fault during which a schedule may still duplicate or skip a run. A node rejoins
 /// within ten seconds, and partitions then rebalance.
 const REASSIGNMENT_MS: u64 = 10_000;
 
 /// Maximum firing delay that counts as on time in a healthy cluster (`cron.missed`).
-const LATE_MS: u64 = 5_000;
+const FIRING_DELAY_MAX_MS: u64 = 5_000;
 
 /// Time after a fault during which redelivery is allowed: the visibility timeout (10 s, see
 /// `queues.rs`) plus a handover.
-const LEASE_MS: u64 = 15_000;
+const REDELIVERY_WINDOW_MS: u64 = 15_000;
 
 /// An at-most-once schedule must never deliver a run twice, under any fault.
-pub(super) fn at_most_once(history: &History, verdict: &mut Verdict) {
+pub(super) fn at_most_once(history: &History, verdict: &mut CheckResult) {
     for ((source, planned), fires) in planned(history, |fire| fire.at_most_once) {
         let times = handled(&fires);
         verdict.case(at(&fires), times.len() <= 1, || {
@@ -32,7 +32,7 @@ pub(super) fn at_most_once(history: &History, verdict: &mut Verdict) {
 
 /// An at-least-once schedule must eventually deliver every run. Not checked under clock skew: a
 /// fast clock skips more runs than catch-up covers.
-pub(super) fn at_least_once(history: &History, verdict: &mut Verdict) {
+pub(super) fn at_least_once(history: &History, verdict: &mut CheckResult) {
     for ((source, planned), fires) in planned(history, |fire| !fire.at_most_once) {
         let at_ms = planned
             .checked_sub(history.began)
@@ -49,7 +49,7 @@ pub(super) fn at_least_once(history: &History, verdict: &mut Verdict) {
 }
 
 /// Without faults, every scheduled run must fire exactly once.
-pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Verdict) {
+pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut CheckResult) {
     for ((source, planned), fires) in planned(history, |_| true) {
         // Skip the check if the chaos run's start time is unknown, because scheduled times then
         // cannot be correlated with faults.
@@ -59,7 +59,7 @@ pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Verdi
         else {
             continue;
         };
-        if is_fault_free(history, at_ms, at_ms + LATE_MS, REASSIGNMENT_MS)
+        if is_fault_free(history, at_ms, at_ms + FIRING_DELAY_MAX_MS, REASSIGNMENT_MS)
             && !is_clock_wrong(history, None, at_ms)
         {
             let times = handled(&fires);
@@ -75,15 +75,15 @@ pub(super) fn exactly_once_without_faults(history: &History, verdict: &mut Verdi
 }
 
 /// Every message must be either handled successfully or moved to the dead-letter queue.
-pub(super) fn no_message_is_lost(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_message_is_lost(history: &History, verdict: &mut CheckResult) {
     for message in &history.messages {
-        let is_buried = message
+        let is_dead_lettered = message
             .left
             .as_ref()
             .is_some_and(|left| *left != message.queue);
         verdict.case(
             message.sent_ms,
-            first_good(message).is_some() || is_buried,
+            first_good(message).is_some() || is_dead_lettered,
             || {
                 let end = message
                     .left
@@ -100,7 +100,7 @@ pub(super) fn no_message_is_lost(history: &History, verdict: &mut Verdict) {
 }
 
 /// A message that was handled successfully may be delivered again only because of a fault.
-pub(super) fn no_duplicates_without_faults(history: &History, verdict: &mut Verdict) {
+pub(super) fn no_duplicates_without_faults(history: &History, verdict: &mut CheckResult) {
     for message in &history.messages {
         let last = message
             .handled
@@ -108,7 +108,7 @@ pub(super) fn no_duplicates_without_faults(history: &History, verdict: &mut Verd
             .map(|(at_ms, _)| *at_ms)
             .max()
             .unwrap_or(message.sent_ms);
-        if is_fault_free(history, message.sent_ms, last, LEASE_MS) {
+        if is_fault_free(history, message.sent_ms, last, REDELIVERY_WINDOW_MS) {
             let good = message
                 .handled
                 .iter()
@@ -123,7 +123,7 @@ pub(super) fn no_duplicates_without_faults(history: &History, verdict: &mut Verd
 
 /// A message of a group must not be handled before the previous one succeeded or became a dead
 /// letter.
-pub(super) fn groups_keep_their_order(history: &History, verdict: &mut Verdict) {
+pub(super) fn groups_keep_their_order(history: &History, verdict: &mut CheckResult) {
     let mut groups = BTreeMap::<(&str, &str), BTreeMap<u64, &Message>>::new();
     for message in &history.messages {
         if let Some((group, place)) = &message.group {
@@ -140,14 +140,14 @@ pub(super) fn groups_keep_their_order(history: &History, verdict: &mut Verdict) 
             let Some(began) = after.handled.iter().map(|(at_ms, _)| *at_ms).min() else {
                 continue;
             };
-            let is_buried = before
+            let is_dead_lettered = before
                 .left
                 .as_ref()
                 .is_some_and(|left| *left != before.queue);
             let done = first_good(before);
             verdict.case(
                 began,
-                is_buried || done.is_some_and(|done| done <= began),
+                is_dead_lettered || done.is_some_and(|done| done <= began),
                 || {
                     let done = done.map_or_else(
                         || "never was".to_owned(),

@@ -472,8 +472,8 @@ fn membership_must_converge() {
 
 #[test]
 fn orphans_and_missing_instances_are_reported_at_the_end() {
-    let wanted = |least, most| History {
-        wanted: Some((least, most)),
+    let wanted = |lower, upper| History {
+        wanted: Some((lower, upper)),
         samples: vec![sample(9, &[3, 3, 3])],
         ..quiet()
     };

@@ -18,10 +18,10 @@ pub struct Quantiles {
 
 impl Quantiles {
     pub fn of<'a>(requests: impl Iterator<Item = &'a Request>) -> Self {
-        let mut took: Vec<u64> = requests
+        let mut latency: Vec<u64> = requests
             .map(|request| request.ended_ms.saturating_sub(request.due_ms))
             .collect();
-        let mut at = |percent| duration_or_dash(quantile(&mut took, percent));
+        let mut at = |percent| duration_or_dash(quantile(&mut latency, percent));
         Self {
             p50: at(50),
             p99: at(99),
@@ -32,25 +32,25 @@ impl Quantiles {
 
 /// The effects of all faults of one kind.
 #[derive(Debug)]
-pub struct Row {
+pub struct FaultImpact {
     pub kind: String,
     pub times: usize,
     pub requests: usize,
     pub failed: usize,
-    pub took: Quantiles,
+    pub latency: Quantiles,
     /// Median time from the start of a fault to its last failed request, formatted for display.
-    pub felt: String,
-    pub felt_most: String,
+    pub impact_median: String,
+    pub impact_max: String,
 }
 
 /// Computes the impact of each fault kind, sorted by failed requests in descending order.
-pub fn rows(history: &History) -> Vec<Row> {
+pub fn rows(history: &History) -> Vec<FaultImpact> {
     let mut kinds = BTreeMap::<&str, Vec<&Fault>>::new();
     history
         .faults
         .iter()
         .for_each(|fault| kinds.entry(&fault.kind).or_default().push(fault));
-    let mut rows: Vec<Row> = kinds
+    let mut rows: Vec<FaultImpact> = kinds
         .into_iter()
         .map(|(kind, faults)| row(history, kind, &faults))
         .collect();
@@ -58,7 +58,7 @@ pub fn rows(history: &History) -> Vec<Row> {
     rows
 }
 
-fn row(history: &History, kind: &str, faults: &[&Fault]) -> Row {
+fn row(history: &History, kind: &str, faults: &[&Fault]) -> FaultImpact {
     let is_during = |fault: &Fault, request: &Request| {
         overlaps_fault(fault, request.due_ms, request.due_ms, RECOVERY_MS)
     };
@@ -69,7 +69,7 @@ fn row(history: &History, kind: &str, faults: &[&Fault]) -> Row {
         .copied()
         .filter(|request| !is_good(&request.answer))
         .collect();
-    let felt = |fault: &&Fault| {
+    let impact_median = |fault: &&Fault| {
         let last = failed
             .iter()
             .filter(|request| is_during(fault, request))
@@ -77,19 +77,19 @@ fn row(history: &History, kind: &str, faults: &[&Fault]) -> Row {
             .max();
         last.map_or(0, |last| last - fault.from_ms)
     };
-    let mut felt: Vec<u64> = faults.iter().map(felt).collect();
-    Row {
+    let mut impact_median: Vec<u64> = faults.iter().map(impact_median).collect();
+    FaultImpact {
         kind: kind.to_owned(),
         times: faults.len(),
         requests: requests.len(),
         failed: failed.len(),
-        took: Quantiles::of(
+        latency: Quantiles::of(
             requests
                 .into_iter()
                 .filter(|request| is_good(&request.answer)),
         ),
-        felt: duration_or_dash(quantile(&mut felt, 50)),
-        felt_most: duration_or_dash(quantile(&mut felt, 100)),
+        impact_median: duration_or_dash(quantile(&mut impact_median, 50)),
+        impact_max: duration_or_dash(quantile(&mut impact_median, 100)),
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
         let rows = rows(&history);
         assert_eq!((rows[0].times, rows[0].requests, rows[0].failed), (2, 3, 2));
         assert_eq!(
-            (rows[0].felt_most.as_str(), rows[0].took.p99.as_str()),
+            (rows[0].impact_max.as_str(), rows[0].latency.p99.as_str()),
             ("1.5 s", "10 ms")
         );
     }

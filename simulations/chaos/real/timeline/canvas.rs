@@ -14,10 +14,10 @@ pub const LEFT: f64 = 176.0;
 pub const RIGHT: f64 = 1330.0;
 
 /// The color reserved for failures.
-pub const BAD: &str = "#d0021b";
+pub const FAILURE_COLOR: &str = "#d0021b";
 
 /// The color that indicates success.
-pub const GOOD: &str = "#1a7f37";
+pub const SUCCESS_COLOR: &str = "#1a7f37";
 
 const STYLE: &str = "text{font-family:'DejaVu Sans',Verdana,'Helvetica Neue',Arial,sans-serif;font-size:12px}\
 .title{font-size:24px;font-weight:bold}.name{font-size:13px;font-weight:bold}.note{font-size:12px}\
@@ -28,87 +28,87 @@ const STYLE: &str = "text{font-family:'DejaVu Sans',Verdana,'Helvetica Neue',Ari
 pub struct Canvas(String);
 
 impl Canvas {
-    pub fn text(&mut self, x: f64, y: f64, class: &str, colour: &str, text: &str) {
-        self.anchored(("start", x, y), class, colour, text);
+    pub fn text(&mut self, x: f64, y: f64, class: &str, color: &str, text: &str) {
+        self.anchored(("start", x, y), class, color, text);
     }
 
     /// Draws text that is right-aligned at `x`.
-    pub fn text_end(&mut self, x: f64, y: f64, class: &str, colour: &str, text: &str) {
-        self.anchored(("end", x, y), class, colour, text);
+    pub fn text_end(&mut self, x: f64, y: f64, class: &str, color: &str, text: &str) {
+        self.anchored(("end", x, y), class, color, text);
     }
 
     /// Draws text that is centered at `x`.
-    pub fn text_middle(&mut self, x: f64, y: f64, class: &str, colour: &str, text: &str) {
-        self.anchored(("middle", x, y), class, colour, text);
+    pub fn text_middle(&mut self, x: f64, y: f64, class: &str, color: &str, text: &str) {
+        self.anchored(("middle", x, y), class, color, text);
     }
 
-    fn anchored(
-        &mut self,
-        (anchor, x, y): (&str, f64, f64),
-        class: &str,
-        colour: &str,
-        text: &str,
-    ) {
+    fn anchored(&mut self, (anchor, x, y): (&str, f64, f64), class: &str, color: &str, text: &str) {
         let text = escape(text);
         self.put(format_args!(
-            r#"<text x="{x:.1}" y="{y:.1}" class="{class}" fill="{colour}" text-anchor="{anchor}">{text}</text>"#
+            r#"<text x="{x:.1}" y="{y:.1}" class="{class}" fill="{color}" text-anchor="{anchor}">{text}</text>"#
         ));
     }
 
-    /// Draws a rectangle with an optional tooltip. `look` contains additional SVG attributes.
+    /// Draws a rectangle with an optional tooltip. `attributes` contains additional SVG attributes.
     pub fn area(
         &mut self,
         (x, y): (f64, f64),
         (width, height): (f64, f64),
-        colour: &str,
-        look: &str,
-        about: &str,
+        color: &str,
+        attributes: &str,
+        tooltip: &str,
     ) {
-        let about = if about.is_empty() {
+        let tooltip = if tooltip.is_empty() {
             String::new()
         } else {
-            format!("<title>{}</title>", escape(about))
+            format!("<title>{}</title>", escape(tooltip))
         };
         self.put(format_args!(
-            r#"<rect x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}" fill="{colour}" {look}>{about}</rect>"#
+            r#"<rect x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}" fill="{color}" {attributes}>{tooltip}</rect>"#
         ));
     }
 
-    pub fn line(&mut self, from: (f64, f64), to: (f64, f64), colour: &str, width: f64) {
-        self.stroke(from, to, colour, &format!(r#"stroke-width="{width}""#));
+    pub fn line(&mut self, from: (f64, f64), to: (f64, f64), color: &str, width: f64) {
+        self.stroke(from, to, color, &format!(r#"stroke-width="{width}""#));
     }
 
-    pub fn dashed(&mut self, from: (f64, f64), to: (f64, f64), colour: &str) {
+    pub fn dashed(&mut self, from: (f64, f64), to: (f64, f64), color: &str) {
         self.stroke(
             from,
             to,
-            colour,
+            color,
             r#"stroke-dasharray="4 3" stroke-opacity="0.6""#,
         );
     }
 
-    fn stroke(&mut self, (x1, y1): (f64, f64), (x2, y2): (f64, f64), colour: &str, look: &str) {
+    fn stroke(
+        &mut self,
+        (x1, y1): (f64, f64),
+        (x2, y2): (f64, f64),
+        color: &str,
+        attributes: &str,
+    ) {
         self.put(format_args!(
-            r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" stroke="{colour}" {look}/>"#
+            r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" stroke="{color}" {attributes}/>"#
         ));
     }
 
-    pub fn filled(&mut self, path: &str, colour: &str) {
-        self.put(format_args!(r#"<path d="{path}" fill="{colour}"/>"#));
+    pub fn filled(&mut self, path: &str, color: &str) {
+        self.put(format_args!(r#"<path d="{path}" fill="{color}"/>"#));
     }
 
     /// Strokes a path.
-    pub fn drawn(&mut self, path: &str, colour: &str) {
+    pub fn drawn(&mut self, path: &str, color: &str) {
         self.put(format_args!(
-            r#"<path d="{path}" fill="none" stroke="{colour}" stroke-width="1.6"/>"#
+            r#"<path d="{path}" fill="none" stroke="{color}" stroke-width="1.6"/>"#
         ));
     }
 
     /// Draws a violation marker: a downward-pointing triangle with a tooltip.
-    pub fn mark(&mut self, x: f64, y: f64, about: &str) {
-        let about = escape(about);
+    pub fn mark(&mut self, x: f64, y: f64, tooltip: &str) {
+        let tooltip = escape(tooltip);
         self.put(format_args!(
-            r#"<path d="M{x:.1} {y:.1}l-7 -13h14z" fill="{BAD}" stroke="white"><title>{about}</title></path>"#
+            r#"<path d="M{x:.1} {y:.1}l-7 -13h14z" fill="{FAILURE_COLOR}" stroke="white"><title>{tooltip}</title></path>"#
         ));
     }
 
@@ -120,9 +120,9 @@ impl Canvas {
     pub fn finish(self, height: f64) -> String {
         let size =
             format!(r#"width="{WIDTH}" height="{height:.0}" viewBox="0 0 {WIDTH} {height:.0}""#);
-        let paper = r#"<rect width="100%" height="100%" fill="white"/>"#;
+        let background = r#"<rect width="100%" height="100%" fill="white"/>"#;
         format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" {size}>\n<style>{STYLE}</style>\n{paper}\n{}</svg>\n",
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" {size}>\n<style>{STYLE}</style>\n{background}\n{}</svg>\n",
             self.0
         )
     }
@@ -192,16 +192,16 @@ pub fn thousands(number: usize) -> String {
 /// Escapes text for content or attributes. Characters that XML does not allow are removed.
 fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for sign in text.chars() {
-        match sign {
+    for ch in text.chars() {
+        match ch {
             '&' => out.push_str("&amp;"),
             '<' => out.push_str("&lt;"),
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
             '\'' => out.push_str("&#39;"),
             '\n' => out.push('\n'),
-            sign if sign.is_control() || matches!(sign, '\u{fffe}' | '\u{ffff}') => {}
-            sign => out.push(sign),
+            ch if ch.is_control() || matches!(ch, '\u{fffe}' | '\u{ffff}') => {}
+            ch => out.push(ch),
         }
     }
     out

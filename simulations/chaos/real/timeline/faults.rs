@@ -4,22 +4,22 @@
 
 use std::collections::BTreeMap;
 
-use super::super::check::{seconds, struck};
+use super::super::check::{affected_node_names, seconds};
 use super::super::history::{Fault, History};
 use super::canvas::{Axis, Canvas, LEFT, RIGHT};
 
 /// Distinguishable colors for fault kinds. Excludes the red that is reserved for failures.
-const COLOURS: [&str; 14] = [
+const PALETTE: [&str; 14] = [
     "#6a3d9a", "#1f78b4", "#e08214", "#2a9d8f", "#8c564b", "#5c6bc0", "#b8860b", "#0097a7",
     "#ad5aa3", "#607d3b", "#7b8794", "#3f51b5", "#a1662f", "#4b8b3b",
 ];
 
 /// The height of a lane, including the space below it.
-const LANE: f64 = 18.0;
+const LANE_HEIGHT: f64 = 18.0;
 
 /// Character width of the small text class, slightly above average so that labels end before the
 /// next bar.
-const LETTER: f64 = 6.6;
+const CHAR_WIDTH: f64 = 6.6;
 
 /// Assigns a color to each fault kind in the history. Sorting by name keeps related kinds together.
 fn kinds(history: &History) -> BTreeMap<&str, &'static str> {
@@ -30,8 +30,8 @@ fn kinds(history: &History) -> BTreeMap<&str, &'static str> {
         .collect();
     kinds
         .values_mut()
-        .zip(COLOURS.into_iter().cycle())
-        .for_each(|(slot, colour)| *slot = colour);
+        .zip(PALETTE.into_iter().cycle())
+        .for_each(|(slot, color)| *slot = color);
     kinds
 }
 
@@ -40,17 +40,11 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
     let mut y = top;
     if history.faults.is_empty() {
         canvas.text(LEFT + 6.0, y + 13.0, "note", "#777", "nothing was broken");
-        return y + LANE;
+        return y + LANE_HEIGHT;
     }
-    for (kind, colour) in kinds(history) {
-        canvas.text_end(LEFT - 24.0, y + 12.0, "note", colour, kind);
-        canvas.area(
-            (LEFT - 17.0, y + 3.0),
-            (10.0, 10.0),
-            colour,
-            r#"rx="2""#,
-            "",
-        );
+    for (kind, color) in kinds(history) {
+        canvas.text_end(LEFT - 24.0, y + 12.0, "note", color, kind);
+        canvas.area((LEFT - 17.0, y + 3.0), (10.0, 10.0), color, r#"rx="2""#, "");
         // Right edge of each lane's last bar, including its label.
         let mut ends: Vec<f64> = Vec::new();
         let mut faults: Vec<&Fault> = history
@@ -78,28 +72,28 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
             } else {
                 ends[lane] = end;
             }
-            let at = y + lane as f64 * LANE;
-            let about = format!(
+            let at = y + lane as f64 * LANE_HEIGHT;
+            let tooltip = format!(
                 "{kind} of {nodes}, {} to {}",
                 seconds(fault.from_ms),
                 seconds(fault.to_ms)
             );
             canvas.area(
                 (from, at + 1.0),
-                (width, LANE - 4.0),
-                colour,
+                (width, LANE_HEIGHT - 4.0),
+                color,
                 r#"rx="2""#,
-                &about,
+                &tooltip,
             );
             if is_inside {
                 canvas.text_middle(from + width / 2.0, at + 12.0, "small", "white", &nodes);
             } else if end > RIGHT + 40.0 {
-                canvas.text_end(from - 3.0, at + 12.0, "small", colour, &nodes);
+                canvas.text_end(from - 3.0, at + 12.0, "small", color, &nodes);
             } else {
-                canvas.text(from + width + 3.0, at + 12.0, "small", colour, &nodes);
+                canvas.text(from + width + 3.0, at + 12.0, "small", color, &nodes);
             }
         }
-        y += ends.len() as f64 * LANE;
+        y += ends.len() as f64 * LANE_HEIGHT;
     }
     y
 }
@@ -109,10 +103,10 @@ pub fn draw(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
 pub fn shade(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64, bottom: f64) {
     let kinds = kinds(history);
     for fault in &history.faults {
-        let colour = kinds.get(fault.kind.as_str()).copied().unwrap_or("#777");
+        let color = kinds.get(fault.kind.as_str()).copied().unwrap_or("#777");
         let from = axis.x(fault.from_ms);
         let size = ((axis.x(fault.to_ms) - from).max(1.5), bottom - top);
-        canvas.area((from, top), size, colour, r#"fill-opacity="0.10""#, "");
+        canvas.area((from, top), size, color, r#"fill-opacity="0.10""#, "");
     }
 }
 
@@ -121,9 +115,9 @@ fn node_label(history: &History, fault: &Fault) -> String {
     if fault.nodes.is_empty() || fault.nodes.len() >= history.nodes.len() {
         return "all".to_owned();
     }
-    struck(history, fault).join(" ")
+    affected_node_names(history, fault).join(" ")
 }
 
 fn words(text: &str) -> f64 {
-    text.chars().count() as f64 * LETTER
+    text.chars().count() as f64 * CHAR_WIDTH
 }

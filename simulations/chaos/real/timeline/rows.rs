@@ -7,17 +7,17 @@ use std::fmt::Write as _;
 
 use super::super::check::node_name;
 use super::super::history::{History, Sample};
-use super::canvas::{Axis, BAD, Canvas, LEFT, RIGHT};
+use super::canvas::{Axis, Canvas, FAILURE_COLOR, LEFT, RIGHT};
 use super::series::buckets;
 
-type Row = fn(&mut Canvas, &History, &Axis, f64) -> f64;
+type DrawRowFn = fn(&mut Canvas, &History, &Axis, f64) -> f64;
 
 /// All rows, ordered from user-visible symptoms to causes.
-pub const ALL: [Row; 5] = [requests, latency, members, instances, queued];
+pub const ALL: [DrawRowFn; 5] = [requests, latency, members, instances, queued];
 
 /// Color of successful requests, pale enough to keep the fault shading visible.
-const ANSWERED: &str = "#9cc4df";
-const INK: &str = "#333";
+const SUCCESS_FILL: &str = "#9cc4df";
+const TEXT_COLOR: &str = "#333";
 const FAINT: &str = "#777";
 
 /// Minimum height of a failed-requests bar, so that one failure among thousands is visible.
@@ -41,7 +41,10 @@ fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
         canvas,
         top + 14.0,
         "requests/s",
-        &[("#3c7fb0", "answered"), (BAD, "failed (downward)")],
+        &[
+            ("#3c7fb0", "answered"),
+            (FAILURE_COLOR, "failed (downward)"),
+        ],
     );
     let (mut above, mut below) = (format!("M{LEFT} {zero}"), String::new());
     for bucket in &buckets {
@@ -60,9 +63,9 @@ fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
             );
         }
     }
-    canvas.filled(&format!("{above}V{zero}z"), ANSWERED);
-    canvas.filled(&below, BAD);
-    canvas.line((LEFT, zero), (RIGHT, zero), INK, 1.0);
+    canvas.filled(&format!("{above}V{zero}z"), SUCCESS_FILL);
+    canvas.filled(&below, FAILURE_COLOR);
+    canvas.line((LEFT, zero), (RIGHT, zero), TEXT_COLOR, 1.0);
     canvas.text(
         RIGHT + 6.0,
         top + 10.0,
@@ -75,7 +78,7 @@ fn requests(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f6
             RIGHT + 6.0,
             zero + down,
             "small",
-            BAD,
+            FAILURE_COLOR,
             &format!("{failed:.0}"),
         );
     } else {
@@ -109,7 +112,12 @@ fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
         .max(2);
     let y =
         |ms: u64| top + height - height * (ms.max(1) as f64).log10().min(last as f64) / last as f64;
-    name(canvas, top + 14.0, "latency", &[(INK, "p99 of answered")]);
+    name(
+        canvas,
+        top + 14.0,
+        "latency",
+        &[(TEXT_COLOR, "p99 of answered")],
+    );
     for (ms, label) in &lines[..=last] {
         canvas.line((LEFT, y(*ms)), (RIGHT, y(*ms)), "#d5d5d5", 1.0);
         canvas.text(RIGHT + 6.0, y(*ms) + 4.0, "small", FAINT, label);
@@ -131,7 +139,7 @@ fn latency(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
         );
         pen = 'L';
     }
-    canvas.drawn(&path, INK);
+    canvas.drawn(&path, TEXT_COLOR);
     top + height
 }
 
@@ -150,7 +158,13 @@ fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
     );
     for node in 0..history.nodes.len() {
         let y = top + node as f64 * line;
-        canvas.text_end(LEFT - 8.0, y + 12.0, "note", INK, &node_name(history, node));
+        canvas.text_end(
+            LEFT - 8.0,
+            y + 12.0,
+            "note",
+            TEXT_COLOR,
+            &node_name(history, node),
+        );
         let seen = |sample: &Sample| sample.alive.get(&node).copied();
         for same in history.samples.chunk_by(|a, b| seen(a) == seen(b)) {
             let Some(first) = same.first() else { continue };
@@ -163,15 +177,15 @@ fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
                 axis.x(first.at_ms),
                 axis.x(next.unwrap_or(history.length_ms)),
             );
-            let (colour, ink) = shade(seen(first), history.nodes.len());
-            let about =
+            let (color, ink) = shade(seen(first), history.nodes.len());
+            let tooltip =
                 seen(first).map_or_else(|| "no answer".to_owned(), |seen| format!("sees {seen}"));
             canvas.area(
                 (from, y),
                 ((to - from).max(1.0), line - 2.0),
-                colour,
+                color,
                 "",
-                &about,
+                &tooltip,
             );
             // Label the bar with the live node count only if the node does not see the whole
             // cluster.
@@ -189,9 +203,9 @@ fn members(canvas: &mut Canvas, history: &History, axis: &Axis, top: f64) -> f64
 fn shade(seen: Option<u32>, all: usize) -> (&'static str, &'static str) {
     match seen {
         None => ("#4a4a4a", "white"),
-        Some(seen) if seen as usize >= all => ("#d7ecd9", INK),
-        Some(seen) if seen as usize + 1 == all => ("#fbd38d", INK),
-        Some(seen) if seen as usize * 2 > all => ("#f39c4a", INK),
+        Some(seen) if seen as usize >= all => ("#d7ecd9", TEXT_COLOR),
+        Some(seen) if seen as usize + 1 == all => ("#fbd38d", TEXT_COLOR),
+        Some(seen) if seen as usize * 2 > all => ("#f39c4a", TEXT_COLOR),
         Some(_) => ("#c8502d", "white"),
     }
 }
@@ -224,12 +238,12 @@ fn steps(
     history: &History,
     axis: &Axis,
     top: f64,
-    (title, colour): (&str, &str),
+    (title, color): (&str, &str),
     value: fn(&Sample) -> u32,
 ) -> f64 {
     let height = 48.0;
     let zero = top + height;
-    let most = history.samples.iter().map(value).max().unwrap_or_default();
+    let max = history.samples.iter().map(value).max().unwrap_or_default();
     name(canvas, top + 14.0, title, &[]);
     let (mut path, mut line) = (String::new(), String::new());
     for (at, sample) in history.samples.iter().enumerate() {
@@ -237,7 +251,7 @@ fn steps(
             .samples
             .get(at + 1)
             .map_or(history.length_ms, |next| next.at_ms);
-        let y = zero - height * f64::from(value(sample)) / f64::from(most.max(1));
+        let y = zero - height * f64::from(value(sample)) / f64::from(max.max(1));
         let (from, to) = (axis.x(sample.at_ms), axis.x(next));
         let _ = write!(path, "M{from:.1} {zero:.1}V{y:.1}H{to:.1}V{zero:.1}z");
         let _ = write!(
@@ -246,23 +260,23 @@ fn steps(
             if at == 0 { 'M' } else { 'L' }
         );
     }
-    canvas.filled(&path, &format!("{colour}40"));
-    canvas.drawn(&line, colour);
+    canvas.filled(&path, &format!("{color}40"));
+    canvas.drawn(&line, color);
     canvas.line((LEFT, zero), (RIGHT, zero), "#999", 1.0);
-    canvas.text(RIGHT + 6.0, top + 10.0, "small", FAINT, &most.to_string());
+    canvas.text(RIGHT + 6.0, top + 10.0, "small", FAINT, &max.to_string());
     canvas.text(RIGHT + 6.0, zero + 3.0, "small", FAINT, "0");
     zero
 }
 
 /// Draws the title of a row, with its color legend below.
-fn name(canvas: &mut Canvas, y: f64, name: &str, colours: &[(&str, &str)]) {
-    canvas.text_end(LEFT - 8.0, y, "name", INK, name);
-    for (at, (colour, meaning)) in colours.iter().enumerate() {
+fn name(canvas: &mut Canvas, y: f64, name: &str, colors: &[(&str, &str)]) {
+    canvas.text_end(LEFT - 8.0, y, "name", TEXT_COLOR, name);
+    for (at, (color, meaning)) in colors.iter().enumerate() {
         canvas.text_end(
             LEFT - 8.0,
             y + 16.0 * (at as f64 + 1.0),
             "small",
-            colour,
+            color,
             meaning,
         );
     }

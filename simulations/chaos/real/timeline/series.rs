@@ -29,12 +29,12 @@ pub fn buckets(history: &History) -> Vec<Bucket> {
     let seconds = history.length_ms.div_ceil(1000).max(1);
     let step = seconds.div_ceil(BUCKETS_MAX) * 1000;
     let count = (seconds * 1000).div_ceil(step) as usize;
-    let mut took = vec![Vec::new(); count];
+    let mut latencies = vec![Vec::new(); count];
     let mut buckets = vec![Bucket::default(); count];
     for request in &history.requests {
         let at = ((request.due_ms / step) as usize).min(count - 1);
         if is_good(&request.answer) {
-            took[at].push(request.ended_ms.saturating_sub(request.due_ms));
+            latencies[at].push(request.ended_ms.saturating_sub(request.due_ms));
             buckets[at].good += 1;
         } else {
             buckets[at].failed += 1;
@@ -42,7 +42,7 @@ pub fn buckets(history: &History) -> Vec<Bucket> {
     }
     for (at, bucket) in buckets.iter_mut().enumerate() {
         (bucket.from_ms, bucket.to_ms) = (at as u64 * step, (at as u64 + 1) * step);
-        bucket.p99_ms = quantile(&mut took[at], 99);
+        bucket.p99_ms = quantile(&mut latencies[at], 99);
     }
     buckets
 }

@@ -21,7 +21,7 @@ use crate::runtime::ProgressCallback;
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The success response to a replication request. Any other text is an error message.
-const COPIED: &str = "copied";
+const SUCCESS_RESPONSE: &str = "copied";
 
 /// Maximum response size in bytes.
 const MAX_RESPONSE_SIZE: u64 = 4096;
@@ -71,18 +71,18 @@ impl ClusterBlobs {
         if digests.is_empty() {
             return Vec::new();
         }
-        let (found, staying) = (
+        let (found, eligible) = (
             self.locate(&Vec::from_iter(digests)).await,
             self.eligible_nodes(),
         );
-        let shortage = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
+        let deficit = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
             let holders = found.iter();
             let holders = holders.filter(|(_, has)| blobs.iter().all(|one| has.contains(one)));
             let holders = holders.map(|(node, _)| *node).collect();
-            let shortage = replicas::under_replication(artifact.digest(), &holders, &staying);
-            (*artifact, shortage)
+            let deficit = replicas::under_replication(artifact.digest(), &holders, &eligible);
+            (*artifact, deficit)
         };
-        all.iter().map(shortage).collect()
+        all.iter().map(deficit).collect()
     }
 
     /// Replicates an artifact to two nodes before a release references it. Returns a warning if
@@ -101,10 +101,10 @@ impl ClusterBlobs {
         let blobs = blobs.ok_or_else(|| TransferError::NotAManifest(artifact.digest()))?;
         let all = [(artifact, blobs)];
         let mut problem = None;
-        for (_, shortage) in self.replication_deficits(&all).await {
-            problem = self.copy(artifact, shortage).await;
+        for (_, deficit) in self.replication_deficits(&all).await {
+            problem = self.copy(artifact, deficit).await;
         }
-        let is_held = |(_, shortage): &(_, UnderReplication)| shortage.asker.is_some();
+        let is_held = |(_, deficit): &(_, UnderReplication)| deficit.asker.is_some();
         match problem {
             Some(problem) if !self.replication_deficits(&all).await.iter().any(is_held) => {
                 Err(problem)
@@ -118,10 +118,10 @@ impl ClusterBlobs {
     pub(crate) async fn copy(
         &self,
         artifact: Artifact,
-        shortage: UnderReplication,
+        deficit: UnderReplication,
     ) -> Option<TransferError> {
-        let (mut missing, mut problem) = (shortage.count, None);
-        for node in shortage.candidates {
+        let (mut missing, mut problem) = (deficit.count, None);
+        for node in deficit.candidates {
             if missing == 0 {
                 break;
             }
@@ -133,9 +133,9 @@ impl ClusterBlobs {
             .await
             {
                 Ok(()) => missing -= 1,
-                Err(why) => {
+                Err(cause) => {
                     let name = self.view.status().node_name(node);
-                    problem = Some(TransferError::Replicate(name, Box::new(why)));
+                    problem = Some(TransferError::Replicate(name, Box::new(cause)));
                 }
             }
         }
@@ -148,14 +148,14 @@ impl ClusterBlobs {
             Some(peer) => {
                 let request = StreamRequest::KeepBlobs(artifact);
                 let stream = request.send(&self.cluster.transport, peer).await?;
-                let (mut answer, mut from) =
+                let (mut response, mut from) =
                     (String::new(), stream.receive.take(MAX_RESPONSE_SIZE));
-                from.read_to_string(&mut answer)
+                from.read_to_string(&mut response)
                     .await
                     .map_err(TransferError::Disconnected)?;
-                (answer == COPIED)
+                (response == SUCCESS_RESPONSE)
                     .then_some(())
-                    .ok_or(TransferError::Remote(answer))
+                    .ok_or(TransferError::Remote(response))
             }
             None if node == self.view.me() => self.fetch_quietly(artifact).await,
             None => Err(TransferError::PeerGone),
@@ -169,10 +169,11 @@ impl ClusterBlobs {
 
     /// Handles a peer's request to replicate an artifact here.
     pub(crate) async fn keep(&self, artifact: Artifact, mut stream: PeerStream) {
-        let answer = self.fetch_quietly(artifact).await.err();
-        let answer = answer.map_or_else(|| COPIED.to_owned(), |error| error.to_string());
+        let response = self.fetch_quietly(artifact).await.err();
+        let response =
+            response.map_or_else(|| SUCCESS_RESPONSE.to_owned(), |error| error.to_string());
         // Ignore write errors: a stored replica remains valid even if the response is lost.
-        let _ = stream.send.write_all(answer.as_bytes()).await;
+        let _ = stream.send.write_all(response.as_bytes()).await;
         let _ = stream.send.shutdown().await;
     }
 }

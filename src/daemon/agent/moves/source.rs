@@ -39,17 +39,17 @@ pub(crate) async fn begin(
 ) -> Result<(), MoveError> {
     let move_lock = services.moves.acquire_lock().await;
     let move_lock =
-        move_lock.map_err(|why| MoveError::OnNode(services.own_name(), Box::new(why)))?;
-    let (services, (reply, begun)) = (Arc::clone(services), oneshot::channel());
+        move_lock.map_err(|cause| MoveError::OnNode(services.own_name(), Box::new(cause)))?;
+    let (services, (reply, started)) = (Arc::clone(services), oneshot::channel());
     telemetry::spawn("volume move", async move {
         let edit = volume_moves::begin(group.volumes.clone(), services.me.node, to.node);
         let edited = services.registry_writer.edit(edit).await;
-        let is_begun = edited.is_ok();
+        let is_started = edited.is_ok();
         let sending = &services.moves.sending;
         sending.send_replace((group.volumes.clone(), 0));
         // The move continues even if the caller is gone.
         let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
-        if is_begun {
+        if is_started {
             let stop = &services.moves.stop;
             stop.run_until_cancelled(services.execute_move(&group, to))
                 .await;
@@ -57,7 +57,7 @@ pub(crate) async fn begin(
         sending.send_replace(Default::default());
         drop(move_lock);
     });
-    begun.await.map_err(|_| MoveError::Panicked)?
+    started.await.map_err(|_| MoveError::Panicked)?
 }
 
 impl Services {
@@ -116,7 +116,7 @@ impl Services {
             // arrives empty on the target.
             copier.has(name).await?;
         }
-        let at_target = |why| MoveError::OnNode(target.to_owned(), Box::new(why));
+        let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
         let offer = StreamRequest::Volumes(VolumeOffer {
             from: self.me.node,
             volumes: numbers.clone(),
@@ -129,7 +129,7 @@ impl Services {
 
         self.advance(numbers.clone(), Stage::Preparing, target)
             .await?;
-        let mut answer = pin!(read_response(&mut stream.receive));
+        let mut response = pin!(read_response(&mut stream.receive));
         let sent = async {
             self.until_unused(&numbers).await?;
             self.send(&names, &mut stream.send).await
@@ -139,16 +139,16 @@ impl Services {
             sent = sent => match sent {
                 Ok(()) => {}
                 // If the target closed the stream, prefer its error message.
-                Err(problem) => return Err(match tokio::time::timeout(POLL_INTERVAL, answer).await {
-                    Ok(Err(why)) => at_target(why),
+                Err(problem) => return Err(match tokio::time::timeout(POLL_INTERVAL, response).await {
+                    Ok(Err(cause)) => at_target(cause),
                     Ok(Ok(())) | Err(_) => problem,
                 }),
             },
-            early = &mut answer => {
+            early = &mut response => {
                 return Err(at_target(early.err().unwrap_or(MoveError::EarlyResponse)));
             }
         }
-        let kept = within(STEP_TIMEOUT, "flushing the copy", answer).await;
+        let kept = within(STEP_TIMEOUT, "flushing the copy", response).await;
         kept.map_err(at_target)?;
         Ok(numbers)
     }
@@ -199,13 +199,13 @@ impl Services {
     }
 
     async fn count_instances(&self, name: ComponentName) -> Result<usize, MoveError> {
-        let (component, (reply, answer)) = (Some(name), oneshot::channel());
+        let (component, (reply, response)) = (Some(name), oneshot::channel());
         // Ignore a send error: if the node task has exited, awaiting the reply fails below.
         let _ = self
             .messages
             .send(Message::GetStatus { component, reply })
             .await;
-        let statuses = answer.await.map_err(|_| MoveError::SourceStopping)?;
+        let statuses = response.await.map_err(|_| MoveError::SourceStopping)?;
         Ok(statuses.iter().map(|status| status.instances.len()).sum())
     }
 
@@ -246,9 +246,9 @@ impl Services {
 
 async fn read_response(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), MoveError> {
     match read_frame(receive).await? {
-        answer if answer.is_empty() => Ok(()),
-        answer => Err(MoveError::Remote(
-            String::from_utf8_lossy(&answer).into_owned(),
+        response if response.is_empty() => Ok(()),
+        response => Err(MoveError::Remote(
+            String::from_utf8_lossy(&response).into_owned(),
         )),
     }
 }

@@ -23,7 +23,7 @@ use crate::proxy::PeerStream;
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of frames buffered for Docker, in addition to the stream's own buffer.
-const FRAMES: usize = 8;
+const FRAME_BUFFER_CAPACITY: usize = 8;
 
 /// Receives the volumes offered by a peer.
 pub(crate) async fn serve(
@@ -33,7 +33,7 @@ pub(crate) async fn serve(
     abandoned: impl Future<Output = ()>,
 ) {
     let result = match moves.acquire_lock().await {
-        Ok(_turn) => {
+        Ok(_lock) => {
             let result = tokio::select! {
                 result = moves.receive(&offer, &mut stream) => result,
                 () = abandoned => Err(MoveError::Abandoned),
@@ -64,7 +64,7 @@ impl VolumeMover {
         for component in group.components.values() {
             if let Workload::Image(image) = &component.workload {
                 let fetched = copier.fetch(image).await;
-                fetched.map_err(|why| MoveError::Image(component.name.clone(), why))?;
+                fetched.map_err(|cause| MoveError::Image(component.name.clone(), cause))?;
             }
         }
         write_frame(&mut stream.send, &[]).await?;
@@ -74,10 +74,11 @@ impl VolumeMover {
         self.until_known(offer, |last, number| last.may_write(me, number))
             .await?;
         self.check_absent(&names).await?;
-        let (frames, mut archive) = mpsc::channel(FRAMES);
+        let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
         let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
         let import = copier.import(&names, archive).map_err(MoveError::Copy);
-        let (imported, ()) = tokio::try_join!(import, pass(first, &mut stream.receive, frames))?;
+        let (imported, ()) =
+            tokio::try_join!(import, forward_frames(first, &mut stream.receive, frames))?;
         Ok(copier.keep(imported).await?)
     }
 
@@ -128,7 +129,7 @@ impl VolumeMover {
 }
 
 /// Forwards frames until the empty terminator. Fails if the stream ends before it.
-async fn pass(
+async fn forward_frames(
     mut frame: Bytes,
     receive: &mut (impl AsyncRead + Unpin),
     frames: mpsc::Sender<Bytes>,

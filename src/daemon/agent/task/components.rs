@@ -60,16 +60,16 @@ impl NodeTask {
                         .handle_input(component, ActivationInput::ForwardEnded, now);
                 }
             }
-            Effect::Log(instance, what, text) => {
+            Effect::Log(instance, kind, text) => {
                 context.note(component, instance.as_ref(), &text);
                 let event_log = &self.context.event_log;
-                match (what, &instance) {
-                    (Some(what), Some(instance)) => {
-                        event_log.record_instance_event(what, instance, &text)
+                match (kind, &instance) {
+                    (Some(kind), Some(instance)) => {
+                        event_log.record_instance_event(kind, instance, &text)
                     }
-                    (Some(what), None) => {
+                    (Some(kind), None) => {
                         let subject = Subject::Component(component.to_string());
-                        event_log.note(what, subject, Some(component), &text);
+                        event_log.note(kind, subject, Some(component), &text);
                     }
                     (None, _) => {}
                 }
@@ -86,10 +86,10 @@ impl NodeTask {
 
     /// Sends the admission result to a queued event. Returns the undelivered result if the request
     /// was canceled.
-    fn reply_to_waiter(&mut self, ticket: WaiterId, answer: WaitResult) -> Option<WaitResult> {
+    fn reply_to_waiter(&mut self, ticket: WaiterId, response: WaitResult) -> Option<WaitResult> {
         match self.replies.remove(&ticket) {
-            Some(reply) => reply.send(answer).err(),
-            None => Some(answer),
+            Some(reply) => reply.send(response).err(),
+            None => Some(response),
         }
     }
 
@@ -141,7 +141,6 @@ impl NodeTask {
         }
         self.context.worker_context.finish(stopped, done);
     }
-
 
     pub(crate) fn execute_assignment(&mut self, assignment: Assignment) {
         let workers = &mut self.context.source_workers;

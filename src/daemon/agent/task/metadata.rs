@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use super::Message;
 use crate::base::id::NodeId;
 use crate::base::telemetry;
-use crate::daemon::cluster::{KNOWN, NAMES, PEERS, join_token};
+use crate::daemon::cluster::{KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, join_token};
 use crate::node::KnownNodes;
 use crate::registry::writer::RegistryWriter;
 
@@ -36,30 +36,30 @@ impl PeerMetadata {
         telemetry::spawn_critical("notes", async move {
             let mut stored = Self::default();
             while changes.changed().await.is_ok() {
-                let notes = changes.borrow_and_update().clone();
-                if notes.known != stored.known {
-                    writer.note(KNOWN, &notes.known).await;
+                let peer_metadata = changes.borrow_and_update().clone();
+                if peer_metadata.known != stored.known {
+                    writer.note(KNOWN_NODES_KEY, &peer_metadata.known).await;
                     tracing::debug!(
-                        voter = !notes.known.is_newcomer,
+                        voter = !peer_metadata.known.is_newcomer,
                         "persisted the known nodes"
                     );
                     // Confirm the write to the node task. Its channel closes only on daemon
                     // shutdown, so a send error is ignored.
-                    let known = notes.known.clone();
+                    let known = peer_metadata.known.clone();
                     let _ = messages.send(Message::KnownSaved(known)).await;
                 }
-                if notes.names != stored.names {
-                    writer.note(NAMES, &notes.names).await;
+                if peer_metadata.names != stored.names {
+                    writer.note(NODE_NAMES_KEY, &peer_metadata.names).await;
                 }
-                if notes.peers != stored.peers {
-                    writer.note(PEERS, &notes.peers).await;
-                    let (dir, peers) = (data_dir.clone(), notes.peers.clone());
+                if peer_metadata.peers != stored.peers {
+                    writer.note(PEERS_KEY, &peer_metadata.peers).await;
+                    let (dir, peers) = (data_dir.clone(), peer_metadata.peers.clone());
                     let write = move || join_token::write_peers(&dir, &peers);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                         tracing::warn!(%error, "cannot store the addresses of the other nodes");
                     }
                 }
-                stored = notes;
+                stored = peer_metadata;
             }
         });
         sender

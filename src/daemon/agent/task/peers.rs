@@ -11,7 +11,7 @@ use crate::base::time::{Mono, Now, Wall};
 use crate::base::{telemetry, wire};
 use crate::crdt::PeerChange;
 use crate::daemon::DaemonError;
-use crate::daemon::cluster::{Members, REMOVED};
+use crate::daemon::cluster::{Members, NODE_REMOVED_MESSAGE};
 use crate::daemon::monitor::event_log::PublishMode;
 use crate::daemon::rpc::codec::{self, Envelope};
 use crate::daemon::rpc::server::Responder;
@@ -28,14 +28,14 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renewal interval of the node certificate, which is valid for thirty days.
-const RENEW: Duration = Duration::from_secs(24 * 3600);
+const CERT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Clock skew warning threshold in milliseconds. With NTP, skew is at most tens of milliseconds.
-const OFFSET_MAX: u64 = 500;
+const CLOCK_SKEW_WARN_MS: u64 = 500;
 
 /// Delay after startup before warning about unreachable known nodes. Covers at least two connection
 /// attempts.
-const SEARCH_TIME: Duration = Duration::from_secs(12);
+const MISSING_PEER_WARN_DELAY: Duration = Duration::from_secs(12);
 
 /// Delay before a joining node reports that it found no cluster. Covers several attempts per
 /// address.
@@ -47,9 +47,9 @@ const POST_STALL_RESET_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maps a connection close reason to failure detector evidence. `awake` is the time since this
 /// node's last stall.
-fn evidence(how: &CloseReason, awake: Option<Duration>) -> DisconnectReason {
+fn evidence(close_reason: &CloseReason, awake: Option<Duration>) -> DisconnectReason {
     let has_just_woken = awake.is_some_and(|time| time < POST_STALL_RESET_WINDOW);
-    match how {
+    match close_reason {
         CloseReason::Goodbye => DisconnectReason::Leaving,
         CloseReason::Reset if !has_just_woken => DisconnectReason::Refused,
         CloseReason::Reset | CloseReason::TimedOut | CloseReason::Failed(_) => {
@@ -62,11 +62,11 @@ fn evidence(how: &CloseReason, awake: Option<Duration>) -> DisconnectReason {
 pub(crate) struct MaintenanceTimers {
     renewed: Wall,
     /// Deadline for warning about unreachable known nodes.
-    search_ends: Option<Mono>,
+    missing_peer_deadline: Option<Mono>,
     /// Deadline for reporting a failed join.
-    newcomer_until: Option<Mono>,
+    join_deadline: Option<Mono>,
     /// End time of this node's last stall.
-    woke: Option<Mono>,
+    last_stall_end: Option<Mono>,
 }
 
 impl MaintenanceTimers {
@@ -74,9 +74,9 @@ impl MaintenanceTimers {
         let now = context.clock.mono();
         Self {
             renewed: Clock::wall(),
-            search_ends: Some(now.after(SEARCH_TIME)),
-            newcomer_until: Some(now.after(JOIN_TIMEOUT)),
-            woke: None,
+            missing_peer_deadline: Some(now.after(MISSING_PEER_WARN_DELAY)),
+            join_deadline: Some(now.after(JOIN_TIMEOUT)),
+            last_stall_end: None,
         }
     }
 }
@@ -111,7 +111,7 @@ impl NodeTask {
             TransportEvent::Connected { peer } => {
                 tracing::debug!(node = %peer.hello.node, address = %peer.hello.address, "connected");
                 self.lockout.handle_accepted(peer.hello.address);
-                if peer.clock_offset_ms.unsigned_abs() > OFFSET_MAX {
+                if peer.clock_offset_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS {
                     tracing::warn!(
                         node = %peer.hello.name, offset_ms = peer.clock_offset_ms,
                         "the clock of this node differs from ours, so schedules may run at the \
@@ -139,18 +139,22 @@ impl NodeTask {
                 self.node.handle_connected(identity, now);
                 self.publish_members();
             }
-            TransportEvent::Closed { node, how, .. } => {
-                if how == CloseReason::Reset {
+            TransportEvent::Closed {
+                node,
+                how: close_reason,
+                ..
+            } => {
+                if close_reason == CloseReason::Reset {
                     self.context.cluster.transport.abandon_data(node);
                 }
-                let awake = self.maintained.woke.map(|at| now.mono.since(at));
-                let evidence = evidence(&how, awake);
+                let awake = self.timers.last_stall_end.map(|at| now.mono.since(at));
+                let evidence = evidence(&close_reason, awake);
                 self.node.handle_closed(node, evidence, now);
             }
             TransportEvent::Call { from, bytes, reply } => match Envelope::decode(&bytes) {
                 Ok(Envelope::Node(request)) => {
-                    let answer = self.node.handle_request(from, request, now);
-                    reply.send(wire::encode(&answer).unwrap_or_default().into());
+                    let response = self.node.handle_request(from, request, now);
+                    reply.send(wire::encode(&response).unwrap_or_default().into());
                 }
                 Ok(Envelope::Rpc(request)) => {
                     let queue = &self.context.cluster.rpc_queue;
@@ -182,7 +186,8 @@ impl NodeTask {
             }
             Output::Registry(change) => self.push_change(change),
             Output::SaveKnown(known) => {
-                self.notes.send_modify(|notes| notes.known = known);
+                self.peer_metadata
+                    .send_modify(|peer_metadata| peer_metadata.known = known);
                 return true;
             }
             Output::EventRows(node, rows) => self.context.event_log.take(node, &rows),
@@ -192,7 +197,7 @@ impl NodeTask {
                 instances,
             } => self.context.event_log.part(node, &name, instances),
             Output::Component(name, effect) => self.execute_effect(&name, effect),
-            Output::LeaseExtended(name, until) => self.context.guards.extend(&name, until),
+            Output::LeaseExtended(name, until) => self.context.watchdogs.extend(&name, until),
             Output::Source(assignment) => self.execute_assignment(assignment),
             Output::Planned => {
                 if let Some(planned) = self.planned.take() {
@@ -200,7 +205,7 @@ impl NodeTask {
                 }
             }
             Output::Stalled(time) => {
-                self.maintained.woke = Some(self.context.clock.mono());
+                self.timers.last_stall_end = Some(self.context.clock.mono());
                 tracing::warn!(
                     ?time,
                     "this node stood still; it fires nothing until it knows what the others did"
@@ -215,9 +220,9 @@ impl NodeTask {
         let cluster = self.context.cluster.clone();
         let messages = self.context.worker_context.messages.clone();
         telemetry::spawn("request to a node", async move {
-            let answer = cluster.call_state_machine(to, request, timeout).await;
-            let answer = answer.ok().flatten();
-            let _ = messages.send(Message::PeerResponse(number, answer)).await;
+            let response = cluster.call_state_machine(to, request, timeout).await;
+            let response = response.ok().flatten();
+            let _ = messages.send(Message::PeerResponse(number, response)).await;
         });
     }
 
@@ -227,11 +232,11 @@ impl NodeTask {
             let info = self.peers.get(&peer.node);
             info.map_or_else(|| peer.node.to_string(), |info| info.hello.name.to_string())
         };
-        let note = |what, peer: Peer, text| {
+        let note = |kind, peer: Peer, text| {
             let live = self.node.membership().live_members();
             let live = live.map(|member| member.peer.node);
             let publish = PublishMode::membership(self.node.view().me(), peer.node, live);
-            log.record_peer_event(what, &peer, &name(&peer), text, publish);
+            log.record_peer_event(kind, &peer, &name(&peer), text, publish);
         };
         match event {
             Event::Up(peer) => {
@@ -347,13 +352,14 @@ impl NodeTask {
         let removed = &mut self.context.registry_watch.removed;
         let removed = removed.borrow_and_update().clone();
         if removed.contains(&self.node.view().me()) {
-            self.context.fatal.send_replace(Some(REMOVED.to_owned()));
+            self.context
+                .fatal
+                .send_replace(Some(NODE_REMOVED_MESSAGE.to_owned()));
         }
         self.node.handle_removed(&removed, self.context.clock.now());
         self.context.cluster.transport.set_banned(removed);
         self.publish_members();
     }
-
 
     /// Queues a change for the registry writer, coalescing to at most one per node plus one member
     /// list.
@@ -374,7 +380,6 @@ impl NodeTask {
             }
         }
     }
-
 
     pub(crate) fn maintain(&mut self) {
         let now = self.context.clock.mono();
@@ -401,27 +406,27 @@ impl NodeTask {
             self.node.handle_seeds(seeds, self.context.clock.now());
         }
         let is_over = |end: &mut Mono| *end <= now;
-        if self.maintained.search_ends.take_if(is_over).is_some() {
+        if self.timers.missing_peer_deadline.take_if(is_over).is_some() {
             self.warn_missing(&missing);
         }
-        if self.maintained.newcomer_until.take_if(is_over).is_some() && self.node.is_joining() {
+        if self.timers.join_deadline.take_if(is_over).is_some() && self.node.is_joining() {
             self.report_join_failure();
         }
         let peers: Vec<SocketAddr> = self.context.discovery.addresses().collect();
         let names = &self.context.names;
-        self.notes.send_if_modified(|notes| {
-            let is_new = notes.peers != peers || notes.names != *names;
+        self.peer_metadata.send_if_modified(|peer_metadata| {
+            let is_new = peer_metadata.peers != peers || peer_metadata.names != *names;
             if is_new {
-                notes.names.clone_from(names);
-                notes.peers = peers;
+                peer_metadata.names.clone_from(names);
+                peer_metadata.peers = peers;
             }
             is_new
         });
         // Also renew after a clock jump, since peers reject a certificate outside its validity
         // period.
         let wall = Clock::wall();
-        if u128::from(wall.0.abs_diff(self.maintained.renewed.0)) >= RENEW.as_millis() {
-            self.maintained.renewed = wall;
+        if u128::from(wall.0.abs_diff(self.timers.renewed.0)) >= CERT_RENEWAL_INTERVAL.as_millis() {
+            self.timers.renewed = wall;
             if let Err(error) = self.context.cluster.transport.renew(wall) {
                 tracing::error!(%error, "cannot renew the certificate of this node");
             }

@@ -18,7 +18,7 @@ use crate::registry::rows::Definitions;
 use crate::registry::rows::releases::ProjectSnapshot;
 
 /// Well-known container engine socket paths.
-const ENGINES: [&str; 3] = [
+const ENGINE_SOCKET_PATHS: [&str; 3] = [
     "/run/docker.sock",
     "/var/run/docker.sock",
     "/run/containerd",
@@ -73,7 +73,10 @@ impl ApiContext {
         {
             return Ok(());
         }
-        let engines = ENGINES.iter().map(Path::new).chain(self.engine.as_deref());
+        let engines = ENGINE_SOCKET_PATHS
+            .iter()
+            .map(Path::new)
+            .chain(self.engine.as_deref());
         let closed =
             Vec::from_iter(engines.map(|path| (path, "the socket of the container engine")));
         let closed = [

@@ -133,13 +133,13 @@ fn find(method: &Method, path: &str) -> Option<(&'static str, Role, ResourceScop
                 .all(|(wanted, part)| wanted == *part || wanted == "{name}")
     };
     let mut rows = ENDPOINTS.iter();
-    let (_, pattern, role, about) = rows.find(|(methods, pattern, ..)| {
+    let (_, pattern, role, scope) = rows.find(|(methods, pattern, ..)| {
         methods.split(' ').any(|one| method == one) && fits(pattern)
     })?;
     let name = percent_decode_str(parts.get(1).unwrap_or(&""))
         .decode_utf8_lossy()
         .into_owned();
-    Some((pattern, *role, *about, name))
+    Some((pattern, *role, *scope, name))
 }
 
 /// Authorizes a request. Returns its audit entry, unless the registry edit logs one itself.
@@ -150,14 +150,14 @@ pub(super) fn authorize(
     uri: &Uri,
 ) -> Result<Option<AuditEntry>, ApiError> {
     let path = uri.path();
-    let is_page = method == Method::GET && !path.starts_with("/v1");
+    let is_dashboard = method == Method::GET && !path.starts_with("/v1");
     let other = (
         "",
-        if is_page { View } else { Admin },
+        if is_dashboard { View } else { Admin },
         Cluster,
         String::new(),
     );
-    let (pattern, role, about, name) = find(method, path).unwrap_or(other);
+    let (pattern, role, scope, name) = find(method, path).unwrap_or(other);
     if caller.role() < role {
         return Err(caller
             .deny(&format!("{method} {path:.200}"))
@@ -166,10 +166,10 @@ pub(super) fn authorize(
     // Safe to collect into a map, because handlers reject duplicate parameters.
     let query: BTreeMap<String, String> =
         serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
-    let component = component_of(&context.catalog, about, &name, &query);
+    let component = component_of(&context.catalog, scope, &name, &query);
     if caller.role() < Admin {
         let is_change = role > View;
-        match (&component, about) {
+        match (&component, scope) {
             (Some(component), _) if is_change => context.may_use(caller, component)?,
             (Some(component), _) => caller.require("component", component.as_str())?,
             (None, Project) => caller.require("project", &name)?,
@@ -184,7 +184,7 @@ pub(super) fn authorize(
             // authorizes new event sources itself.
             (None, Cluster | Component | Instance | Session | Source | Setting) => {}
         }
-        if about == Setting {
+        if scope == Setting {
             context.may_use_setting(caller, method, component.as_ref(), &name)?;
         }
     }
@@ -219,12 +219,12 @@ pub(super) fn authorize(
 /// The component that a request targets.
 fn component_of(
     catalog: &Catalog,
-    about: ResourceScope,
+    scope: ResourceScope,
     name: &str,
     query: &BTreeMap<String, String>,
 ) -> Option<ComponentName> {
     let of_instance = || Some(name.parse::<InstanceId>().ok()?.component());
-    match about {
+    match scope {
         Component => name.parse().ok(),
         Instance => of_instance(),
         Session => {

@@ -20,7 +20,7 @@ type NamedCertificate = (String, Arc<CertifiedKey>);
 struct CertResolver {
     catalog: Arc<Catalog>,
     /// Certificate cache, keyed by cluster secret.
-    made: Mutex<BTreeMap<[u8; 32], NamedCertificate>>,
+    cache: Mutex<BTreeMap<[u8; 32], NamedCertificate>>,
 }
 
 impl std::fmt::Debug for CertResolver {
@@ -33,19 +33,19 @@ impl ResolvesServerCert for CertResolver {
     /// Selects the certificate by SNI, defaulting to that of the newest CA.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let keyring = self.catalog.cluster_key.keyring.borrow().clone();
-        let mut made = self.made.lock();
+        let mut cache = self.cache.lock();
         for generation in keyring.all() {
-            if let Entry::Vacant(place) = made.entry(generation.secret) {
+            if let Entry::Vacant(place) = cache.entry(generation.secret) {
                 let (authority, pair) =
                     api_certificate(&Secret::from_bytes(generation.secret)).ok()?;
                 place.insert((authority.api_name(), Arc::new(pair)));
             }
         }
-        let named = made
+        let named = cache
             .values()
             .find(|(name, _)| Some(&**name) == hello.server_name());
         named
-            .or_else(|| made.get(&keyring.newest().secret))
+            .or_else(|| cache.get(&keyring.newest().secret))
             .map(|(_, pair)| Arc::clone(pair))
     }
 }
@@ -59,7 +59,7 @@ pub(in crate::daemon::api) fn server_config(catalog: Arc<Catalog>) -> Arc<rustls
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(CertResolver {
             catalog,
-            made: Mutex::default(),
+            cache: Mutex::default(),
         }));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

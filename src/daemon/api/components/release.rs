@@ -12,7 +12,7 @@ use crate::daemon::api::{ApiContext, change};
 use crate::daemon::monitor::event_log::AUTHOR;
 use crate::deploy::release::{Release, ReleaseFailure, Stage};
 use crate::registry::edit::{EditError, EditOutcome};
-use crate::registry::rows::projects::{BeginRelease, Owner};
+use crate::registry::rows::projects::{BeginRelease, ReleaseOwner};
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
 pub(super) async fn run(
@@ -42,7 +42,10 @@ pub(super) async fn run(
         ends_instances,
         ..ProjectSnapshot::default()
     };
-    let (owner, id) = (Owner::Component(name.clone()), context.admission.random());
+    let (owner, id) = (
+        ReleaseOwner::Component(name.clone()),
+        context.admission.random(),
+    );
     let base = {
         let definitions = context.catalog.read();
         check_unlocked(&definitions, &[name.clone(), job.clone()].into())?;
@@ -110,7 +113,10 @@ async fn outcome(
     name: &ComponentName,
     id: u64,
 ) -> Result<Option<ReleaseFailure>, ApiError> {
-    let (owner, mut changes) = (Owner::Component(name.clone()), context.catalog.changes());
+    let (owner, mut changes) = (
+        ReleaseOwner::Component(name.clone()),
+        context.catalog.changes(),
+    );
     loop {
         let row = context.catalog.read().projects.of(&owner).cloned();
         let release = row
@@ -143,7 +149,7 @@ fn lost_race(name: &ComponentName) -> ApiError {
     )
 }
 
-fn busy(name: &ComponentName, why: &str) -> ApiError {
-    ApiError::new(ErrorCode::Busy, format!("component {name} {why}"))
+fn busy(name: &ComponentName, reason: &str) -> ApiError {
+    ApiError::new(ErrorCode::Busy, format!("component {name} {reason}"))
         .hint("try again later; `maelctl` waits for it")
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::admin::api::{Action, ApiError, ErrorCode, PlannedChange, ProjectPlan};
+use crate::admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, ProjectName, SourceName};
 use crate::base::time::Wall;
@@ -25,7 +25,7 @@ use crate::registry::rows::releases::dropped_sources;
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
 /// Prefixes of the fields whose values are safe to show.
-const SHOWN: [&str; 8] = [
+const NON_SECRET_FIELD_PREFIXES: [&str; 8] = [
     "image",
     "kind",
     "port",
@@ -79,18 +79,18 @@ impl ApiContext {
         };
         for job in target.external_jobs() {
             let run = planned(
-                Action::Run,
+                PlannedAction::Run,
                 "component",
                 job.as_str(),
                 Vec::new(),
-                RUNS.to_owned(),
+                JOB_RUN_EFFECT.to_owned(),
             );
             plan.changes.push(run);
         }
         for (name, wanted) in &target.components {
             let runs = target.jobs.contains(name);
             let (action, fields, effect) = match changed.get(name) {
-                None if runs => (Action::Run, Vec::new(), RUNS.to_owned()),
+                None if runs => (PlannedAction::Run, Vec::new(), JOB_RUN_EFFECT.to_owned()),
                 None => continue,
                 Some((old, new)) => {
                     self.check_nodes_for(new, &mut plan.warnings)?;
@@ -122,7 +122,7 @@ impl ApiContext {
             if target.prune {
                 let effect = "ends its instances; its volumes stay".to_owned();
                 plan.changes.push(planned(
-                    Action::Remove,
+                    PlannedAction::Remove,
                     "component",
                     name.as_str(),
                     Vec::new(),
@@ -187,8 +187,8 @@ impl ApiContext {
         let (bound, _) = self.bind(new.clone())?;
         let (placement, needs) = (self.view.placement(), needs(&bound));
         if !placement.fits_anywhere(&needs) {
-            let why = placement.explain_no_fit(&needs);
-            warnings.push(format!("no node can run {} now: {why}", new.name));
+            let reason = placement.explain_no_fit(&needs);
+            warnings.push(format!("no node can run {} now: {reason}", new.name));
         }
         Ok(())
     }
@@ -199,9 +199,9 @@ impl ApiContext {
         old: Option<(&Component, &DesiredComponent)>,
         (new, wanted): (&Component, &DesiredComponent),
         runs: bool,
-    ) -> (Action, Vec<String>, String) {
+    ) -> (PlannedAction, Vec<String>, String) {
         let Some((old, was)) = old else {
-            return (Action::Create, Vec::new(), starts(new, runs));
+            return (PlannedAction::Create, Vec::new(), starts(new, runs));
         };
         let mut fields = fields(old, new);
         let names = BTreeSet::from_iter(was.settings.keys().chain(wanted.settings.keys()));
@@ -244,7 +244,7 @@ impl ApiContext {
         } else {
             ""
         };
-        (Action::Change, fields, format!("{effect}{data}"))
+        (PlannedAction::Change, fields, format!("{effect}{data}"))
     }
 
     /// Estimated downtime in seconds: the last start's duration plus one second for the stop.
@@ -266,10 +266,10 @@ impl ApiContext {
     }
 }
 
-const RUNS: &str = "runs once, before what depends on it is changed";
+const JOB_RUN_EFFECT: &str = "runs once, before what depends on it is changed";
 
 fn planned(
-    action: Action,
+    action: PlannedAction,
     kind: &str,
     name: &str,
     fields: Vec<String>,
@@ -287,7 +287,7 @@ fn planned(
 fn starts(component: &Component, runs: bool) -> String {
     match (component.kind, component.min_instances) {
         (Kind::Job, _) if component.is_global => "runs once on each node".to_owned(),
-        (Kind::Job, _) if runs => RUNS.to_owned(),
+        (Kind::Job, _) if runs => JOB_RUN_EFFECT.to_owned(),
         (Kind::Job, _) => "does not run now".to_owned(),
         _ if component.is_global => "starts one instance on each node".to_owned(),
         (Kind::Worker, 0) => "starts no instance".to_owned(),
@@ -362,7 +362,10 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     let files = Vec::from_iter(files.filter(|one| !old.volumes.contains(one)));
     all.extend(files.iter().map(|one| format!("files at {}", one.target)));
     for path in BTreeSet::from_iter(gone.into_iter().chain(changed)) {
-        if SHOWN.iter().any(|start| path.starts_with(start)) {
+        if NON_SECRET_FIELD_PREFIXES
+            .iter()
+            .any(|start| path.starts_with(start))
+        {
             all.push(format!(
                 "{path}: {} -> {}",
                 value(&before, &path),
@@ -442,7 +445,7 @@ fn source_changes(
             listens_to(source),
         )
     };
-    let mut changes = Vec::from_iter(dropped.iter().map(|one| change(Action::Remove, one)));
+    let mut changes = Vec::from_iter(dropped.iter().map(|one| change(PlannedAction::Remove, one)));
     for source in &new {
         let has_port =
             |other: &&&Source| other.name != source.name && other.tcp_port() == source.tcp_port();
@@ -459,8 +462,10 @@ fn source_changes(
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }
         match before.sources.get(&source.name) {
-            None => changes.push(change(Action::Create, source)),
-            Some(doc) if *doc != source.to_doc() => changes.push(change(Action::Change, source)),
+            None => changes.push(change(PlannedAction::Create, source)),
+            Some(doc) if *doc != source.to_doc() => {
+                changes.push(change(PlannedAction::Change, source))
+            }
             Some(_) => {}
         }
     }

@@ -25,8 +25,8 @@ use crate::registry::workers;
 const COMPONENTS_MAX: usize = 200;
 
 fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiError> {
-    let wrong = |error| ApiError::invalid(format!("{what}: {text:.80} {error}"));
-    text.parse().map_err(wrong)
+    let invalid = |error| ApiError::invalid(format!("{what}: {text:.80} {error}"));
+    text.parse().map_err(invalid)
 }
 
 impl ApiContext {

@@ -22,7 +22,7 @@ use crate::daemon::config::AcmeConfig;
 use crate::daemon::controllers::acme::precheck;
 use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::terminal::sanitized;
-use crate::pki::certificates::{OrderErrorKind, Outcome};
+use crate::pki::certificates::{AcmeOutcome, OrderErrorKind};
 use crate::registry::rows::certificates::{seal, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TlsKey as _};
 
@@ -31,7 +31,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_SIZE: usize = 1 << 20;
 
 /// Backoff for polling a pending order.
-const POLL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
+const ORDER_POLL_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
 /// Delay before the single precheck retry, so a new name or account can replicate to all nodes.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
@@ -62,7 +63,7 @@ pub(super) async fn order(
     context: &AcmeController,
     authority: &AcmeConfig,
     name: &str,
-) -> Result<Outcome, AcmeError> {
+) -> Result<AcmeOutcome, AcmeError> {
     let addresses = precheck::resolve(name, authority.challenge_port)
         .await
         .map_err(AcmeError::transient)?;
@@ -81,7 +82,9 @@ pub(super) async fn order(
     };
     let plain = serde_json::to_vec(&placed).unwrap_or_default();
     let sealed = seal(&context.catalog.cluster_key, name, &plain);
-    sealed.map(Outcome::Ordered).map_err(AcmeError::transient)
+    sealed
+        .map(AcmeOutcome::Ordered)
+        .map_err(AcmeError::transient)
 }
 
 /// Drives an order until its certificate is issued. The caller must apply a timeout.
@@ -90,7 +93,7 @@ pub(super) async fn complete(
     authority: &AcmeConfig,
     name: &str,
     order: &str,
-) -> Result<Outcome, AcmeError> {
+) -> Result<AcmeOutcome, AcmeError> {
     let failed = |fault| move |reason| AcmeError { fault, reason };
     let plain = unseal(&context.catalog.cluster_key, name, order)
         .map_err(|error| failed(OrderErrorKind::OrderLost)(error.to_string()))?;
@@ -109,12 +112,12 @@ pub(super) async fn complete(
             fault: OrderErrorKind::Rejected,
             reason,
         } => failed(OrderErrorKind::OrderLost)(reason),
-        passing => passing,
+        transient => transient,
     })?;
-    let mut looks = 0;
+    let mut polls = 0;
     let chain = loop {
         match order.state().status {
-            OrderStatus::Pending if looks == 0 => begin_check(&mut order).await?,
+            OrderStatus::Pending if polls == 0 => begin_check(&mut order).await?,
             OrderStatus::Pending | OrderStatus::Processing => {}
             OrderStatus::Ready => {
                 order
@@ -124,8 +127,8 @@ pub(super) async fn complete(
             OrderStatus::Valid => break order.certificate().await?.unwrap_or_default(),
             OrderStatus::Invalid => return Err(order_error(&mut order).await),
         }
-        looks += 1;
-        tokio::time::sleep(POLL.pause(looks, fastrand::u64(..))).await;
+        polls += 1;
+        tokio::time::sleep(ORDER_POLL_BACKOFF.pause(polls, fastrand::u64(..))).await;
         order.refresh().await?;
     };
     let certificate = super::chain::parse(
@@ -135,7 +138,7 @@ pub(super) async fn complete(
         PrivatePkcs8KeyDer::from(key).into(),
     );
     certificate
-        .map(Outcome::Issued)
+        .map(AcmeOutcome::Issued)
         .map_err(|error| failed(OrderErrorKind::Rejected)(error.to_string()))
 }
 
@@ -233,11 +236,11 @@ impl HttpClient for AcmeHttpClient {
                 .map(reqwest::Body::wrap)
                 .try_into()
                 .map_err(failed)?;
-            let answer = tokio::time::timeout(CALL_TIMEOUT, client.execute(request))
+            let response = tokio::time::timeout(CALL_TIMEOUT, client.execute(request))
                 .await
                 .map_err(|_| Error::Other(format!("no answer within {CALL_TIMEOUT:?}").into()))?;
-            let answer = http::Response::<reqwest::Body>::from(answer.map_err(failed)?);
-            Ok(answer
+            let response = http::Response::<reqwest::Body>::from(response.map_err(failed)?);
+            Ok(response
                 .map(|body| Limited::new(body, MAX_RESPONSE_SIZE))
                 .into())
         })
@@ -272,9 +275,9 @@ impl From<Error> for AcmeError {
                 .as_ref()
                 .is_some_and(|found| found.ends_with(kind))
         };
-        let is_passing = is(":badNonce") || is(":orderNotReady") || problem.status >= Some(500);
+        let is_transient = is(":badNonce") || is(":orderNotReady") || problem.status >= Some(500);
         Self {
-            fault: if is_passing {
+            fault: if is_transient {
                 OrderErrorKind::Transient
             } else {
                 OrderErrorKind::Rejected

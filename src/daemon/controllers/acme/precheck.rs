@@ -52,7 +52,7 @@ pub(crate) async fn probe(
     thumbprint: &str,
 ) -> Result<(), PrecheckError> {
     let client = http_client::direct()?;
-    let ask = async |address: SocketAddr| {
+    let probe_address = async |address: SocketAddr| {
         let request = client.get(format!("http://{address}{CHALLENGE}check"));
         let response = request.header(HOST, name).send().await.ok()?;
         let status = response.status();
@@ -62,13 +62,13 @@ pub(crate) async fn probe(
             String::from_utf8_lossy(&body).contains(thumbprint) || status.is_redirection();
         (!is_ours).then_some((address, status.as_u16()))
     };
-    let asked = Vec::from_iter(
+    let probes = Vec::from_iter(
         addresses
             .iter()
-            .map(|address| timeout(TIMEOUT, ask(*address))),
+            .map(|address| timeout(TIMEOUT, probe_address(*address))),
     );
-    let answers = futures_util::future::join_all(asked).await;
-    match answers.into_iter().find_map(|answer| answer.ok()?) {
+    let responses = futures_util::future::join_all(probes).await;
+    match responses.into_iter().find_map(|answer| answer.ok()?) {
         Some((address, status)) => {
             Err(PrecheckError::OtherServer(name.to_owned(), address, status))
         }

@@ -16,7 +16,7 @@ use crate::base::id::AlertName;
 use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::alert::AlertFormat;
 use crate::model::terminal::sanitized;
-use crate::observe::alerts::{Message, NotificationError, SEND_TIMEOUT};
+use crate::observe::alerts::{AlertMessage, NotificationError, SEND_TIMEOUT};
 
 /// The longest URL in bytes, as in most browsers and servers.
 const URL_MAX: usize = 2048;
@@ -104,7 +104,7 @@ impl Receiver {
     pub(crate) async fn send(
         &self,
         alert: &AlertName,
-        message: &Message,
+        message: &AlertMessage,
     ) -> Result<(), NotificationError> {
         let send = async {
             let body = match self.format {
@@ -139,20 +139,21 @@ impl Receiver {
             None => client.get(self.url.clone()),
         };
         let host = self.url.host_str().unwrap_or_default();
-        let answer = request.send().await;
-        let answer = answer.map_err(|error| cause(&error.without_url()).replace(host, "HOST"))?;
-        if answer.status().is_success() {
+        let response = request.send().await;
+        let response =
+            response.map_err(|error| cause(&error.without_url()).replace(host, "HOST"))?;
+        if response.status().is_success() {
             return Ok(());
         }
-        let seconds = answer.headers().get(RETRY_AFTER);
+        let seconds = response.headers().get(RETRY_AFTER);
         let seconds = seconds.and_then(|value| value.to_str().ok()?.parse().ok());
         Err(NotificationError {
-            reason: format!("the receiver answered {}", answer.status()),
+            reason: format!("the receiver answered {}", response.status()),
             retry_after: seconds.map(Duration::from_secs),
         })
     }
 
-    async fn mail(&self, message: &Message) -> Result<(), MailError> {
+    async fn mail(&self, message: &AlertMessage) -> Result<(), MailError> {
         let mut command = tokio::process::Command::new(sendmail().await?);
         command.args(["-t", "-i"]).kill_on_drop(true);
         command
@@ -170,12 +171,15 @@ impl Receiver {
         if status.success() {
             return Ok(written?);
         }
-        let mut complaint = Vec::new();
+        let mut stderr_output = Vec::new();
         if let Some(errors) = errors {
-            let _ = errors.take(STDERR_MAX).read_to_end(&mut complaint).await;
+            let _ = errors
+                .take(STDERR_MAX)
+                .read_to_end(&mut stderr_output)
+                .await;
         }
-        let complaint = String::from_utf8_lossy(&complaint);
-        let words = complaint.split_whitespace();
+        let stderr_output = String::from_utf8_lossy(&stderr_output);
+        let words = stderr_output.split_whitespace();
         let words =
             Vec::from_iter(words.map(|word| if word.contains('@') { "ADDRESS" } else { word }));
         let stderr = sanitized(&words.join(" ")).into_owned();
@@ -186,9 +190,9 @@ impl Receiver {
 /// Locates `sendmail` in `PATH` or its conventional directories.
 async fn sendmail() -> Result<PathBuf, MailError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    folders.extend(["/usr/sbin", "/usr/lib"].map(PathBuf::from));
-    for program in folders.iter().map(|folder| folder.join("sendmail")) {
+    let mut dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
+    dirs.extend(["/usr/sbin", "/usr/lib"].map(PathBuf::from));
+    for program in dirs.iter().map(|dir| dir.join("sendmail")) {
         if tokio::fs::metadata(&program)
             .await
             .is_ok_and(|found| found.is_file())

@@ -13,7 +13,7 @@ use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
 use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{InfoChange, Message};
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::model::component::Workload;
 use crate::model::image::ImageRef;
@@ -75,9 +75,9 @@ impl Controller for ImageController {
         let Some(names) = self.runtime.images().await else {
             return Ok(());
         };
-        let marks: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
-        let marks = marks.into_iter().take(MAX_PUBLISHED).collect();
-        let change = InfoChange(Box::new(move |info| info.images = marks));
+        let hashes: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
+        let hashes = hashes.into_iter().take(MAX_PUBLISHED).collect();
+        let change = NodeInfoUpdate(Box::new(move |info| info.images = hashes));
         // Ignore a send error: the node task's channel closes only on daemon shutdown.
         let _ = self.messages.send(Message::UpdateInfo(change)).await;
         let now = self.clock.mono();
@@ -139,12 +139,14 @@ struct GcCandidates(BTreeMap<String, Mono>);
 impl GcCandidates {
     /// Returns the images to remove.
     fn due(&mut self, names: &[String], needed: &BTreeSet<String>, now: Mono) -> Vec<String> {
-        let is_left = |name: &&String| {
+        let is_unreferenced = |name: &&String| {
             ImageRef::parse(name).is_ok_and(|image| image.is_kept()) && !needed.contains(*name)
         };
-        let left = names.iter().filter(is_left);
+        let unreferenced = names.iter().filter(is_unreferenced);
         let since = |name: &String| self.0.get(name).copied().unwrap_or(now);
-        self.0 = left.map(|name| (name.clone(), since(name))).collect();
+        self.0 = unreferenced
+            .map(|name| (name.clone(), since(name)))
+            .collect();
         let due = self.0.iter();
         let due = due.filter(|(_, since)| now.since(**since) >= RETENTION);
         due.map(|(name, _)| name.clone()).collect()

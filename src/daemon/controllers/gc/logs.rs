@@ -56,14 +56,14 @@ impl LogController {
         }
     }
 
-    fn report_pruned(&self, pruned: PruneSummary, has_room: bool) {
-        let why = if has_room {
+    fn report_pruned(&self, pruned: PruneSummary, has_free_space: bool) {
+        let reason = if has_free_space {
             "logs take more than a tenth of the disk"
         } else {
             "the disk is nearly full"
         };
         let text = format!(
-            "{why}, so {} of old logs were removed early; the logs of this node are complete since {}",
+            "{reason}, so {} of old logs were removed early; the logs of this node are complete since {}",
             round_bytes(pruned.bytes),
             pruned.complete_since
         );
@@ -83,21 +83,21 @@ impl Controller for LogController {
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let logs = Arc::clone(&self.logs);
-        let room = on_disk(move || logs.disk_space()).await.flatten();
+        let disk_space = on_disk(move || logs.disk_space()).await.flatten();
         let (now, period) = (
             self.clock.mono(),
             self.logs.retention().period().min(SWEEP_INTERVAL),
         );
         let passed = self.swept_at.map(|at| now.since(at));
-        let has_room = room.is_none_or(|room| room.shortfall() == 0);
-        if has_room && passed.is_some_and(|passed| passed < period) {
+        let has_free_space = disk_space.is_none_or(|disk_space| disk_space.shortfall() == 0);
+        if has_free_space && passed.is_some_and(|passed| passed < period) {
             return Ok(());
         }
         self.swept_at = Some(now);
         let known = self.catalog.read().names().cloned().collect();
         let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.logs));
         let sweep = move || {
-            let pruned = logs.sweep(passed.unwrap_or_default(), room, &known);
+            let pruned = logs.sweep(passed.unwrap_or_default(), disk_space, &known);
             reserve.take();
             pruned
         };
@@ -107,7 +107,7 @@ impl Controller for LogController {
                 .is_none_or(|at| now.since(at) >= REPORT_INTERVAL)
         {
             self.reported_at = Some(now);
-            self.report_pruned(pruned, has_room);
+            self.report_pruned(pruned, has_free_space);
         }
         Ok(())
     }

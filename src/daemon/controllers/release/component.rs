@@ -20,29 +20,29 @@ use crate::registry::rows::{Definitions, components, revisions};
 
 pub(super) async fn commit(
     context: &ReleaseController,
-    seen: &ObservedRelease,
+    observed: &ObservedRelease,
     name: &ComponentName,
     before: &ProjectSnapshot,
     target: &ProjectSnapshot,
 ) -> Result<(), EditError> {
-    let (new, expect) = resolve(&context.catalog.read(), name, before, target)?;
-    let (component, home) = context
+    let (new, precondition) = resolve(&context.catalog.read(), name, before, target)?;
+    let (component, binding) = context
         .node_bindings
         .bind(&context.catalog, new, &[])
         .map_err(|error| EditError::Rejected(error.to_string()))?;
     let put = components::PutComponent {
         component,
         has_explicit_kind: true,
-        expect,
+        expect: precondition,
         ends: target.ends_instances,
-        home,
+        home: binding,
         serves: rollout_view::serves(&context.catalog, &context.view, name),
         why: ChangeReason::Put,
     };
-    let edit = seen.with(Some(put.into()), |_, project| {
+    let edit = observed.with(Some(put.into()), |_, project| {
         project.release.stage = Stage::Done
     });
-    let author = seen.project.release.author.clone().unwrap_or_default();
+    let author = observed.project.release.author.clone().unwrap_or_default();
     match AUTHOR.scope(author, context.writer.edit(edit)).await {
         Err(EditError::Stale(_)) => Err(EditError::Conflict),
         result => result.map(drop),
@@ -72,17 +72,19 @@ fn resolve(
         (Some(old), Some(current)) => (old, current),
         (None, Some(_)) | (Some(_), None) => return Err(conflict()),
     };
-    let expect = WritePrecondition::Version(current.version);
+    let precondition = WritePrecondition::Version(current.version);
     if current.value.is_new_version_of(&old) {
-        let why = revisions::current_revision(definitions, name).map(|revision| revision.why);
-        let is_rollback = matches!(why, Some(ChangeReason::Rollback { .. }));
-        return is_rollback.then_some((new, expect)).ok_or_else(conflict);
+        let reason = revisions::current_revision(definitions, name).map(|revision| revision.why);
+        let is_rollback = matches!(reason, Some(ChangeReason::Rollback { .. }));
+        return is_rollback
+            .then_some((new, precondition))
+            .ok_or_else(conflict);
     }
     let doc = merge(&old.to_doc(), &new.to_doc(), &current.value.to_doc());
     let merged = Component::parse_stored(name, &doc, definitions.image_volumes.of(name));
     // If the merged definition is invalid, use the release's definition unmerged, because its
     // migration has already run.
-    Ok((merged.unwrap_or(new), expect))
+    Ok((merged.unwrap_or(new), precondition))
 }
 
 /// A three-way merge in which `ours` wins conflicts.

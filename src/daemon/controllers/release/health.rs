@@ -27,7 +27,7 @@ pub(super) struct HealthTracker {
     /// Start of the wait for each component. Reset while its image is being pulled.
     pending: BTreeMap<ComponentName, Mono>,
     /// Scale-to-zero components for which a start has been requested.
-    woken: BTreeSet<ComponentName>,
+    start_requested: BTreeSet<ComponentName>,
     was_ready: BTreeSet<ComponentName>,
 }
 
@@ -111,7 +111,8 @@ impl HealthTracker {
             self.pending.remove(name);
             return Health::Ready;
         }
-        if component.min_instances == 0 && !has_enough && self.woken.insert(name.clone()) {
+        if component.min_instances == 0 && !has_enough && self.start_requested.insert(name.clone())
+        {
             let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
             // Start an instance in the background. The result is ignored, because start failures
             // are reported through node status.
@@ -133,12 +134,12 @@ impl HealthTracker {
         if waited < component.rollout.deadline {
             return Health::Pending;
         }
-        let why = problem
+        let reason = problem
             .cloned()
             .unwrap_or_else(|| format!("`maelctl explain placement {name}` may say why"));
         let time = format_duration(component.rollout.deadline);
         Health::Failed(format!(
-            "after {time} only {ready} of its instances are ready: {why}"
+            "after {time} only {ready} of its instances are ready: {reason}"
         ))
     }
 }

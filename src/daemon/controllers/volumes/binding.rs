@@ -42,15 +42,15 @@ impl BindingController {
             self.catalog.read().sharers(&component),
             self.node_bindings.view.placement(),
         );
-        let home = self.node_bindings.with(|places| {
-            let shared = places.shared_binding(&component, &sharers, &placement);
+        let binding = self.node_bindings.with(|directory| {
+            let shared = directory.shared_binding(&component, &sharers, &placement);
             shared
                 .ok()
                 .flatten()
-                .or_else(|| places.new_binding(&component))
+                .or_else(|| directory.new_binding(&component))
         })?;
-        let from = component.home.as_ref().map(|home| home.node);
-        Some(node_bindings::bind(name.clone(), from, home))
+        let from = component.home.as_ref().map(|binding| binding.node);
+        Some(node_bindings::bind(name.clone(), from, binding))
     }
 }
 

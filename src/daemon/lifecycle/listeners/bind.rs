@@ -18,13 +18,13 @@ pub(super) fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let is_everywhere = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let is_wildcard = address.ip() == Ipv6Addr::UNSPECIFIED;
     let socket = match net::socket_with(family, SocketType::STREAM, flags, None) {
         // Fall back to IPv4 on systems without IPv6.
-        Err(_) if is_everywhere => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
+        Err(_) if is_wildcard => return bind_tcp((Ipv4Addr::UNSPECIFIED, address.port()).into()),
         socket => socket?,
     };
-    if is_everywhere {
+    if is_wildcard {
         // Dual-stack, regardless of `net.ipv6.bindv6only`.
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
@@ -53,7 +53,7 @@ pub(super) fn bind_udp(address: SocketAddr) -> io::Result<OwnedFd> {
 /// Listens on an owner-only Unix socket, replacing a stale one left by a killed daemon.
 pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     match fs::symlink_metadata(path) {
-        Ok(there) if !there.file_type().is_socket() => {
+        Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(io::Error::other("a file that is not a socket is there"));
         }
         Ok(_) => {
@@ -66,8 +66,8 @@ pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
     }
     // Bind under a temporary name and rename after `chmod`, so that no client can connect in
     // between.

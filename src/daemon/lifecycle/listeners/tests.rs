@@ -44,7 +44,7 @@ fn sockets_are_passed_with_their_flags_and_addresses() {
 
 #[tokio::test]
 async fn new_port_listens_immediately_only_in_a_successor() {
-    let listener = || Listener {
+    let listener = || ListenerConfig {
         flag: "--https",
         what: "requests with TLS",
         address: Address::Tcp((Ipv4Addr::LOCALHOST, 0).into()),
@@ -62,7 +62,7 @@ async fn new_port_listens_immediately_only_in_a_successor() {
 
 #[test]
 fn two_flags_may_have_one_port_only_at_different_addresses() {
-    let listener = |flag, address: &str| Listener {
+    let listener = |flag, address: &str| ListenerConfig {
         flag,
         what: "requests",
         address: Address::Tcp(address.parse().expect("an address")),

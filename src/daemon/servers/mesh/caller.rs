@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::DropGuard;
 
 use super::socket_holder::{self, SocketHolderClient};
-use super::{MeshState, Target, redirect};
+use super::{MeshDestination, MeshState, redirect};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::daemon::lifecycle::listeners::BACKLOG;
@@ -38,10 +38,10 @@ const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 const HOLDER_KILLED_MESSAGE: &str = "its process maelstrom-keeper was killed, so its calls will fail after the next \
                          restart or upgrade of maelstromd; `maelctl restart` mends that";
 
-struct Caller {
+struct CallerSockets {
     shared: Arc<MeshState>,
     id: InstanceId,
-    folder: PathBuf,
+    dir: PathBuf,
     names: MeshNames,
     holder: Option<SocketHolderClient>,
     is_redirected: bool,
@@ -55,18 +55,13 @@ struct Caller {
 }
 
 /// Serves an instance until it exits or the mesh stops accepting.
-pub(super) async fn serve(
-    shared: Arc<MeshState>,
-    id: InstanceId,
-    folder: PathBuf,
-    names: MeshNames,
-) {
+pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, names: MeshNames) {
     let stop = shared.stop.clone();
-    let mut caller = Caller {
-        is_redirected: folder.join(REDIRECTED).exists(),
+    let mut caller = CallerSockets {
+        is_redirected: dir.join(REDIRECTED).exists(),
         shared,
         id,
-        folder,
+        dir,
         names,
         holder: None,
         bound: BTreeMap::new(),
@@ -75,7 +70,7 @@ pub(super) async fn serve(
         logged: BTreeSet::new(),
     };
     stop.run_until_cancelled(async {
-        while caller.folder.exists() {
+        while caller.dir.exists() {
             if let Err(error) = caller.run().await {
                 caller.log_once(format!("its calls cannot be served yet: {error}"));
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -85,16 +80,16 @@ pub(super) async fn serve(
     .await;
 }
 
-impl Caller {
+impl CallerSockets {
     async fn run(&mut self) -> io::Result<()> {
         self.holder = None;
-        let listener = socket_holder::listen(&self.folder)?;
+        let listener = socket_holder::listen(&self.dir)?;
         let services = &self.shared.services;
         let (mut changes, mut yielded) = (
             services.catalog.changes(),
             services.host_ports.yielded.subscribe(),
         );
-        while self.folder.exists() {
+        while self.dir.exists() {
             let next_holder = async {
                 match &mut self.holder {
                     Some(holder) => holder.ended().await,
@@ -132,7 +127,7 @@ impl Caller {
 
     async fn until_gone(&self, limit: Duration) {
         let gone = async {
-            while self.folder.exists() {
+            while self.dir.exists() {
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
         };
@@ -156,7 +151,7 @@ impl Caller {
             match redirect::add(holder.pid().unwrap_or(0)).await {
                 Ok(()) => {
                     self.is_redirected = true;
-                    std::fs::write(self.folder.join(REDIRECTED), "")?;
+                    std::fs::write(self.dir.join(REDIRECTED), "")?;
                 }
                 Err(error) => self.log_once(format!(
                     "it reaches only the known ports of other components, because maelstromd cannot \
@@ -178,8 +173,9 @@ impl Caller {
         let mut wanted = BTreeMap::new();
         let at = |address: Ipv4Addr, port| SocketAddrV4::new(address, port);
         let invoke_api = self.names.invoke_api.map(|address| at(address, CALL_PORT));
-        wanted
-            .extend(invoke_api.map(|address| (address, (Target::InvokeApi, "lambda".to_owned()))));
+        wanted.extend(
+            invoke_api.map(|address| (address, (MeshDestination::InvokeApi, "lambda".to_owned()))),
+        );
         for callee in self.names.callees.clone() {
             let ports = self.ports_of(&callee).await;
             if !self.is_redirected {
@@ -190,7 +186,7 @@ impl Caller {
                 ));
             }
             for port in ports {
-                let target = Target::Component(callee.component.clone());
+                let target = MeshDestination::Component(callee.component.clone());
                 wanted.insert(at(callee.address, port), (target, callee.name.clone()));
             }
         }
@@ -241,8 +237,8 @@ impl Caller {
                     ports.insert(PORT);
                 }
             }
-            let is_it = |id: &InstanceId| id.component() == callee.component;
-            let is_yielded = services.host_ports.yielded.borrow().iter().any(is_it);
+            let is_callee = |id: &InstanceId| id.component() == callee.component;
+            let is_yielded = services.host_ports.yielded.borrow().iter().any(is_callee);
             if let Some(port) = component
                 .host_port()
                 .filter(|_| is_yielded && self.names.is_on_host)
@@ -266,7 +262,11 @@ impl Caller {
 
     /// Listens on one address. The outer error is a socket holder failure; the inner error means
     /// that this address could not be opened.
-    async fn open(&mut self, address: SocketAddrV4, target: Target) -> io::Result<io::Result<()>> {
+    async fn open(
+        &mut self,
+        address: SocketAddrV4,
+        target: MeshDestination,
+    ) -> io::Result<io::Result<()>> {
         if !self.bound.contains_key(&address) {
             if let (true, Some(holder)) = (self.unbound.is_empty(), &mut self.holder) {
                 self.unbound.extend(holder.new_socket().await?);
@@ -285,16 +285,16 @@ impl Caller {
             return Ok(Ok(()));
         };
         Ok(listen(socket).map(|listener| {
-            let (shared, ends) = (Arc::clone(&self.shared), self.shared.stop.child_token());
-            *task = Some(ends.clone().drop_guard());
+            let (shared, cancel) = (Arc::clone(&self.shared), self.shared.stop.child_token());
+            *task = Some(cancel.clone().drop_guard());
             let serve = shared.listen(listener, self.id.clone(), target, self.is_redirected);
-            telemetry::spawn_supervised("calls", ends.run_until_cancelled_owned(serve));
+            telemetry::spawn_supervised("calls", cancel.run_until_cancelled_owned(serve));
         }))
     }
 
     /// Writes a message to the instance log, suppressing duplicates.
     fn log_once(&mut self, text: String) {
-        if self.folder.exists() && self.logged.insert(text.clone()) {
+        if self.dir.exists() && self.logged.insert(text.clone()) {
             self.shared.note(&self.id, text);
         }
     }

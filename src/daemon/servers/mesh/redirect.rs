@@ -36,12 +36,12 @@ fn run(pid: i32) -> io::Result<()> {
     iptables.args(["--wait", "10", "-t", "nat", "-A", "OUTPUT", "-p", "tcp"]);
     iptables.args(["-d", CONTAINER_RANGE, "-j", "DNAT", "--to-destination"]);
     iptables.arg(format!(":{CALL_PORT}")).stdin(Stdio::null());
-    let failed = |why: &str| io::Error::other(format!("iptables: {}", why.trim()));
-    let ended = iptables.output();
-    let ended = ended.map_err(|error| failed(&error.to_string()))?;
-    if ended.status.success() {
+    let failed = |reason: &str| io::Error::other(format!("iptables: {}", reason.trim()));
+    let output = iptables.output();
+    let output = output.map_err(|error| failed(&error.to_string()))?;
+    if output.status.success() {
         Ok(())
     } else {
-        Err(failed(&String::from_utf8_lossy(&ended.stderr)))
+        Err(failed(&String::from_utf8_lossy(&output.stderr)))
     }
 }

@@ -17,8 +17,8 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::supervisor::socket_holder::{Message, SOCKETS_MAX, socket_path};
 
 /// Listens for the socket holder in the instance directory, replacing a previous daemon's socket.
-pub(super) fn listen(folder: &Path) -> io::Result<UnixListener> {
-    let (path, _folder) = socket_path(folder)?;
+pub(super) fn listen(dir: &Path) -> io::Result<UnixListener> {
+    let (path, _dir) = socket_path(dir)?;
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
     // Make the socket world-writable, because a container may run as any user. Parent directory

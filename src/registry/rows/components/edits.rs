@@ -46,13 +46,16 @@ impl From<PutComponent> for Edit {
                 new.serves,
                 now,
             )?;
-            if let Some(home) = &new.home {
-                writes.splice(..0, definitions.node_bindings.replaced(name, home)?);
+            if let Some(binding) = &new.home {
+                writes.splice(..0, definitions.node_bindings.replaced(name, binding)?);
                 writes.splice(
                     ..0,
-                    volume_claims::follow(definitions, &component, home.node)?,
+                    volume_claims::follow(definitions, &component, binding.node)?,
                 );
-                writes.splice(..0, volume_moves::revived(definitions, &component, home)?);
+                writes.splice(
+                    ..0,
+                    volume_moves::revived(definitions, &component, binding)?,
+                );
             }
             let overrides = overrides::write(name, definitions.overrides.of(name).end(now))?;
             if new.ends && writes.iter().all(|write| write.key != overrides.key) {
@@ -87,12 +90,12 @@ pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
     })
 }
 
-/// Records a revision's outcome and, on failure, rolls back to `back_to` if given.
+/// Records a revision's outcome and, on failure, rolls back to `rollback_to` if given.
 pub(crate) fn record_outcome(
     name: ComponentName,
     number: u32,
     outcome: Outcome,
-    back_to: Option<u32>,
+    rollback_to: Option<u32>,
 ) -> Edit {
     Edit::new(move |definitions, now| {
         let Some(revision) =
@@ -108,12 +111,12 @@ pub(crate) fn record_outcome(
             }
             Some(_) | None => None,
         };
-        let event = outcome_event(number, &outcome, back_to);
-        let mut edited = match outcome {
-            Outcome::Failed { problem } | Outcome::Errors { problem } if back_to.is_some() => {
+        let event = outcome_event(number, &outcome, rollback_to);
+        let mut edit_outcome = match outcome {
+            Outcome::Failed { problem } | Outcome::Errors { problem } if rollback_to.is_some() => {
                 let of = number;
-                let why = |to| ChangeReason::Rollback { of, to, problem };
-                EditOutcome::of(roll_back(definitions, &name, back_to, why, now)?)
+                let reason = |to| ChangeReason::Rollback { of, to, problem };
+                EditOutcome::of(roll_back(definitions, &name, rollback_to, reason, now)?)
             }
             Outcome::Failed { .. }
             | Outcome::Errors { .. }
@@ -122,10 +125,10 @@ pub(crate) fn record_outcome(
                 EditOutcome::of(revisions::marked(definitions, &name, number, outcome)?)
             }
         };
-        edited.writes.extend(release);
+        edit_outcome.writes.extend(release);
         Ok(match event {
-            Some((what, text)) => edited.logged(AuditEntry::component(what, &name, text)),
-            None => edited,
+            Some((kind, text)) => edit_outcome.logged(AuditEntry::component(kind, &name, text)),
+            None => edit_outcome,
         })
     })
 }
@@ -134,9 +137,9 @@ pub(crate) fn record_outcome(
 fn outcome_event(
     number: u32,
     outcome: &Outcome,
-    back_to: Option<u32>,
+    rollback_to: Option<u32>,
 ) -> Option<(EventKind, String)> {
-    Some(match (outcome.problem(), back_to) {
+    Some(match (outcome.problem(), rollback_to) {
         (None, _) if *outcome == Outcome::Proven => return None,
         (None, _) => (
             EventKind::RolledOut,
@@ -178,20 +181,20 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         if !users.is_empty() {
             return Err(EditError::RunsBefore { users });
         }
-        let mut edited = EditOutcome::default();
-        let (writes, mut along) = (&mut edited.writes, Vec::new());
+        let mut edit_outcome = EditOutcome::default();
+        let (writes, mut also_removed) = (&mut edit_outcome.writes, Vec::new());
         for source in definitions.sources.of(&name) {
             writes.extend(sources::removed(
                 definitions,
                 source,
                 WritePrecondition::Any,
             )?);
-            edited.sources.push(source.clone());
-            along.push(format!("source {source}"));
+            edit_outcome.sources.push(source.clone());
+            also_removed.push(format!("source {source}"));
         }
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
-        let owner = projects::Owner::Component(name.clone());
+        let owner = projects::ReleaseOwner::Component(name.clone());
         // Keep the rows of an in-progress release: it must hold its lock until its job has exited,
         // and then fails with a conflict.
         if definitions
@@ -203,7 +206,8 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         }
         // Keep a binding that lists volumes: they outlive the component, and another component may
         // mount them.
-        if (definitions.node_bindings.own(&name)).is_some_and(|home| home.volumes.is_empty()) {
+        if (definitions.node_bindings.own(&name)).is_some_and(|binding| binding.volumes.is_empty())
+        {
             writes.push(node_bindings::write(&name, None)?);
         }
         writes.extend(volume_claims::orphan(definitions, &name)?);
@@ -213,16 +217,16 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
                 name: setting.clone(),
             };
             writes.push(SettingRows::write(&key.row_name(), None)?);
-            edited.settings.push(setting.clone());
-            along.push(format!("setting {setting}"));
+            edit_outcome.settings.push(setting.clone());
+            also_removed.push(format!("setting {setting}"));
         }
         writes.push(ComponentRows::write_if(&name, None, expect)?);
-        let text = if along.is_empty() {
+        let text = if also_removed.is_empty() {
             "removed".to_owned()
         } else {
-            format!("removed, with {}", along.join(", "))
+            format!("removed, with {}", also_removed.join(", "))
         };
-        Ok(edited.logged(AuditEntry::component(EventKind::Removed, &name, text)))
+        Ok(edit_outcome.logged(AuditEntry::component(EventKind::Removed, &name, text)))
     })
 }
 
@@ -254,17 +258,17 @@ fn put(
     definitions: &Definitions,
     component: &Component,
     expect: WritePrecondition,
-    why: ChangeReason,
+    reason: ChangeReason,
     serves: bool,
     now: Wall,
 ) -> Result<Vec<Write>, EditError> {
     let before = definitions.component(&component.name);
     let before = before.map(|entry| &*entry.value);
     let mut component = before.map_or_else(|| component.clone(), |one| component.bound_like(one));
-    if let Some(before) = before.filter(|_| why != ChangeReason::Put) {
+    if let Some(before) = before.filter(|_| reason != ChangeReason::Put) {
         component.inherit_credentials(before);
     }
-    let replaced = revisions::replaced(definitions, &component, why, serves, now)?;
+    let replaced = revisions::replaced(definitions, &component, reason, serves, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
     // Terminate instances with per-instance volumes, which would otherwise keep writing ephemeral
@@ -292,11 +296,13 @@ mod tests {
     use crate::registry::rows::image_volumes;
 
     fn make(registry: &mut Registry, edit: Edit) -> Vec<String> {
-        let edited = edit
+        let edit_outcome = edit
             .check(&Definitions::of(registry), Wall(5))
             .expect("possible");
-        registry.write(edited.writes, Wall(5)).expect("written");
-        edited.warnings
+        registry
+            .write(edit_outcome.writes, Wall(5))
+            .expect("written");
+        edit_outcome.warnings
     }
 
     #[test]

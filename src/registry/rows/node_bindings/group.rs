@@ -21,7 +21,10 @@ pub(crate) struct VolumeGroup {
 impl VolumeGroup {
     /// Returns the bound nodes: one, unless several nodes have volumes of the same name.
     pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
-        self.node_bindings.values().map(|home| home.node).collect()
+        self.node_bindings
+            .values()
+            .map(|binding| binding.node)
+            .collect()
     }
 }
 
@@ -46,7 +49,7 @@ impl Definitions {
             open.extend(
                 node_bindings
                     .iter()
-                    .flat_map(|(_, home)| home.volumes.clone()),
+                    .flat_map(|(_, binding)| binding.volumes.clone()),
             );
             group.node_bindings.extend(node_bindings);
         }
@@ -56,9 +59,9 @@ impl Definitions {
     /// Returns the components that share a volume not yet in `component`'s binding.
     pub(crate) fn sharers(&self, component: &Component) -> SharedVolumeUsers {
         let mut sharers = SharedVolumeUsers::default();
-        let home = component.home.as_ref();
+        let binding = component.home.as_ref();
         for volume in component.named_volumes().map(|volume| &volume.source) {
-            if home.is_some_and(|home| home.volumes.contains(volume)) {
+            if binding.is_some_and(|binding| binding.volumes.contains(volume)) {
                 continue;
             }
             let others = self
@@ -81,13 +84,13 @@ impl Definitions {
     pub(crate) fn future_sharers(
         &self,
         component: &Component,
-        coming: &[Component],
+        pending: &[Component],
     ) -> SharedVolumeUsers {
         let volumes = |one: &Component| {
             BTreeSet::from_iter(one.named_volumes().map(|one| one.source.clone()))
         };
         let (mut sharers, own) = (self.sharers(component), volumes(component));
-        let (mut joined, mut others) = (own.clone(), Vec::from_iter(coming));
+        let (mut joined, mut others) = (own.clone(), Vec::from_iter(pending));
         while let Some(at) = others
             .iter()
             .position(|one| !volumes(one).is_disjoint(&joined))
@@ -98,7 +101,7 @@ impl Definitions {
                 !component
                     .home
                     .iter()
-                    .any(|home| home.volumes.contains(*name))
+                    .any(|binding| binding.volumes.contains(*name))
             };
             sharers
                 .volumes

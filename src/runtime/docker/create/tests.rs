@@ -128,7 +128,7 @@ fn inspected(mode: &str, networks: &[(&str, &str)]) -> ContainerInspectResponse 
 }
 
 #[test]
-fn the_address_is_that_on_the_network_of_the_component() {
+fn address_is_taken_from_component_network() {
     let at =
         |mode: &str, networks: &[(&str, &str)]| address(&inspected(mode, networks), 80).to_string();
     assert_eq!(at("default", &[("bridge", "172.17.0.2")]), "172.17.0.2:80");

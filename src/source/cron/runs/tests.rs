@@ -38,7 +38,7 @@ fn rules(doc: Value) -> SchedulePolicy {
 /// A simulated node with its policy, run history and clock.
 struct Fixture {
     rules: SchedulePolicy,
-    ledger: RunHistory,
+    history: RunHistory,
     kind: Kind,
     me: NodeIncarnation,
     mine: BTreeSet<RunKey>,
@@ -49,10 +49,10 @@ struct Fixture {
 impl Fixture {
     /// Starts at noon, with a schedule that was defined then.
     fn new(doc: Value) -> Self {
-        let ledger = RunHistory::starting_at(Wall(NOON));
+        let history = RunHistory::starting_at(Wall(NOON));
         Self {
             rules: rules(doc),
-            ledger,
+            history,
             kind: Kind::Service,
             me: A,
             mine: BTreeSet::new(),
@@ -69,9 +69,10 @@ impl Fixture {
             held => held.is_some_and(|(holder, _)| self.gone.contains(&holder)),
         };
         let now = Wall(self.now);
-        let turn = self.rules.tick(&mut self.ledger, now, self.me, &is_lost);
-        self.mine.extend(turn.fire.iter().map(Run::key));
-        turn.fire
+        let tick_result = self.rules.tick(&mut self.history, now, self.me, &is_lost);
+        self.mine.extend(tick_result.fire.iter().map(Run::key));
+        tick_result
+            .fire
             .iter()
             .map(|run| (run.id().planned.0 - NOON) / 1000)
             .collect()
@@ -82,7 +83,7 @@ impl Fixture {
             planned: Wall(NOON + planned * 1000),
             is_manual: false,
         };
-        let run = self.ledger.run(id).cloned().expect("an open run");
+        let run = self.history.run(id).cloned().expect("an open run");
         self.mine.remove(&run.key());
         let outcome = Outcome {
             status,
@@ -94,7 +95,7 @@ impl Fixture {
         };
         let (now, kind) = (Wall(self.now), self.kind);
         self.rules
-            .end(&mut self.ledger, &run, now, outcome, kind, u64::MAX);
+            .end(&mut self.history, &run, now, outcome, kind, u64::MAX);
     }
 
     /// Finished attempts by scheduled second.
@@ -106,7 +107,7 @@ impl Fixture {
                 ended.outcome.status,
             )
         };
-        self.ledger.ended().iter().map(shown).collect()
+        self.history.ended().iter().map(shown).collect()
     }
 
     /// Fails over to another node with the same history.
@@ -118,16 +119,16 @@ impl Fixture {
 
 #[test]
 fn scheduled_time_fires_once_and_new_schedule_does_not_catch_up() {
-    let mut world = Fixture::new(json!({"missed": "all"}));
-    assert_eq!(world.tick(0), [0; 0]);
-    assert_eq!(world.tick(59), [0; 0]);
-    assert_eq!(world.tick(60), [60]);
-    assert_eq!(world.tick(61), [0; 0]);
-    world.end(60, Status::Ok);
-    world.moves_to(B);
-    assert_eq!(world.tick(62), [0; 0]);
-    assert_eq!(world.tick(120), [120]);
-    assert_eq!(world.ended(), [(60, 1, Status::Ok)]);
+    let mut fixture = Fixture::new(json!({"missed": "all"}));
+    assert_eq!(fixture.tick(0), [0; 0]);
+    assert_eq!(fixture.tick(59), [0; 0]);
+    assert_eq!(fixture.tick(60), [60]);
+    assert_eq!(fixture.tick(61), [0; 0]);
+    fixture.end(60, Status::Ok);
+    fixture.moves_to(B);
+    assert_eq!(fixture.tick(62), [0; 0]);
+    assert_eq!(fixture.tick(120), [120]);
+    assert_eq!(fixture.ended(), [(60, 1, Status::Ok)]);
 }
 
 #[test]
@@ -138,15 +139,15 @@ fn catch_up_follows_missed_policy() {
         ("all:3", vec![480, 540, 600]),
         ("all", vec![60, 120, 180, 240, 300, 360, 420, 480, 540, 600]),
     ] {
-        let mut world = Fixture::new(json!({"missed": missed}));
-        assert_eq!(world.tick(630), fired, "{missed}");
-        let skipped = world
+        let mut fixture = Fixture::new(json!({"missed": missed}));
+        assert_eq!(fixture.tick(630), fired, "{missed}");
+        let skipped = fixture
             .ended()
             .iter()
             .filter(|(_, _, status)| *status == Status::Skipped)
             .count();
         assert_eq!(skipped, usize::from(missed != "all"), "{missed}");
-        assert_eq!(world.tick(631), [0; 0], "{missed}");
+        assert_eq!(fixture.tick(631), [0; 0], "{missed}");
     }
     // A run is still on time after another node took over.
     assert_eq!(Fixture::new(json!({"missed": "none"})).tick(604), [600]);
@@ -162,26 +163,26 @@ fn catch_up_follows_missed_policy() {
 
 #[test]
 fn catch_up_after_long_outage_is_bounded() {
-    let mut world = Fixture::new(
+    let mut fixture = Fixture::new(
         json!({"schedule": "* * * * * *", "missed": "all:7", "start_deadline": "168h"}),
     );
-    assert_eq!(world.tick(300 * 3600).len(), 7);
-    assert_eq!(world.ledger.ended().len(), 1);
+    assert_eq!(fixture.tick(300 * 3600).len(), 7);
+    assert_eq!(fixture.history.ended().len(), 1);
     // Runs beyond the limit on open runs are skipped individually.
-    let mut world = Fixture::new(json!({"schedule": "* * * * * *", "missed": "all"}));
-    assert_eq!(world.tick(3000).len(), OPEN_MAX);
+    let mut fixture = Fixture::new(json!({"schedule": "* * * * * *", "missed": "all"}));
+    assert_eq!(fixture.tick(3000).len(), OPEN_MAX);
 }
 
 #[test]
 fn clock_jumps_neither_duplicate_nor_block_runs() {
-    let mut world = Fixture::new(json!({"missed": "all:5"}));
-    assert_eq!(world.tick(60), [60]);
-    assert_eq!(world.tick(0), [0; 0]);
-    assert_eq!(world.tick(60), [0; 0]);
+    let mut fixture = Fixture::new(json!({"missed": "all:5"}));
+    assert_eq!(fixture.tick(60), [60]);
+    assert_eq!(fixture.tick(0), [0; 0]);
+    assert_eq!(fixture.tick(60), [0; 0]);
     // The clock briefly jumps an hour ahead; runs fired during the jump do not count.
-    assert_eq!(world.tick(3600).len(), 5);
-    assert_eq!(world.tick(120), [120]);
-    assert_eq!(world.tick(3660), [3420, 3480, 3540, 3600, 3660]);
+    assert_eq!(fixture.tick(3600).len(), 5);
+    assert_eq!(fixture.tick(120), [120]);
+    assert_eq!(fixture.tick(3660), [3420, 3480, 3540, 3600, 3660]);
 }
 
 #[test]
@@ -234,17 +235,17 @@ fn overlap_policy_is_cluster_wide() {
 
 #[test]
 fn failed_run_retries_with_backoff_and_same_id() {
-    let mut world = Fixture::new(json!({"retries": 2}));
-    assert_eq!(world.tick(60), [60]);
-    world.end(60, Status::Failed);
-    assert_eq!(world.tick(60), [0; 0]);
-    assert_eq!(world.tick(61), [60]);
-    world.end(60, Status::Failed);
-    assert_eq!((world.tick(62), world.tick(63)), (vec![], vec![60]));
-    world.end(60, Status::Failed);
-    assert_eq!(world.tick(119), [0; 0]);
+    let mut fixture = Fixture::new(json!({"retries": 2}));
+    assert_eq!(fixture.tick(60), [60]);
+    fixture.end(60, Status::Failed);
+    assert_eq!(fixture.tick(60), [0; 0]);
+    assert_eq!(fixture.tick(61), [60]);
+    fixture.end(60, Status::Failed);
+    assert_eq!((fixture.tick(62), fixture.tick(63)), (vec![], vec![60]));
+    fixture.end(60, Status::Failed);
+    assert_eq!(fixture.tick(119), [0; 0]);
     assert_eq!(
-        world.ended(),
+        fixture.ended(),
         [
             (60, 1, Status::Failed),
             (60, 2, Status::Failed),
@@ -254,19 +255,19 @@ fn failed_run_retries_with_backoff_and_same_id() {
 }
 
 #[test]
-fn a_failed_run_of_a_function_is_tried_three_times_unless_its_schedule_says_otherwise() {
+fn function_run_is_attempted_three_times_by_default() {
     for (doc, kind, attempts) in [
         (json!({}), Kind::Function, 3),
         (json!({"retries": 0}), Kind::Function, 1),
         (json!({"delivery": "at-most-once"}), Kind::Function, 1),
         (json!({}), Kind::Job, 1),
     ] {
-        let mut world = Fixture::new(doc);
-        world.kind = kind;
+        let mut fixture = Fixture::new(doc);
+        fixture.kind = kind;
         let fired = [60, 61, 63, 67, 75].map(|second| {
-            let fired = !world.tick(second).is_empty();
+            let fired = !fixture.tick(second).is_empty();
             if fired {
-                world.end(60, Status::Failed);
+                fixture.end(60, Status::Failed);
             }
             fired
         });
@@ -277,101 +278,101 @@ fn a_failed_run_of_a_function_is_tried_three_times_unless_its_schedule_says_othe
 
 #[test]
 fn pending_retry_expires_during_long_pause() {
-    let mut world =
+    let mut fixture =
         Fixture::new(json!({"schedule": "0 12 * * *", "retries": 2, "start_deadline": "10m"}));
-    assert_eq!(world.tick(86_400), [86_400]);
-    world.end(86_400, Status::Failed);
-    assert_eq!(world.tick(86_400 + 700), [0; 0]);
+    assert_eq!(fixture.tick(86_400), [86_400]);
+    fixture.end(86_400, Status::Failed);
+    assert_eq!(fixture.tick(86_400 + 700), [0; 0]);
     let ended = [(86_400, 1, Status::Failed), (86_400, 2, Status::Skipped)];
-    assert_eq!(world.ended(), ended);
+    assert_eq!(fixture.ended(), ended);
 }
 
 #[test]
 fn lost_run_is_retried_unless_at_most_once() {
     for (delivery, fired) in [("at-least-once", vec![60]), ("at-most-once", vec![])] {
-        let mut world = Fixture::new(json!({"delivery": delivery}));
-        assert_eq!(world.tick(60), [60]);
-        world.moves_to(B);
-        assert_eq!(world.tick(61), [0; 0], "{delivery}: it may be alive");
-        world.gone.push(A);
-        assert_eq!(world.tick(62), fired, "{delivery}");
-        assert_eq!(world.ended(), [(60, 1, Status::Lost)], "{delivery}");
-        assert_eq!(world.tick(63), [0; 0], "{delivery}");
+        let mut fixture = Fixture::new(json!({"delivery": delivery}));
+        assert_eq!(fixture.tick(60), [60]);
+        fixture.moves_to(B);
+        assert_eq!(fixture.tick(61), [0; 0], "{delivery}: it may be alive");
+        fixture.gone.push(A);
+        assert_eq!(fixture.tick(62), fired, "{delivery}");
+        assert_eq!(fixture.ended(), [(60, 1, Status::Lost)], "{delivery}");
+        assert_eq!(fixture.tick(63), [0; 0], "{delivery}");
     }
     // A run held by an earlier incarnation of the same node also counts as lost.
-    let mut world = Fixture::new(json!({}));
-    assert_eq!(world.tick(60), [60]);
-    world.moves_to(NodeIncarnation {
+    let mut fixture = Fixture::new(json!({}));
+    assert_eq!(fixture.tick(60), [60]);
+    fixture.moves_to(NodeIncarnation {
         incarnation: 2,
         ..A
     });
-    world.gone.push(A);
-    assert_eq!(world.tick(61), [60]);
+    fixture.gone.push(A);
+    assert_eq!(fixture.tick(61), [60]);
 }
 
 #[test]
 fn lost_run_is_retried_despite_zero_retries() {
     for (delivery, fired) in [("at-least-once", vec![60]), ("at-most-once", vec![])] {
-        let mut world = Fixture::new(json!({"delivery": delivery}));
-        assert_eq!(world.tick(60), [60]);
-        world.end(60, Status::Lost);
-        assert_eq!(world.tick(61), fired, "{delivery}");
-        assert_eq!(world.ended(), [(60, 1, Status::Lost)], "{delivery}");
+        let mut fixture = Fixture::new(json!({"delivery": delivery}));
+        assert_eq!(fixture.tick(60), [60]);
+        fixture.end(60, Status::Lost);
+        assert_eq!(fixture.tick(61), fired, "{delivery}");
+        assert_eq!(fixture.ended(), [(60, 1, Status::Lost)], "{delivery}");
     }
 }
 
 #[test]
 fn jitter_shifts_start_but_not_run_id() {
-    let mut world = Fixture::new(json!({"jitter": "50s"}));
-    let shift = world.rules.start_delay().as_secs() + 1;
+    let mut fixture = Fixture::new(json!({"jitter": "50s"}));
+    let shift = fixture.rules.start_delay().as_secs() + 1;
     assert!((1..=50).contains(&shift));
     assert_eq!(
-        (world.tick(60 + shift - 2), world.tick(60 + shift)),
+        (fixture.tick(60 + shift - 2), fixture.tick(60 + shift)),
         (vec![], vec![60])
     );
 }
 
 #[test]
 fn manual_run_starts_immediately_or_expires() {
-    let mut world = Fixture::new(json!({}));
-    let ask = |world: &mut Fixture, second: u64| {
+    let mut fixture = Fixture::new(json!({}));
+    let ask = |fixture: &mut Fixture, second: u64| {
         let id = RunId {
             planned: Wall(NOON + second * 1000),
             is_manual: true,
         };
-        world
-            .ledger
+        fixture
+            .history
             .set(Run::new(id, RunTrigger::Manual, id.planned));
     };
-    ask(&mut world, 10);
-    assert_eq!(world.tick(11), [10]);
-    ask(&mut world, 20);
-    assert_eq!(world.tick(59), [20]);
-    ask(&mut world, 60);
-    assert_eq!(world.tick(121), [120]);
-    let skipped: Vec<_> = world
+    ask(&mut fixture, 10);
+    assert_eq!(fixture.tick(11), [10]);
+    ask(&mut fixture, 20);
+    assert_eq!(fixture.tick(59), [20]);
+    ask(&mut fixture, 60);
+    assert_eq!(fixture.tick(121), [120]);
+    let skipped: Vec<_> = fixture
         .ended()
         .into_iter()
         .filter(|ended| ended.2 == Status::Skipped)
         .collect();
     assert_eq!(skipped.len(), 2, "{skipped:?}");
     for second in 200..220 {
-        ask(&mut world, second);
+        ask(&mut fixture, second);
     }
-    assert!(!may_request_run(&world.ledger, Wall(NOON + 220_000)));
+    assert!(!may_request_run(&fixture.history, Wall(NOON + 220_000)));
 }
 
 #[test]
 fn run_completed_across_partition_does_not_block() {
-    let mut world = Fixture::new(json!({"overlap": "forbid"}));
-    assert_eq!(world.tick(60), [60]);
-    let mut cut_off = world.ledger.clone();
+    let mut fixture = Fixture::new(json!({"overlap": "forbid"}));
+    assert_eq!(fixture.tick(60), [60]);
+    let mut cut_off = fixture.history.clone();
     let first = cut_off.open()[0].clone();
     // The node across the network partition marks the run as lost and retries it, then finds that
     // the first attempt succeeded.
-    world.gone.push(A);
-    world.moves_to(B);
-    assert_eq!((world.tick(62), world.tick(73)), (vec![], vec![60]));
+    fixture.gone.push(A);
+    fixture.moves_to(B);
+    assert_eq!((fixture.tick(62), fixture.tick(73)), (vec![], vec![60]));
     let outcome = Outcome {
         status: Status::Ok,
         http: None,
@@ -380,7 +381,7 @@ fn run_completed_across_partition_does_not_block() {
         output: None,
         is_stopped: false,
     };
-    world.rules.end(
+    fixture.rules.end(
         &mut cut_off,
         &first,
         Wall(NOON + 63_000),
@@ -388,48 +389,50 @@ fn run_completed_across_partition_does_not_block() {
         Kind::Service,
         0,
     );
-    world.ledger = RunHistory::merge([world.ledger.clone(), cut_off]);
-    world.gone.clear();
-    world.moves_to(A);
-    assert_eq!(world.tick(120), [120], "{:?}", world.ledger);
+    fixture.history = RunHistory::merge([fixture.history.clone(), cut_off]);
+    fixture.gone.clear();
+    fixture.moves_to(A);
+    assert_eq!(fixture.tick(120), [120], "{:?}", fixture.history);
 }
 
 #[test]
 fn queued_manual_run_waits_for_predecessor() {
-    let mut world = Fixture::new(json!({"overlap": "queue", "schedule": "0 13 * * *"}));
-    let ask = |world: &mut Fixture, second: u64| {
+    let mut fixture = Fixture::new(json!({"overlap": "queue", "schedule": "0 13 * * *"}));
+    let ask = |fixture: &mut Fixture, second: u64| {
         let id = RunId {
             planned: Wall(NOON + second * 1000),
             is_manual: true,
         };
-        world
-            .ledger
+        fixture
+            .history
             .set(Run::new(id, RunTrigger::Manual, id.planned));
     };
-    assert_eq!(world.tick(3600), [3600]);
-    ask(&mut world, 3610);
-    assert_eq!((world.tick(3611), world.tick(3900)), (vec![], vec![]));
-    world.end(3600, Status::Ok);
-    assert_eq!(world.tick(3901), [3610]);
+    assert_eq!(fixture.tick(3600), [3600]);
+    ask(&mut fixture, 3610);
+    assert_eq!((fixture.tick(3611), fixture.tick(3900)), (vec![], vec![]));
+    fixture.end(3600, Status::Ok);
+    assert_eq!(fixture.tick(3901), [3610]);
 }
 
 #[test]
 fn future_decisions_are_discarded_after_clock_correction() {
     const DAY: u64 = 24 * 3600;
-    let mut world = Fixture::new(json!({}));
-    assert_eq!(world.tick(60), [60]);
-    world.end(60, Status::Ok);
+    let mut fixture = Fixture::new(json!({}));
+    assert_eq!(fixture.tick(60), [60]);
+    fixture.end(60, Status::Ok);
     // The clock briefly jumps thirty days ahead.
-    assert_eq!(world.tick(30 * DAY + 5), [30 * DAY]);
-    world.end(30 * DAY, Status::Ok);
+    assert_eq!(fixture.tick(30 * DAY + 5), [30 * DAY]);
+    fixture.end(30 * DAY, Status::Ok);
     assert_eq!(
-        world.rules.next_fire(&world.ledger, Wall(NOON + 125_000)),
+        fixture
+            .rules
+            .next_fire(&fixture.history, Wall(NOON + 125_000)),
         Some(Wall(NOON + 180_000))
     );
     // Times that were missed meanwhile are caught up, and the schedule continues.
-    assert_eq!(world.tick(125), [120]);
-    world.end(120, Status::Ok);
-    assert_eq!(world.tick(180), [180]);
+    assert_eq!(fixture.tick(125), [120]);
+    fixture.end(120, Status::Ok);
+    assert_eq!(fixture.tick(180), [180]);
     // A run that was fired early by less than a period is not fired again.
     let mut daily = Fixture::new(json!({"schedule": "0 13 * * *"}));
     assert_eq!(daily.tick(3600), [3600]);
@@ -440,8 +443,8 @@ fn future_decisions_are_discarded_after_clock_correction() {
 
 #[test]
 fn schedule_resumed_with_fast_clock_fires_after_correction() {
-    let mut world = Fixture::new(json!({}));
-    world.ledger.since = Wall(NOON + 30 * 24 * 3_600_000);
-    assert_eq!(world.tick(30), [0; 0]);
-    assert_eq!(world.tick(60), [60]);
+    let mut fixture = Fixture::new(json!({}));
+    fixture.history.since = Wall(NOON + 30 * 24 * 3_600_000);
+    assert_eq!(fixture.tick(30), [0; 0]);
+    assert_eq!(fixture.tick(60), [60]);
 }

@@ -284,7 +284,7 @@ fn fixed_times_follow_each_rule_in_each_zone_from_2007_to_2037() {
 }
 
 #[test]
-fn a_time_of_each_day_comes_on_each_day_from_2007_to_2037() {
+fn daily_schedule_fires_every_day_from_2007_to_2037() {
     for (name, hours) in ZONES {
         let zone = TimeZone::get(name).expect("a zone");
         let expected = reference(&zone, &[(hours[1], 15)], "run-at-transition", "first");
@@ -346,7 +346,7 @@ fn every_hour_follows_elapsed_time_around_each_change_in_each_zone() {
 }
 
 #[test]
-fn two_local_times_in_one_gap_are_one_moment() {
+fn two_local_times_in_one_dst_gap_fire_once() {
     let doc = json!({"schedule": "0,15,30 2 * * *", "timezone": "Europe/Berlin"});
     check(
         doc,

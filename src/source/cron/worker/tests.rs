@@ -19,14 +19,14 @@ fn id(second: u64) -> RunId {
     }
 }
 
-struct Node {
+struct WorkerFixture {
     worker: Worker,
-    facts: WorkerContext,
+    context: WorkerContext,
     /// The run history in the worker's pending write.
     new: Option<RunHistory>,
 }
 
-impl Node {
+impl WorkerFixture {
     /// A node that has owned the partition since noon.
     fn new(more: Value) -> Self {
         let mut cron = json!({"schedule": "* * * * *", "path": "/"});
@@ -43,9 +43,9 @@ impl Node {
         };
         let mut node = Self {
             worker: Worker::new(me, Mono(0), Rng::from_seed(1)),
-            facts: WorkerContext {
+            context: WorkerContext {
                 now: Now::default(),
-                ledger: Some(RunHistory::starting_at(Wall(NOON))),
+                history: Some(RunHistory::starting_at(Wall(NOON))),
                 members: [(NodeId(2), Some(1)), (NodeId(3), None)].into(),
                 known: [2, 3].map(NodeId).into(),
                 kind: Kind::Service,
@@ -54,19 +54,19 @@ impl Node {
             },
             new: None,
         };
-        let rules = SchedulePolicy::new(&name, &cron).expect("rules");
-        assert_eq!(node.at(0, Input::Define(Some(rules))), [""; 0]);
+        let policy = SchedulePolicy::new(&name, &cron).expect("rules");
+        assert_eq!(node.at(0, Input::Define(Some(policy))), [""; 0]);
         assert_eq!(node.at(0, Input::Start), ["fetch from 2"]);
         node
     }
 
     /// Feeds an input at `ms` milliseconds after noon and returns the outputs.
     fn at(&mut self, ms: u64, input: Input) -> Vec<String> {
-        self.facts.now = Now {
+        self.context.now = Now {
             mono: Mono(ms * 1_000_000),
             wall: Wall(NOON + ms),
         };
-        self.worker.handle(input, &self.facts);
+        self.worker.handle(input, &self.context);
         let second = |id: RunId| (id.planned.0 - NOON) / 1000;
         let outputs = std::iter::from_fn(|| self.worker.poll_output());
         let texts = outputs.map(|output| match output {
@@ -91,19 +91,19 @@ impl Node {
 
     /// Completes the pending history write.
     fn recorded(&mut self, ms: u64) -> Vec<String> {
-        self.facts.ledger = self.new.take();
+        self.context.history = self.new.take();
         self.at(ms, Input::Recorded(true))
     }
 
     fn run(&self, second: u64) -> Run {
-        let ledger = self.facts.ledger.as_ref().expect("recorded runs");
-        ledger.run(id(second)).cloned().expect("an open run")
+        let history = self.context.history.as_ref().expect("recorded runs");
+        history.run(id(second)).cloned().expect("an open run")
     }
 }
 
 #[test]
 fn a_run_is_recorded_before_its_time_and_sent_at_its_time() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     assert_eq!(node.at(10, Input::Fetched(None)), [""; 0]);
     assert_eq!(node.at(55_000, Input::Tick), ["start"]);
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
@@ -118,12 +118,12 @@ fn a_run_is_recorded_before_its_time_and_sent_at_its_time() {
 }
 
 #[test]
-fn a_run_starts_without_its_record_if_no_other_node_takes_over_and_starts_once() {
+fn unpersisted_run_starts_once_if_no_peer_takes_over() {
     for (more, may_repeat) in [
         (json!({}), true),
         (json!({"delivery": "at-most-once"}), false),
     ] {
-        let mut node = Node::new(more);
+        let mut node = WorkerFixture::new(more);
         node.at(10, Input::Fetched(None));
         assert_eq!(node.at(60_000, Input::Tick), ["record"]);
         assert_eq!(node.at(60_010, Input::NotRecorded), [""; 0], "one may");
@@ -146,14 +146,14 @@ fn a_run_starts_without_its_record_if_no_other_node_takes_over_and_starts_once()
         assert_eq!(node.at(62_500, Input::Ended(key, ok)), [""; 0]);
         assert_eq!(node.at(63_030, Input::Tick), ["record"]);
         assert_eq!(node.recorded(63_040), [""; 0]);
-        let ledger = node.facts.ledger.as_ref().expect("recorded runs");
-        assert_eq!((ledger.run(id(60)), ledger.ended().len()), (None, 1));
+        let history = node.context.history.as_ref().expect("recorded runs");
+        assert_eq!((history.run(id(60)), history.ended().len()), (None, 1));
     }
 }
 
 #[test]
 fn nothing_is_decided_before_other_nodes_have_sent_their_recorded_runs() {
-    let mut node = Node::new(json!({"missed": "all"}));
+    let mut node = WorkerFixture::new(json!({"missed": "all"}));
     assert_eq!(node.at(90_000, Input::Tick), [""; 0]);
     let mut theirs = RunHistory::starting_at(Wall(NOON));
     theirs.decided = Wall(NOON + 60_000);
@@ -163,17 +163,17 @@ fn nothing_is_decided_before_other_nodes_have_sent_their_recorded_runs() {
 
 #[test]
 fn runs_fired_by_peers_during_stall_are_not_refired() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.recorded(59_910), [""; 0]);
     // Stall past three scheduled times.
-    node.facts.current_since = None;
+    node.context.current_since = None;
     assert_eq!(node.at(190_000, Input::Tick), [""; 0]);
     assert!(node.worker.poll_timeout() > Some(Mono(190_000_000_000)));
-    node.facts.current_since = Some(Mono(192_000_000_000));
+    node.context.current_since = Some(Mono(192_000_000_000));
     assert_eq!(node.at(192_000, Input::Tick), ["fetch from 2"]);
-    let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+    let mut theirs = node.context.history.clone().expect("recorded runs");
     let ok = Outcome::with_problem(Status::Ok, "");
     theirs.end(&node.run(60), Wall(NOON + 62_000), ok);
     theirs.decided = Wall(NOON + 180_000);
@@ -186,15 +186,15 @@ fn runs_fired_by_peers_during_stall_are_not_refired() {
 
 #[test]
 fn run_failed_elsewhere_during_stall_is_not_refired() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.recorded(59_910), [""; 0]);
-    node.facts.current_since = None;
+    node.context.current_since = None;
     assert_eq!(node.at(74_000, Input::Tick), [""; 0]);
-    node.facts.current_since = Some(Mono(76_000_000_000));
+    node.context.current_since = Some(Mono(76_000_000_000));
     assert_eq!(node.at(76_000, Input::Tick), ["fetch from 2"]);
-    let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+    let mut theirs = node.context.history.clone().expect("recorded runs");
     let failed = Outcome::with_problem(Status::Failed, "");
     theirs.end(&node.run(60), Wall(NOON + 62_000), failed);
     assert_eq!(node.at(76_010, Input::Fetched(Some(theirs))), ["record"]);
@@ -206,10 +206,10 @@ fn run_failed_elsewhere_during_stall_is_not_refired() {
 fn stalled_write_does_not_steal_run_from_new_holder() {
     // The result must not depend on node ID order.
     for other in [0, 2].map(NodeId) {
-        let mut node = Node::new(json!({}));
+        let mut node = WorkerFixture::new(json!({}));
         node.at(10, Input::Fetched(None));
         assert_eq!(node.at(59_900, Input::Tick), ["record"]);
-        node.facts.members = [(other, Some(1))].into();
+        node.context.members = [(other, Some(1))].into();
         assert_eq!(node.recorded(74_000), [format!("fetch from {}", other.0)]);
         let other = NodeIncarnation {
             node: other,
@@ -217,7 +217,7 @@ fn stalled_write_does_not_steal_run_from_new_holder() {
         };
         let mut under_way = node.run(60);
         under_way.held = Some((other, Wall(NOON + 63_000)));
-        let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+        let mut theirs = node.context.history.clone().expect("recorded runs");
         theirs.set(under_way.clone());
         assert_eq!(node.at(74_110, Input::Fetched(Some(theirs))), ["record"]);
         assert_eq!(node.recorded(74_120), [""; 0]);
@@ -228,14 +228,14 @@ fn stalled_write_does_not_steal_run_from_new_holder() {
 
 #[test]
 fn stall_during_release_forces_fetch_before_send() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.recorded(59_910), [""; 0]);
     assert_eq!(node.at(59_920, Input::Stop), [""; 0]);
-    node.facts.current_since = None;
+    node.context.current_since = None;
     assert_eq!(node.at(74_000, Input::Tick), ["release"]);
-    node.facts.current_since = Some(Mono(76_000_000_000));
+    node.context.current_since = Some(Mono(76_000_000_000));
     assert_eq!(node.at(76_000, Input::Tick), ["fetch from 2"]);
     // The new owner marked the run lost and restarted it.
     let mut again = node.run(60);
@@ -245,7 +245,7 @@ fn stall_during_release_forces_fetch_before_send() {
         incarnation: 1,
     };
     again.held = Some((other, Wall(NOON + 70_000)));
-    let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+    let mut theirs = node.context.history.clone().expect("recorded runs");
     theirs.set(again);
     assert_eq!(node.at(76_010, Input::Fetched(Some(theirs))), ["record"]);
     assert_eq!(node.recorded(76_020), [""; 0]);
@@ -254,13 +254,13 @@ fn stall_during_release_forces_fetch_before_send() {
 
 #[test]
 fn a_run_that_ended_elsewhere_is_not_sent_even_if_its_result_is_no_longer_kept() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.recorded(59_910), [""; 0]);
-    node.facts.current_since = None;
+    node.context.current_since = None;
     assert_eq!(node.at(1_790_000, Input::Tick), [""; 0]);
-    let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+    let mut theirs = node.context.history.clone().expect("recorded runs");
     for second in (60..=1740).step_by(60) {
         let at = id(second).planned;
         let run = Run::new(id(second), RunTrigger::Schedule, at);
@@ -268,7 +268,7 @@ fn a_run_that_ended_elsewhere_is_not_sent_even_if_its_result_is_no_longer_kept()
         theirs.decided = at;
     }
     assert!(!theirs.is_done(id(60)), "its result is not kept");
-    node.facts.current_since = Some(Mono(1_791_000_000_000));
+    node.context.current_since = Some(Mono(1_791_000_000_000));
     assert_eq!(node.at(1_791_000, Input::Tick), ["fetch from 2"]);
     assert_eq!(node.at(1_791_010, Input::Fetched(Some(theirs))), ["record"]);
     assert_eq!(node.recorded(1_791_020), [""; 0]);
@@ -276,13 +276,13 @@ fn a_run_that_ended_elsewhere_is_not_sent_even_if_its_result_is_no_longer_kept()
 
 #[test]
 fn disk_stall_forces_fetch_before_send() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.at(62_000, Input::Stop), [""; 0]);
     assert_eq!(node.at(64_000, Input::Tick), ["release"]);
     // The next owner did not receive this node's history write and fired the same scheduled time.
-    let mut theirs = node.facts.ledger.clone().expect("recorded runs");
+    let mut theirs = node.context.history.clone().expect("recorded runs");
     theirs.decided = Wall(NOON + 60_000);
     assert_eq!(node.recorded(75_000), ["fetch from 2"]);
     let ok = Outcome::with_problem(Status::Ok, "");
@@ -294,9 +294,9 @@ fn disk_stall_forces_fetch_before_send() {
 
 #[test]
 fn at_most_once_run_needs_own_vote_and_majority() {
-    let mut node = Node::new(json!({"delivery": "at-most-once"}));
+    let mut node = WorkerFixture::new(json!({"delivery": "at-most-once"}));
     node.at(10, Input::Fetched(None));
-    let id = |node: &Node, second| node.run(second).id();
+    let id = |node: &WorkerFixture, second| node.run(second).id();
     for (second, is_granted) in [(60, true), (120, false)] {
         assert_eq!(node.at(second * 1000, Input::Tick), ["record"]);
         let grant = [format!("grant {second}")];
@@ -324,7 +324,7 @@ fn at_most_once_run_needs_own_vote_and_majority() {
 #[test]
 fn run_is_lost_immediately_if_holder_is_down_and_after_timeout_if_unknown() {
     for (holder, is_lost_at) in [(2, None), (3, Some(10)), (4, Some(31_000))] {
-        let mut node = Node::new(json!({"schedule": "@yearly"}));
+        let mut node = WorkerFixture::new(json!({"schedule": "@yearly"}));
         let holder = NodeIncarnation {
             node: NodeId(holder),
             incarnation: 1,
@@ -335,8 +335,8 @@ fn run_is_lost_immediately_if_holder_is_down_and_after_timeout_if_unknown() {
         };
         let mut run = Run::new(id, RunTrigger::Manual, Wall(NOON));
         run.held = Some((holder, Wall(NOON)));
-        let ledger = node.facts.ledger.as_mut().expect("recorded runs");
-        ledger.set(run);
+        let history = node.context.history.as_mut().expect("recorded runs");
+        history.set(run);
         let inputs = [
             (10, Input::Fetched(None)),
             (1_000, Input::Tick),
@@ -356,8 +356,8 @@ fn run_is_lost_immediately_if_holder_is_down_and_after_timeout_if_unknown() {
 fn the_run_of_a_job_whose_node_is_gone_is_taken_over_and_has_its_own_result() {
     for delivery in ["at-least-once", "at-most-once"] {
         for (result, attempts) in [(Status::Ok, 1), (Status::Lost, 2)] {
-            let mut node = Node::new(json!({"schedule": "@yearly", "delivery": delivery}));
-            node.facts.kind = Kind::Job;
+            let mut node = WorkerFixture::new(json!({"schedule": "@yearly", "delivery": delivery}));
+            node.context.kind = Kind::Job;
             let holder = NodeIncarnation {
                 node: NodeId(3),
                 incarnation: 1,
@@ -368,25 +368,25 @@ fn the_run_of_a_job_whose_node_is_gone_is_taken_over_and_has_its_own_result() {
             };
             let mut run = Run::new(id, RunTrigger::Manual, Wall(NOON));
             run.held = Some((holder, Wall(NOON)));
-            let ledger = node.facts.ledger.as_mut().expect("recorded runs");
-            ledger.set(run.clone());
+            let history = node.context.history.as_mut().expect("recorded runs");
+            history.set(run.clone());
             assert_eq!(node.at(10, Input::Fetched(None)), ["record"]);
             assert_eq!(node.recorded(20), ["await 0"]);
-            let ledger = node.facts.ledger.clone().expect("recorded runs");
-            assert!(ledger.ended().is_empty(), "nothing is lost");
+            let history = node.context.history.clone().expect("recorded runs");
+            assert!(history.ended().is_empty(), "nothing is lost");
             assert!(
-                !ledger.is_superseded(&run),
+                !history.is_superseded(&run),
                 "the other node may only have been cut off"
             );
             let outcome = Outcome::with_problem(result, "");
             let outputs = node.at(90_000, Input::Ended((id, 1), outcome));
             assert_eq!(outputs.last().expect("a record"), "record");
             node.recorded(90_010);
-            let ledger = node.facts.ledger.as_ref().expect("recorded runs");
-            let ended = &ledger.ended()[0];
+            let history = node.context.history.as_ref().expect("recorded runs");
+            let ended = &history.ended()[0];
             assert_eq!((ended.attempt, ended.outcome.status), (1, result));
             let is_repeated = attempts == 2 && delivery == "at-least-once";
-            let next = ledger.run(id).map(|run| run.attempt);
+            let next = history.run(id).map(|run| run.attempt);
             assert_eq!(next, is_repeated.then_some(2), "{delivery}");
         }
     }
@@ -394,7 +394,7 @@ fn the_run_of_a_job_whose_node_is_gone_is_taken_over_and_has_its_own_result() {
 
 #[test]
 fn the_partition_is_released_after_two_seconds_and_the_end_of_a_run_is_recorded_later() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     node.at(60_000, Input::Tick);
     assert_eq!(node.recorded(60_000), ["send 60"]);
@@ -409,7 +409,7 @@ fn the_partition_is_released_after_two_seconds_and_the_end_of_a_run_is_recorded_
 
 #[test]
 fn a_run_that_another_node_has_started_again_is_cancelled() {
-    let mut node = Node::new(json!({}));
+    let mut node = WorkerFixture::new(json!({}));
     node.at(10, Input::Fetched(None));
     node.at(60_000, Input::Tick);
     node.recorded(60_000);
@@ -420,7 +420,7 @@ fn a_run_that_another_node_has_started_again_is_cancelled() {
         incarnation: 1,
     };
     again.held = Some((other, Wall(NOON + 60_000)));
-    let ledger = node.facts.ledger.as_mut().expect("recorded runs");
-    ledger.set(again);
+    let history = node.context.history.as_mut().expect("recorded runs");
+    history.set(again);
     assert_eq!(node.at(61_000, Input::Tick), ["cancel 60"]);
 }

@@ -6,23 +6,24 @@ use crate::base::rng::Rng;
 use crate::base::time::Backoff;
 
 /// Maximum redelivery delay; matches the SQS delay limit.
-const MESSAGE_MAX: Duration = Duration::from_secs(15 * 60);
+const REDELIVERY_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Retry backoff for failed calls. The initial delay is unnoticeable but long enough for a
 /// throttled service. The cap is a third of the shortest visibility timeout, so that an extension
 /// still arrives in time.
-const CALL: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+const CALL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 
 /// Returns the redelivery delay: exponential from `first` with ±25% jitter, capped at 15 minutes.
 pub fn backoff(first: Duration, receives: u32, rng: &mut Rng) -> Duration {
-    // Cap the exponent: 2^16 seconds already far exceeds `MESSAGE_MAX`.
+    // Cap the exponent: 2^16 seconds already far exceeds `REDELIVERY_DELAY_MAX`.
     let doubled = first.saturating_mul(1 << receives.saturating_sub(1).min(16));
-    (doubled.min(MESSAGE_MAX) * 3 / 4 + jitter(doubled.min(MESSAGE_MAX) / 2, rng)).min(MESSAGE_MAX)
+    (doubled.min(REDELIVERY_DELAY_MAX) * 3 / 4 + jitter(doubled.min(REDELIVERY_DELAY_MAX) / 2, rng))
+        .min(REDELIVERY_DELAY_MAX)
 }
 
 /// Returns the backoff for a call already retried `tries` times.
 pub(super) fn call_delay(tries: u32, rng: &mut Rng) -> Duration {
-    CALL.pause(tries.saturating_add(1), rng.next_u64())
+    CALL_BACKOFF.pause(tries.saturating_add(1), rng.next_u64())
 }
 
 fn jitter(bound: Duration, rng: &mut Rng) -> Duration {
@@ -63,7 +64,7 @@ mod tests {
         for tries in [0, 1, 5, u32::MAX] {
             let wait = call_delay(tries, &mut rng);
             assert!(
-                wait >= CALL.first / 2 && wait <= CALL.most,
+                wait >= CALL_BACKOFF.first / 2 && wait <= CALL_BACKOFF.most,
                 "{tries}: {wait:?}"
             );
         }

@@ -1,7 +1,7 @@
 //! Divides the concurrency of one poller among the queues of its source. Queues have priority in
 //! the order of their names.
 
-use super::CALL_MAX;
+use super::BATCH_ENTRIES_MAX;
 use crate::base::time::Mono;
 
 /// One queue's usage of the concurrency budget.
@@ -10,7 +10,7 @@ pub(super) struct QueueUsage {
     /// Messages that wait or are being handled.
     pub(super) held: usize,
     /// Maximum number of messages that in-flight receive calls may return.
-    pub(super) asked: usize,
+    pub(super) requested: usize,
     /// Whether the last receive returned a full batch.
     pub(super) is_busy: bool,
     /// Whether receiving is suspended, so no further quota is needed.
@@ -26,11 +26,14 @@ pub(super) struct QueueUsage {
 /// first. The busy queue gets the remaining capacity, and lower-priority queues get no additional
 /// capacity. The sum never exceeds `total`, unless more is already in use.
 pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
-    let used: usize = queues.iter().map(|queue| queue.held + queue.asked).sum();
+    let used: usize = queues
+        .iter()
+        .map(|queue| queue.held + queue.requested)
+        .sum();
     let mut free = total.saturating_sub(used);
     let mut limits: Vec<usize> = queues
         .iter()
-        .map(|queue| queue.held + queue.asked)
+        .map(|queue| queue.held + queue.requested)
         .collect();
     let busy = queues
         .iter()
@@ -39,7 +42,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
     let mut idle: Vec<(Mono, usize)> = before
         .iter()
         .enumerate()
-        .filter(|(_, queue)| queue.asked == 0 && !queue.is_closed)
+        .filter(|(_, queue)| queue.requested == 0 && !queue.is_closed)
         .map(|(index, queue)| (queue.last, index))
         .collect();
     idle.sort_unstable();
@@ -55,7 +58,7 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         let more = if sharers == 1 && queues.len() == 1 {
             free
         } else {
-            free.div_ceil(sharers).min(CALL_MAX)
+            free.div_ceil(sharers).min(BATCH_ENTRIES_MAX)
         };
         free -= more;
         limits[*index] += more;
@@ -70,10 +73,10 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
 mod tests {
     use super::*;
 
-    fn queue(held: usize, asked: usize, is_busy: bool) -> QueueUsage {
+    fn queue(held: usize, requested: usize, is_busy: bool) -> QueueUsage {
         QueueUsage {
             held,
-            asked,
+            requested,
             is_busy,
             is_closed: false,
             last: Mono(0),
@@ -126,7 +129,7 @@ mod tests {
     #[test]
     fn with_too_little_concurrency_the_queue_polled_longest_ago_comes_first() {
         let mut queues = [QueueUsage::default(); 3];
-        let mut asked = Vec::new();
+        let mut requested = Vec::new();
         for turn in 1..=6 {
             let limits = divide(1, &queues);
             let next = limits
@@ -134,9 +137,9 @@ mod tests {
                 .position(|limit| *limit == 1)
                 .expect("one is asked");
             queues[next].last = Mono(turn);
-            asked.push(next);
+            requested.push(next);
         }
-        assert_eq!(asked, [0, 1, 2, 0, 1, 2]);
+        assert_eq!(requested, [0, 1, 2, 0, 1, 2]);
     }
 
     #[test]
@@ -159,7 +162,10 @@ mod tests {
                 .map(|_| queue(some(9), some(9), some(2) == 0))
                 .collect();
             let limits = divide(total, &queues);
-            let used: usize = queues.iter().map(|queue| queue.held + queue.asked).sum();
+            let used: usize = queues
+                .iter()
+                .map(|queue| queue.held + queue.requested)
+                .sum();
             assert!(
                 limits.iter().sum::<usize>() <= total.max(used),
                 "{total} {queues:?} {limits:?}"
@@ -168,7 +174,7 @@ mod tests {
                 limits
                     .iter()
                     .zip(&queues)
-                    .all(|(limit, queue)| *limit >= queue.held + queue.asked)
+                    .all(|(limit, queue)| *limit >= queue.held + queue.requested)
             );
         }
     }

@@ -4,59 +4,63 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::CALL_MAX;
+use super::BATCH_ENTRIES_MAX;
 use crate::base::time::Mono;
 
 #[derive(Debug)]
 pub(super) struct Outbox {
     linger: Duration,
     /// Pending message keys with their enqueue times.
-    line: VecDeque<(Mono, u64)>,
-    alone: BTreeSet<(Mono, u64)>,
+    pending: VecDeque<(Mono, u64)>,
+    retries: BTreeSet<(Mono, u64)>,
 }
 
 impl Outbox {
     pub(super) fn new(linger: Duration) -> Self {
         Self {
             linger,
-            line: VecDeque::new(),
-            alone: BTreeSet::new(),
+            pending: VecDeque::new(),
+            retries: BTreeSet::new(),
         }
     }
 
     pub(super) fn push(&mut self, now: Mono, key: u64) {
-        self.line.push_back((now, key));
+        self.pending.push_back((now, key));
     }
 
     /// Schedules an unbatched retry of a message at `at`.
     pub(super) fn push_alone(&mut self, at: Mono, key: u64) {
-        self.alone.insert((at, key));
+        self.retries.insert((at, key));
     }
 
     pub(super) fn len(&self) -> usize {
-        self.line.len() + self.alone.len()
+        self.pending.len() + self.retries.len()
     }
 
     /// Takes the message keys for the next batch call, if it is due. `flush` skips the linger time.
-    pub(super) fn take(&mut self, now: Mono, hurry: bool) -> Option<Vec<u64>> {
-        if let Some(first) = self.alone.first().copied().filter(|(at, _)| *at <= now) {
-            self.alone.remove(&first);
+    pub(super) fn take(&mut self, now: Mono, flush: bool) -> Option<Vec<u64>> {
+        if let Some(first) = self.retries.first().copied().filter(|(at, _)| *at <= now) {
+            self.retries.remove(&first);
             return Some(vec![first.1]);
         }
-        let (since, _) = self.line.front()?;
-        let is_time = hurry || self.line.len() >= CALL_MAX || since.after(self.linger) <= now;
+        let (since, _) = self.pending.front()?;
+        let is_time =
+            flush || self.pending.len() >= BATCH_ENTRIES_MAX || since.after(self.linger) <= now;
         is_time.then(|| {
-            self.line
-                .drain(..self.line.len().min(CALL_MAX))
+            self.pending
+                .drain(..self.pending.len().min(BATCH_ENTRIES_MAX))
                 .map(|(_, key)| key)
                 .collect()
         })
     }
 
     pub(super) fn timeout(&self) -> Option<Mono> {
-        let line = self.line.front().map(|(since, _)| since.after(self.linger));
-        let alone = self.alone.first().map(|(at, _)| *at);
-        line.into_iter().chain(alone).min()
+        let pending = self
+            .pending
+            .front()
+            .map(|(since, _)| since.after(self.linger));
+        let retries = self.retries.first().map(|(at, _)| *at);
+        pending.into_iter().chain(retries).min()
     }
 }
 

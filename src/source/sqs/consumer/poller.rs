@@ -27,7 +27,7 @@ const BACKLOG_INTERVAL: Duration = Duration::from_secs(30);
 const BACKLOG_INTERVAL_WATCHED: Duration = Duration::from_millis(500);
 
 /// Backoff for failed queue discovery.
-const FIND: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const DISCOVERY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// Shortened long-poll wait when there are more queues than concurrency, to avoid starvation.
 const SHARED_WAIT: Duration = Duration::from_secs(2);
@@ -72,19 +72,19 @@ pub struct QueueListing {
 
 /// A queue that is polled.
 #[derive(Debug)]
-pub struct Queue {
+pub struct PolledQueue {
     pub found: ResolvedQueue,
     pub attributes: Option<QueueAttributes>,
     pub consumer: Consumer,
     /// When each delivery in progress began, and how many messages it has.
     deliveries: BTreeMap<u64, (Mono, u32)>,
     /// The number of messages received when the backlog was last read.
-    looked: u64,
+    received_at_last_check: u64,
     /// Whether the queue is no longer listed and is draining before removal.
     is_gone: bool,
 }
 
-impl Queue {
+impl PolledQueue {
     fn is_at_limit(&self) -> bool {
         self.attributes
             .as_ref()
@@ -107,15 +107,15 @@ pub struct Poller {
     partitions: u32,
     /// The partition count last requested by this poller, and when.
     wanted: (u32, Mono),
-    queues: BTreeMap<String, Queue>,
+    queues: BTreeMap<String, PolledQueue>,
     throttle: Throttle,
     /// Whether a queue is starved of concurrency.
-    is_short: bool,
+    is_starved: bool,
     is_stopping: bool,
     /// The number of failed listings; `None` after the first success.
     find_failures: Option<u32>,
     list_at: Option<Mono>,
-    look_at: Mono,
+    backlog_check_at: Mono,
     outputs: VecDeque<Output>,
     rng: Rng,
 }
@@ -131,11 +131,11 @@ impl Poller {
             partitions,
             wanted: (1, now),
             queues: BTreeMap::new(),
-            is_short: false,
+            is_starved: false,
             is_stopping: false,
             find_failures: Some(0),
             list_at: None,
-            look_at: now.after(BACKLOG_INTERVAL),
+            backlog_check_at: now.after(BACKLOG_INTERVAL),
             outputs: VecDeque::from([Output::List]),
             rng,
         }
@@ -150,7 +150,7 @@ impl Poller {
         // discard an incomplete one: a queue with unknown attributes may use another listed queue
         // as its dead-letter queue.
         if self.is_stopping || prefix && listing.is_incomplete {
-            self.list_at = Some(now.after(FIND.most));
+            self.list_at = Some(now.after(DISCOVERY_BACKOFF.most));
             return false;
         }
         if prefix {
@@ -182,7 +182,7 @@ impl Poller {
     /// poller cannot start.
     pub fn handle_list_failed(&mut self, now: Mono) -> bool {
         self.find_failures = self.find_failures.map(|count| count.saturating_add(1));
-        let pause = |failures| FIND.pause(failures, self.rng.next_u64());
+        let pause = |failures| DISCOVERY_BACKOFF.pause(failures, self.rng.next_u64());
         self.list_at = Some(now.after(self.find_failures.map_or(LIST_INTERVAL, pause)));
         self.find_failures.is_some()
     }
@@ -206,7 +206,7 @@ impl Poller {
             // Revoke an empty queue's quota, or it would poll again immediately and starve queues
             // waiting for concurrency.
             let is_empty = result.as_ref().is_ok_and(Vec::is_empty) && queue.used().held == 0;
-            if is_empty && self.is_short {
+            if is_empty && self.is_starved {
                 queue.consumer.set_limit(now, 0);
             }
             queue.consumer.handle_received(now, call, result);
@@ -293,13 +293,14 @@ impl Poller {
         if !self.is_stopping && self.list_at.take_if(|at| *at <= now).is_some() {
             self.outputs.push_back(Output::List);
         }
-        if self.look_at <= now {
-            self.look_at = now.after(BACKLOG_INTERVAL);
+        if self.backlog_check_at <= now {
+            self.backlog_check_at = now.after(BACKLOG_INTERVAL);
             for queue in self.queues.values_mut() {
                 let received = queue.consumer.counters().received;
                 // Also refresh a queue at its in-flight limit, although it delivers nothing, to
                 // detect when it drops below the limit.
-                if received != std::mem::replace(&mut queue.looked, received) || queue.is_at_limit()
+                if received != std::mem::replace(&mut queue.received_at_last_check, received)
+                    || queue.is_at_limit()
                 {
                     self.outputs
                         .push_back(Output::ReadAttributes(queue.found.clone()));
@@ -310,10 +311,10 @@ impl Poller {
 
     /// Refreshes the backlogs of active queues on user request, at most twice a second.
     pub fn read_backlogs(&mut self, now: Mono) {
-        if self.look_at.since(now) > BACKLOG_INTERVAL - BACKLOG_INTERVAL_WATCHED {
+        if self.backlog_check_at.since(now) > BACKLOG_INTERVAL - BACKLOG_INTERVAL_WATCHED {
             return;
         }
-        let has_backlog = |queue: &Queue| {
+        let has_backlog = |queue: &PolledQueue| {
             queue
                 .attributes
                 .as_ref()
@@ -324,7 +325,7 @@ impl Poller {
             .values()
             .filter(|queue| !queue.deliveries.is_empty() || has_backlog(queue))
         {
-            self.look_at = now.after(BACKLOG_INTERVAL);
+            self.backlog_check_at = now.after(BACKLOG_INTERVAL);
             self.outputs
                 .push_back(Output::ReadAttributes(queue.found.clone()));
         }
@@ -348,7 +349,7 @@ impl Poller {
             .queues()
             .filter_map(|queue| queue.consumer.poll_timeout());
         let list = self.list_at.filter(|_| !self.is_stopping);
-        queues.chain(list).fold(self.look_at, Mono::min)
+        queues.chain(list).fold(self.backlog_check_at, Mono::min)
     }
 
     /// Whether everything is finished after [`Poller::handle_stop`].
@@ -361,11 +362,11 @@ impl Poller {
     }
 
     /// The queues that are polled, in the order of their names.
-    pub fn queues(&self) -> impl Iterator<Item = &Queue> {
+    pub fn queues(&self) -> impl Iterator<Item = &PolledQueue> {
         self.queues.values()
     }
 
-    pub fn queue(&self, name: &str) -> Option<&Queue> {
+    pub fn queue(&self, name: &str) -> Option<&PolledQueue> {
         self.queues.get(name)
     }
 
@@ -388,12 +389,12 @@ impl Poller {
                 .as_ref()
                 .and_then(|known| Some(known.redrive.as_ref()?.max_receives)),
         };
-        let queue = Queue {
+        let queue = PolledQueue {
             found,
             attributes,
             consumer: Consumer::new(options, self.rng.child("queue")),
             deliveries: BTreeMap::new(),
-            looked: 0,
+            received_at_last_check: 0,
             is_gone: false,
         };
         self.queues.insert(name.clone(), queue);
@@ -403,13 +404,13 @@ impl Poller {
     /// Divides the concurrency among the queues, and collects their effects.
     fn divide(&mut self, now: Mono) {
         let allowed = self.allowed() as usize;
-        let uses: Vec<QueueUsage> = self.queues().map(Queue::used).collect();
+        let uses: Vec<QueueUsage> = self.queues().map(PolledQueue::used).collect();
         let shares = Vec::from_iter(divide(allowed, &uses).into_iter().zip(uses));
-        self.is_short = shares
+        self.is_starved = shares
             .iter()
-            .any(|(limit, used)| *limit == 0 && used.asked == 0 && !used.is_closed);
+            .any(|(limit, used)| *limit == 0 && used.requested == 0 && !used.is_closed);
         let mut wait = self.settings.wait;
-        if self.is_short {
+        if self.is_starved {
             wait = wait.min(SHARED_WAIT);
         }
         for ((name, queue), (limit, used)) in self.queues.iter_mut().zip(shares) {
@@ -512,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn no_queue_is_read_until_it_is_known_which_ones_hold_dead_letters() {
+    fn polling_waits_until_dead_letter_queues_are_known() {
         let mut poller = poller(0, 1);
         poller.handle_listed(at(0), listing(&["q-a", "q-dead"], true));
         assert!(names(&poller).is_empty());
@@ -547,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_poller_of_an_empty_queue_asks_for_one_partition_less() {
+    fn only_first_poller_scales_in_on_empty_queue() {
         for (index, seconds, asks) in [(0, 10, true), (0, 9, false), (1, 10, false)] {
             let mut poller = poller(index, 3);
             poller.handle_listed(at(0), listing(&["q-a"], false));

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{CALL_MAX, ReceiveError};
+use super::{BATCH_ENTRIES_MAX, ReceiveError};
 use crate::base::rng::Rng;
 use crate::base::time::{Backoff, Mono};
 
@@ -26,7 +26,7 @@ const PARALLEL_WAIT: Duration = Duration::from_secs(1);
 
 /// How long receives must have been full, with concurrency to spare, before another poller is
 /// requested.
-const FULL_FOR: Duration = Duration::from_secs(5);
+const SCALE_OUT_DELAY: Duration = Duration::from_secs(5);
 
 /// Backoff after a failed receive. A missing queue is polled twice a minute.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
@@ -47,7 +47,7 @@ pub(super) enum ScalingHint {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Poll {
+pub(super) struct ReceiveRequest {
     max: usize,
     wait: Duration,
     /// The receive attempt ID (the ID of the first call) and the retry count.
@@ -58,9 +58,9 @@ pub(super) struct Poll {
 pub(super) struct ReceiveScheduler {
     fifo: bool,
     pub(super) long_poll: Duration,
-    in_progress: BTreeMap<u64, Poll>,
+    in_progress: BTreeMap<u64, ReceiveRequest>,
     /// Receives to be repeated under the same attempt id.
-    lost: Vec<Poll>,
+    lost: Vec<ReceiveRequest>,
     parallel: usize,
     /// Whether the last receive returned as many messages as requested.
     pub(super) was_full: bool,
@@ -116,7 +116,7 @@ impl ReceiveScheduler {
     }
 
     /// The next receive, if one may start.
-    pub(super) fn next(&mut self, now: Mono, free: usize, limit: usize) -> Option<Poll> {
+    pub(super) fn next(&mut self, now: Mono, free: usize, limit: usize) -> Option<ReceiveRequest> {
         self.not_before = self.not_before.filter(|at| now < *at);
         if self.not_before.is_some() || self.in_progress.len() >= self.parallel {
             self.lingers = None;
@@ -129,7 +129,7 @@ impl ReceiveScheduler {
         let max = free.min(if self.single_until.is_some() {
             1
         } else {
-            CALL_MAX
+            BATCH_ENTRIES_MAX
         });
         if max == 0 {
             self.lingers = None;
@@ -137,7 +137,7 @@ impl ReceiveScheduler {
         }
         if self.was_full
             && self.single_until.is_none()
-            && max < limit.min(CALL_MAX)
+            && max < limit.min(BATCH_ENTRIES_MAX)
             && now < self.lingers.get_or_insert(now).after(LINGER)
         {
             return None;
@@ -148,7 +148,7 @@ impl ReceiveScheduler {
         } else {
             self.long_poll.min(PARALLEL_WAIT)
         };
-        Some(Poll {
+        Some(ReceiveRequest {
             max,
             wait,
             again: None,
@@ -157,12 +157,17 @@ impl ReceiveScheduler {
 
     /// Records `poll` as in flight under the ID `call`. Returns the number of messages to request,
     /// the wait time and the attempt ID.
-    pub(super) fn begin(&mut self, now: Mono, call: u64, poll: Poll) -> (usize, Duration, u64) {
+    pub(super) fn begin(
+        &mut self,
+        now: Mono,
+        call: u64,
+        poll: ReceiveRequest,
+    ) -> (usize, Duration, u64) {
         self.last = now;
         let attempt = poll.again.map_or(call, |(attempt, _)| attempt);
         self.in_progress.insert(
             call,
-            Poll {
+            ReceiveRequest {
                 again: Some((attempt, poll.again.map_or(0, |(_, tries)| tries))),
                 ..poll
             },
@@ -189,11 +194,11 @@ impl ReceiveScheduler {
         let each = if self.single_until.is_some() {
             1
         } else {
-            CALL_MAX
+            BATCH_ENTRIES_MAX
         };
         let is_at_most = self.parallel >= CONCURRENT_RECEIVES_MAX.min(limit.div_ceil(each));
         if self.was_full {
-            let has_spare = is_at_most && free >= CALL_MAX;
+            let has_spare = is_at_most && free >= BATCH_ENTRIES_MAX;
             self.full_since = if has_spare {
                 self.full_since.or(Some(now))
             } else {
@@ -217,7 +222,7 @@ impl ReceiveScheduler {
         (self.parallel, self.was_full, self.full_since) = (1, false, None);
         let (attempt, tries) = poll.again.unwrap_or((call, 0));
         if self.fifo && (error == ReceiveError::NoResponse || tries > 0) && tries < REPEATS_MAX {
-            self.lost.push(Poll {
+            self.lost.push(ReceiveRequest {
                 again: Some((attempt, tries + 1)),
                 ..poll
             });
@@ -231,7 +236,7 @@ impl ReceiveScheduler {
 
     pub(super) fn need(&self, now: Mono) -> ScalingHint {
         match self.full_since {
-            Some(since) if now.since(since) >= FULL_FOR => ScalingHint::More,
+            Some(since) if now.since(since) >= SCALE_OUT_DELAY => ScalingHint::More,
             None if self.was_empty => ScalingHint::Fewer,
             Some(_) | None => ScalingHint::Same,
         }

@@ -48,13 +48,13 @@ impl BatchReport {
 const RETRYABLE_STATUSES: [u16; 2] = [408, 425];
 
 #[derive(Deserialize)]
-struct Batch {
+struct BatchResponse {
     #[serde(rename = "batchItemFailures", default)]
-    failures: Option<Vec<Item>>,
+    failures: Option<Vec<BatchItemFailure>>,
 }
 
 #[derive(Deserialize)]
-struct Item {
+struct BatchItemFailure {
     #[serde(rename = "itemIdentifier")]
     id: String,
 }
@@ -85,7 +85,7 @@ fn report(body: Option<&[u8]>, ids: &BTreeSet<&str>) -> BatchReport {
     if body.trim_ascii().is_empty() {
         return BatchReport::Good;
     }
-    let failures = match serde_json::from_slice::<Option<Batch>>(body) {
+    let failures = match serde_json::from_slice::<Option<BatchResponse>>(body) {
         Ok(batch) => batch.and_then(|batch| batch.failures).unwrap_or_default(),
         // Plain text such as `ok` is not a report; a broken JSON object is a malformed one.
         Err(_) if !matches!(body.trim_ascii_start().first(), Some(b'{')) => {
@@ -152,19 +152,19 @@ mod tests {
 
     #[test]
     fn status_determines_single_message_outcome() {
-        let asked = Some(Duration::from_secs(7));
+        let requested = Some(Duration::from_secs(7));
         for (status, pause, expected) in [
             (200, None, Outcome::Done(BatchReport::Good)),
-            (204, asked, Outcome::Done(BatchReport::Good)),
+            (204, requested, Outcome::Done(BatchReport::Good)),
             (301, None, Outcome::Failed),
             (400, None, Outcome::Rejected),
-            (404, asked, Outcome::Rejected),
+            (404, requested, Outcome::Rejected),
             (408, None, Outcome::Failed),
             (425, None, Outcome::Failed),
             (429, None, Outcome::Busy(None)),
-            (429, asked, Outcome::Busy(asked)),
+            (429, requested, Outcome::Busy(requested)),
             (500, None, Outcome::Failed),
-            (503, asked, Outcome::Busy(asked)),
+            (503, requested, Outcome::Busy(requested)),
         ] {
             assert_eq!(
                 read(status, pause, Some(b"{\"batchItemFailures\":3}"), None),

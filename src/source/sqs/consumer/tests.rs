@@ -252,7 +252,7 @@ fn a_message_that_is_deleted_while_its_timeout_is_extended_is_not_lost() {
 }
 
 #[test]
-fn a_message_that_comes_again_while_it_runs_is_not_started_twice() {
+fn redelivered_running_message_is_not_started_twice() {
     let (mut consumer, effects) = new_consumer(options(false), 2);
     consumer.handle_received(
         at(0),
@@ -590,7 +590,7 @@ struct SimulatedMessage {
 }
 
 #[derive(Debug)]
-enum Event {
+enum SimulationEvent {
     Receive {
         call: u64,
         max: usize,
@@ -622,16 +622,16 @@ struct Simulation {
     stored: Vec<SimulatedMessage>,
     /// The messages and receipt handles of each lost response.
     attempts: BTreeMap<u64, Vec<(usize, u64)>>,
-    events: BTreeMap<(u64, u64), Event>,
+    events: BTreeMap<(u64, u64), SimulationEvent>,
     running: BTreeMap<u64, Vec<u64>>,
-    names: u64,
+    next_id: u64,
     poison: u64,
 }
 
 impl Simulation {
-    fn push(&mut self, after: u64, event: Event) {
-        self.names += 1;
-        self.events.insert((self.now + after, self.names), event);
+    fn push(&mut self, after: u64, event: SimulationEvent) {
+        self.next_id += 1;
+        self.events.insert((self.now + after, self.next_id), event);
     }
 
     fn is_fault(&mut self) -> bool {
@@ -640,13 +640,13 @@ impl Simulation {
 
     /// Messages that the queue may return now.
     fn visible(&self, max: usize) -> Vec<usize> {
-        let is_out = |stored: &SimulatedMessage| {
+        let is_in_flight = |stored: &SimulatedMessage| {
             !stored.deleted && stored.receives > 0 && stored.visible > self.now
         };
         let closed: BTreeSet<_> = self
             .stored
             .iter()
-            .filter(|s| is_out(s))
+            .filter(|s| is_in_flight(s))
             .map(|s| s.group)
             .collect();
         let may = |stored: &SimulatedMessage| !(self.fifo && closed.contains(&stored.group));
@@ -662,14 +662,14 @@ impl Simulation {
     fn give(&mut self, chosen: &[usize]) -> Vec<Message> {
         let mut given = Vec::new();
         for &index in chosen {
-            self.names += 1;
+            self.next_id += 1;
             let stored = &mut self.stored[index];
             stored.receives += 1;
             stored.visible = self.now + 30_000;
-            stored.receipt = self.names;
+            stored.receipt = self.next_id;
             given.push(message(
                 index as u64,
-                self.names,
+                self.next_id,
                 stored.group,
                 stored.receives,
             ));
@@ -696,7 +696,7 @@ impl Simulation {
                 let until = self.now + u64::try_from(wait.as_millis()).expect("small");
                 self.push(
                     latency,
-                    Event::Receive {
+                    SimulationEvent::Receive {
                         call,
                         max,
                         until,
@@ -711,14 +711,14 @@ impl Simulation {
                     .iter()
                     .map(|receipt| self.delete(receipt))
                     .collect();
-                self.push(latency, Event::Called { call, results });
+                self.push(latency, SimulationEvent::Called { call, results });
             }
             Effect::Change { call, changes } => {
                 let results = changes
                     .iter()
                     .map(|(receipt, after)| self.change(receipt, *after))
                     .collect();
-                self.push(latency, Event::Called { call, results });
+                self.push(latency, SimulationEvent::Called { call, results });
             }
             Effect::SendToDeadLetterQueue { .. } => panic!("nothing is buried here"),
             Effect::Lost(_) => {}
@@ -772,7 +772,7 @@ impl Simulation {
             self.stored[usize::try_from(*id).expect("small")].given += 1;
         }
         self.running.insert(delivery, ids);
-        self.push(length, Event::Delivered { delivery, outcome });
+        self.push(length, SimulationEvent::Delivered { delivery, outcome });
     }
 
     fn delete(&mut self, receipt: &str) -> EntryResult {
@@ -806,10 +806,10 @@ impl Simulation {
         }
     }
 
-    fn happen(&mut self, event: Event, consumer: &mut Consumer) {
+    fn handle_event(&mut self, event: SimulationEvent, consumer: &mut Consumer) {
         let now = at(self.now);
         match event {
-            Event::Receive {
+            SimulationEvent::Receive {
                 call,
                 max,
                 until,
@@ -821,14 +821,14 @@ impl Simulation {
                     stored.deleted |= stored.receives >= 5 && stored.visible <= self.now;
                 }
                 // A repeated receive returns the same messages, as long as they are in flight.
-                let is_out = |(index, receipt): &(usize, u64)| {
+                let is_in_flight = |(index, receipt): &(usize, u64)| {
                     let stored = &self.stored[*index];
                     !stored.deleted && stored.receipt == *receipt && stored.visible > self.now
                 };
                 let known = self
                     .attempts
                     .get(&attempt)
-                    .filter(|known| self.fifo && known.iter().all(is_out));
+                    .filter(|known| self.fifo && known.iter().all(is_in_flight));
                 let known =
                     known.map(|known| known.iter().map(|(index, _)| *index).collect::<Vec<_>>());
                 let counted = known.is_some();
@@ -836,7 +836,7 @@ impl Simulation {
                 if chosen.is_empty() && self.now < until {
                     self.push(
                         200.min(until - self.now),
-                        Event::Receive {
+                        SimulationEvent::Receive {
                             call,
                             max,
                             until,
@@ -845,18 +845,18 @@ impl Simulation {
                     );
                     return;
                 }
-                let refused = self.is_fault();
-                let messages = if refused {
+                let rejected = self.is_fault();
+                let messages = if rejected {
                     Vec::new()
                 } else {
                     self.give(&chosen)
                 };
-                if counted && !refused {
+                if counted && !rejected {
                     chosen
                         .iter()
                         .for_each(|&index| self.stored[index].receives -= 1);
                 }
-                let lost = !refused && self.is_fault();
+                let lost = !rejected && self.is_fault();
                 if lost {
                     let named = chosen
                         .iter()
@@ -864,16 +864,20 @@ impl Simulation {
                         .collect();
                     self.attempts.insert(attempt, named);
                 }
-                let result = match (refused, lost) {
+                let result = match (rejected, lost) {
                     (true, _) => Err(ReceiveError::Rejected),
                     (_, true) => Err(ReceiveError::NoResponse),
                     _ => Ok(messages),
                 };
-                self.push(1, Event::Received { call, result });
+                self.push(1, SimulationEvent::Received { call, result });
             }
-            Event::Received { call, result } => consumer.handle_received(now, call, result),
-            Event::Called { call, results } => consumer.handle_called(now, call, &results),
-            Event::Delivered { delivery, outcome } => {
+            SimulationEvent::Received { call, result } => {
+                consumer.handle_received(now, call, result)
+            }
+            SimulationEvent::Called { call, results } => {
+                consumer.handle_called(now, call, &results)
+            }
+            SimulationEvent::Delivered { delivery, outcome } => {
                 let Some(ids) = self.running.remove(&delivery) else {
                     return;
                 };
@@ -897,10 +901,10 @@ impl Simulation {
     /// Runs the simulation until the virtual time `end` (in milliseconds), or until `done` returns
     /// true.
     fn run(&mut self, consumer: &mut Consumer, end: u64, done: impl Fn(&Self, &Consumer) -> bool) {
-        let mut turns = 0;
+        let mut steps = 0;
         while self.now < end && !done(self, consumer) {
-            turns += 1;
-            assert!(turns < 2_000_000, "it turns without end at {}", self.now);
+            steps += 1;
+            assert!(steps < 2_000_000, "it turns without end at {}", self.now);
             while let Some(effect) = consumer.poll_effect() {
                 self.execute(effect);
             }
@@ -913,7 +917,7 @@ impl Simulation {
             if event == Some(next)
                 && let Some((_, event)) = self.events.pop_first()
             {
-                self.happen(event, consumer);
+                self.handle_event(event, consumer);
             } else {
                 consumer.handle_tick(at(self.now));
             }
@@ -924,7 +928,7 @@ impl Simulation {
 /// Totals across all simulation runs for one queue type (standard or FIFO).
 #[derive(Debug, Default)]
 struct SimulationStats {
-    worlds: u64,
+    simulations: u64,
     messages: u64,
     deliveries: u64,
     lost: u64,
@@ -932,7 +936,7 @@ struct SimulationStats {
 
 thread_local!(static SEEN: RefCell<SimulationStats> = RefCell::default());
 
-fn world(seed: u64, fifo: bool) {
+fn simulation(seed: u64, fifo: bool) {
     let mut rng = Rng::from_seed(seed);
     let count = 20 + rng.below(200);
     let batch = if rng.below(2) == 0 {
@@ -952,7 +956,7 @@ fn world(seed: u64, fifo: bool) {
             visible: if fifo { 0 } else { stored.visible },
             ..stored
         });
-    let mut world = Simulation {
+    let mut simulation = Simulation {
         now: 0,
         fifo,
         limit,
@@ -961,7 +965,7 @@ fn world(seed: u64, fifo: bool) {
         attempts: BTreeMap::new(),
         events: BTreeMap::new(),
         running: BTreeMap::new(),
-        names: 0,
+        next_id: 0,
         poison: rng.below(20),
         rng: rng.child("world"),
     };
@@ -976,35 +980,36 @@ fn world(seed: u64, fifo: bool) {
     // queue.
     for phase in 0..3 {
         let mut consumer = Consumer::new(options.clone(), rng.child("consumer"));
-        world.attempts.clear();
-        consumer.set_limit(at(world.now), limit);
-        let is_empty =
-            |world: &Simulation, _: &Consumer| world.stored.iter().all(|stored| stored.deleted);
+        simulation.attempts.clear();
+        consumer.set_limit(at(simulation.now), limit);
+        let is_empty = |simulation: &Simulation, _: &Consumer| {
+            simulation.stored.iter().all(|stored| stored.deleted)
+        };
         match phase {
             0 => {
                 let end = rng.below(5_000);
-                world.run(&mut consumer, end, is_empty);
-                world.events.clear();
-                world.running.clear();
+                simulation.run(&mut consumer, end, is_empty);
+                simulation.events.clear();
+                simulation.running.clear();
             }
             1 => {
-                let end = world.now + rng.below(60_000);
-                world.run(&mut consumer, end, is_empty);
-                consumer.handle_stop(at(world.now));
-                let grace = world.now + 10_000;
-                world.run(&mut consumer, grace, |_, consumer| consumer.is_done());
-                consumer.handle_grace_over(at(world.now));
-                let end = world.now + 100_000;
-                world.run(&mut consumer, end, |_, consumer| consumer.is_done());
+                let end = simulation.now + rng.below(60_000);
+                simulation.run(&mut consumer, end, is_empty);
+                consumer.handle_stop(at(simulation.now));
+                let grace = simulation.now + 10_000;
+                simulation.run(&mut consumer, grace, |_, consumer| consumer.is_done());
+                consumer.handle_grace_over(at(simulation.now));
+                let end = simulation.now + 100_000;
+                simulation.run(&mut consumer, end, |_, consumer| consumer.is_done());
                 assert!(
                     consumer.is_done(),
                     "it does not come to its end: {consumer:?}"
                 );
                 let is_held = |s: &SimulatedMessage| {
-                    !s.deleted && s.receives > 0 && s.visible > world.now + 900_000
+                    !s.deleted && s.receives > 0 && s.visible > simulation.now + 900_000
                 };
-                assert!(!world.stored.iter().any(is_held));
-                if world.faults == 0 {
+                assert!(!simulation.stored.iter().any(is_held));
+                if simulation.faults == 0 {
                     // Without faults, the consumer must end with no held messages and no expired
                     // visibility timeouts.
                     assert_eq!(
@@ -1012,26 +1017,26 @@ fn world(seed: u64, fifo: bool) {
                         (0, 0)
                     );
                 }
-                world.events.clear();
+                simulation.events.clear();
             }
             _ => {
-                let end = world.now + 4 * 3600 * 1000;
-                world.run(&mut consumer, end, is_empty);
+                let end = simulation.now + 4 * 3600 * 1000;
+                simulation.run(&mut consumer, end, is_empty);
                 assert!(
-                    world.stored.iter().all(|stored| stored.deleted),
+                    simulation.stored.iter().all(|stored| stored.deleted),
                     "not empty: {consumer:?}"
                 );
-                for (id, stored) in world.stored.iter().enumerate() {
+                for (id, stored) in simulation.stored.iter().enumerate() {
                     // Under faults, a message may exhaust its receive count. That is the redrive
                     // policy at work, not message loss.
                     assert!(
                         stored.handled || stored.receives >= 5,
                         "{id} is lost: {stored:?}"
                     );
-                    let is_poison = id as u64 % 20 == world.poison;
+                    let is_poison = id as u64 % 20 == simulation.poison;
                     assert!(!is_poison || !stored.handled, "{id} is poison");
                     assert!(
-                        stored.given > 0 || world.faults > 0,
+                        stored.given > 0 || simulation.faults > 0,
                         "{id} was never given to a handler: {stored:?}"
                     );
                 }
@@ -1040,9 +1045,9 @@ fn world(seed: u64, fifo: bool) {
         lost += consumer.counters().lease_lost;
     }
     SEEN.with_borrow_mut(|seen| {
-        seen.worlds += 1;
+        seen.simulations += 1;
         seen.messages += count;
-        seen.deliveries += world
+        seen.deliveries += simulation
             .stored
             .iter()
             .map(|stored| u64::from(stored.given))
@@ -1051,10 +1056,10 @@ fn world(seed: u64, fifo: bool) {
     });
 }
 
-fn worlds(fifo: bool) {
+fn simulations(fifo: bool) {
     // Use 75 seeds per queue type for speed. A one-off run with 300 passed, but took 90 s.
     for seed in 0..75 {
-        if let Err(panic) = std::panic::catch_unwind(|| world(seed, fifo)) {
+        if let Err(panic) = std::panic::catch_unwind(|| simulation(seed, fifo)) {
             eprintln!("seed {seed}, fifo {fifo}");
             std::panic::resume_unwind(panic);
         }
@@ -1064,10 +1069,10 @@ fn worlds(fifo: bool) {
 
 #[test]
 fn no_message_is_lost_under_faults() {
-    worlds(false);
+    simulations(false);
 }
 
 #[test]
 fn fifo_order_holds_under_faults() {
-    worlds(true);
+    simulations(true);
 }

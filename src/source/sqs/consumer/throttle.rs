@@ -32,7 +32,7 @@ pub(super) struct Throttle {
     cut: Option<Mono>,
     paused: Option<Mono>,
     /// Number of consecutive delivery rounds in which the component was overloaded or unavailable.
-    refused: u32,
+    rejected_rounds: u32,
     rng: Rng,
 }
 
@@ -46,7 +46,7 @@ impl Throttle {
             in_slow_start: true,
             cut: None,
             paused: None,
-            refused: 0,
+            rejected_rounds: 0,
             rng,
         }
     }
@@ -74,16 +74,16 @@ impl Throttle {
     pub(super) fn handle(
         &mut self,
         now: Mono,
-        begun: Mono,
+        started_at: Mono,
         count: u32,
         outcome: &Outcome,
         pause: Option<Duration>,
     ) {
         let pause = pause.map(|pause| pause.min(PAUSE_MAX));
-        let is_new = self.cut.is_none_or(|cut| begun >= cut);
+        let is_new = self.cut.is_none_or(|cut| started_at >= cut);
         match outcome {
             Outcome::Done(_) | Outcome::Rejected | Outcome::Failed => {
-                self.refused = 0;
+                self.rejected_rounds = 0;
                 self.grow(count);
                 if let Some(pause) = pause {
                     self.pause(now, pause);
@@ -94,8 +94,8 @@ impl Throttle {
                 // Back off only once for a group of concurrent deliveries, although each is
                 // rejected individually.
                 if is_new {
-                    let wait = call_delay(self.refused, &mut self.rng);
-                    self.refused = self.refused.saturating_add(1);
+                    let wait = call_delay(self.rejected_rounds, &mut self.rng);
+                    self.rejected_rounds = self.rejected_rounds.saturating_add(1);
                     self.pause(now, wait);
                 }
                 self.cut(now, is_new);

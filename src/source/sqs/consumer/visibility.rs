@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CALL_MAX, Consumer, Effect, EntryResult, HeldMessage, PendingCall, State, backoff};
+use super::{
+    BATCH_ENTRIES_MAX, Consumer, Effect, EntryResult, HeldMessage, MessageState, PendingCall,
+    backoff,
+};
 use crate::base::time::Mono;
 
 /// Maximum time a message can be held, including extensions: the SQS limit of 12 h, minus a minute
@@ -13,17 +16,17 @@ const HOLD_MAX: Duration = Duration::from_secs(12 * 3600 - 60);
 
 /// When to extend a visibility timeout, in percent of its length. More than half of it is then left
 /// for retries.
-const EXTEND_AT: u32 = 40;
+const EXTEND_AT_PERCENT: u32 = 40;
 
 /// Window for batching upcoming extensions, as a percentage of the timeout.
-const BATCH_WITHIN: u32 = 10;
+const BATCH_WINDOW_PERCENT: u32 = 10;
 
 /// Minimum visibility timeout extension that is worth an API call.
 const EXTENSION_MIN: Duration = Duration::from_secs(1);
 
 impl Consumer {
     /// Sets the end of a message's visibility timeout, and schedules the next extension.
-    pub(super) fn renew(&mut self, key: u64, now: Mono, ends: Mono, state: Option<State>) {
+    pub(super) fn renew(&mut self, key: u64, now: Mono, ends: Mono, state: Option<MessageState>) {
         let Some(held) = self.held.get_mut(&key) else {
             return;
         };
@@ -33,7 +36,7 @@ impl Consumer {
         }
         held.ends = ends;
         held.state = state.unwrap_or(held.state);
-        let due = now.after(ends.since(now) * EXTEND_AT / 100);
+        let due = now.after(ends.since(now) * EXTEND_AT_PERCENT / 100);
         held.due = Some(due);
         self.ends.insert((ends, key));
         self.extensions.insert((due, key));
@@ -59,16 +62,16 @@ impl Consumer {
         }
         let (state, message) = (held.state, Arc::clone(&held.message));
         // A message that is already expired or being released does not count as newly lost.
-        let is_loss = !matches!(state, State::Releasing(_) | State::Expired(_));
-        if let State::Running(delivery) = state {
-            held.state = State::Expired(delivery);
+        let is_loss = !matches!(state, MessageState::Releasing(_) | MessageState::Expired(_));
+        if let MessageState::Running(delivery) = state {
+            held.state = MessageState::Expired(delivery);
         } else {
             self.forget(key);
         }
         if is_loss {
             self.counters.lease_lost += 1;
             for later in self.lines.take_group(message.group.as_ref()) {
-                self.settle(now, later, State::Releasing(Duration::ZERO));
+                self.settle(now, later, MessageState::Releasing(Duration::ZERO));
             }
             self.effects.push_back(Effect::Lost(message));
         }
@@ -76,12 +79,12 @@ impl Consumer {
 
     /// Extends the timeouts that are due, together with those that will be soon.
     pub(super) fn extend(&mut self, now: Mono) {
-        let soon = now.after(self.options.visibility * BATCH_WITHIN / 100);
+        let soon = now.after(self.options.visibility * BATCH_WINDOW_PERCENT / 100);
         while self.extensions.first().is_some_and(|(due, _)| *due <= now) {
             let due: Vec<(Mono, u64)> = self
                 .extensions
                 .range(..(soon, u64::MAX))
-                .take(CALL_MAX)
+                .take(BATCH_ENTRIES_MAX)
                 .copied()
                 .collect();
             let (mut keys, mut changes) = (Vec::new(), Vec::new());
@@ -117,7 +120,11 @@ impl Consumer {
         };
         // The timeout expired meanwhile, or the message was received again with a new receipt: this
         // result no longer applies.
-        if matches!(held.state, State::Releasing(_) | State::Expired(_)) || held.due.is_some() {
+        if matches!(
+            held.state,
+            MessageState::Releasing(_) | MessageState::Expired(_)
+        ) || held.due.is_some()
+        {
             return;
         }
         match result {
@@ -128,7 +135,7 @@ impl Consumer {
                 self.renew(key, at, at.after(length), None);
             }
             // The message may just have been deleted; the delete call's result will settle that.
-            EntryResult::Gone if held.state == State::Handled => {}
+            EntryResult::Gone if held.state == MessageState::Handled => {}
             EntryResult::Gone => self.give_up(now, key),
             EntryResult::Failed => {
                 let due = now.after(backoff::call_delay(held.tries, &mut self.rng));
@@ -142,7 +149,10 @@ impl Consumer {
 
 /// The new visibility timeout from now on; `None` if it must not or need not be extended.
 fn extension(held: &HeldMessage, now: Mono, visibility: Duration) -> Option<Duration> {
-    if matches!(held.state, State::Releasing(_) | State::Expired(_)) {
+    if matches!(
+        held.state,
+        MessageState::Releasing(_) | MessageState::Expired(_)
+    ) {
         return None;
     }
     let length = visibility.min(held.since.after(HOLD_MAX).since(now));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 #[derive(Debug, Default)]
-struct Group {
+struct MessageGroup {
     waiting: VecDeque<u64>,
     /// Number of this group's messages in progress.
     busy: usize,
@@ -16,8 +16,8 @@ struct Group {
 #[derive(Debug)]
 pub(super) struct WaitingMessages {
     fifo: bool,
-    line: VecDeque<u64>,
-    groups: BTreeMap<Arc<str>, Group>,
+    queue: VecDeque<u64>,
+    groups: BTreeMap<Arc<str>, MessageGroup>,
     /// Groups whose first message may start, ordered by the key of that message: first come, first
     /// served.
     ready: BTreeSet<(u64, Arc<str>)>,
@@ -28,7 +28,7 @@ impl WaitingMessages {
     pub(super) fn new(fifo: bool) -> Self {
         Self {
             fifo,
-            line: VecDeque::new(),
+            queue: VecDeque::new(),
             groups: BTreeMap::new(),
             ready: BTreeSet::new(),
             waiting: 0,
@@ -41,15 +41,15 @@ impl WaitingMessages {
 
     /// The oldest waiting message. Not applicable to FIFO queues.
     pub(super) fn first(&self) -> Option<u64> {
-        self.line.front().copied()
+        self.queue.front().copied()
     }
 
     /// Adds a message. In a FIFO queue, messages without a group, which SQS does not send, form a
     /// group of their own.
     pub(super) fn push(&mut self, key: u64, group: Option<&Arc<str>>) {
         self.waiting += 1;
-        self.change(group, |line| {
-            line.push_back(key);
+        self.change(group, |queue| {
+            queue.push_back(key);
             0
         });
     }
@@ -57,8 +57,8 @@ impl WaitingMessages {
     /// Requeues a message at the front after its delivery reached no instance.
     pub(super) fn push_front(&mut self, key: u64, group: Option<&Arc<str>>) {
         self.waiting += 1;
-        self.change(group, |line| {
-            line.push_front(key);
+        self.change(group, |queue| {
+            queue.push_front(key);
             0
         });
         self.ended(group);
@@ -67,10 +67,10 @@ impl WaitingMessages {
     /// Removes a message that is still waiting.
     pub(super) fn remove(&mut self, key: u64, group: Option<&Arc<str>>) {
         let mut removed = false;
-        self.change(group, |line| {
-            let before = line.len();
-            line.retain(|waiting| *waiting != key);
-            removed = line.len() < before;
+        self.change(group, |queue| {
+            let before = queue.len();
+            queue.retain(|waiting| *waiting != key);
+            removed = queue.len() < before;
             0
         });
         self.waiting -= usize::from(removed);
@@ -88,15 +88,15 @@ impl WaitingMessages {
             return Vec::new();
         }
         let mut taken = Vec::new();
-        self.change(group.as_ref(), |line| {
+        self.change(group.as_ref(), |queue| {
             while taken.len() < max
-                && let Some(key) = line.front().copied()
+                && let Some(key) = queue.front().copied()
             {
                 if alone(key) && !taken.is_empty() {
                     break;
                 }
                 taken.push(key);
-                line.pop_front();
+                queue.pop_front();
                 if alone(key) {
                     break;
                 }
@@ -112,8 +112,8 @@ impl WaitingMessages {
             return Vec::new();
         }
         let mut taken = Vec::new();
-        self.change(group, |line| {
-            taken = line.drain(..).rev().collect();
+        self.change(group, |queue| {
+            taken = queue.drain(..).rev().collect();
             taken.len()
         });
         taken
@@ -126,7 +126,7 @@ impl WaitingMessages {
             .iter()
             .flat_map(|group| self.take_group(Some(group)))
             .collect();
-        taken.extend(self.line.drain(..));
+        taken.extend(self.queue.drain(..));
         taken.sort_unstable_by_key(|key| std::cmp::Reverse(*key));
         self.waiting = 0;
         taken
@@ -152,7 +152,7 @@ impl WaitingMessages {
     /// progress.
     fn change(&mut self, group: Option<&Arc<str>>, with: impl FnOnce(&mut VecDeque<u64>) -> usize) {
         if !self.fifo {
-            self.waiting -= with(&mut self.line);
+            self.waiting -= with(&mut self.queue);
             return;
         }
         let name = Self::name(group);

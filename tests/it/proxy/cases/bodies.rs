@@ -5,13 +5,14 @@ use super::*;
 #[tokio::test]
 async fn get_body_is_forwarded_with_or_without_content_length() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for body in [
         "Content-Length: 3\r\n\r\nabc",
         "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
     ] {
         has(
-            &rig.ask(&format!("GET /count HTTP/1.1\r\nHost: a\r\n{body}"))
+            &harness
+                .ask(&format!("GET /count HTTP/1.1\r\nHost: a\r\n{body}"))
                 .await,
             "3 {}",
         );
@@ -21,9 +22,9 @@ async fn get_body_is_forwarded_with_or_without_content_length() {
 #[tokio::test]
 async fn bodies_of_any_size_pass_in_both_directions() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for size in [0_usize, 1, 8191, 65_536, 1_000_003] {
-        let mut client = rig.connect().await;
+        let mut client = harness.connect().await;
         client
             .send(format!(
                 "POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n"
@@ -38,7 +39,7 @@ async fn bodies_of_any_size_pass_in_both_directions() {
             .await;
         assert_eq!(client.body_until_closed(b'x').await, size);
     }
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -48,13 +49,13 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
     let mut patient = component();
     // Use a generous timeout: this tests correctness, and the machine may be slow.
     patient.request_timeout = Duration::from_secs(300);
-    let rig = ProxyHarness::with(TOPOLOGY, patient, Options::default(), &[instance]).await;
-    let mut sender = rig.http2::<Full<Bytes>>().await;
+    let harness = ProxyHarness::with(TOPOLOGY, patient, Options::default(), &[instance]).await;
+    let mut sender = harness.http2::<Full<Bytes>>().await;
     let body = Full::new(Bytes::from(vec![b'z'; SIZE]));
     let request = Request::post("http://a/count")
         .body(body)
         .expect("a request");
-    let answer = sender
+    let response = sender
         .send_request(request)
         .await
         .expect("an answer")
@@ -62,21 +63,21 @@ async fn fifty_megabytes_pass_both_ways_over_http2_and_chunked() {
         .collect()
         .await
         .expect("a body");
-    let answer = answer.to_bytes();
+    let response = response.to_bytes();
     assert!(
-        answer.starts_with(SIZE.to_string().as_bytes()),
+        response.starts_with(SIZE.to_string().as_bytes()),
         "{}",
-        answer.escape_ascii()
+        response.escape_ascii()
     );
 
-    let mut client = rig.connect().await;
+    let mut client = harness.connect().await;
     client
         .send(format!(
             "GET /big?{SIZE} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
         ))
         .await;
     assert_eq!(client.body_until_closed(b'x').await, SIZE);
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -88,8 +89,8 @@ async fn unbuffered_bodies_apply_backpressure() {
     let mut hasty = component();
     hasty.request_timeout = Duration::from_secs(5);
     hasty.buffer = false;
-    let rig = ProxyHarness::with(TOPOLOGY, hasty, Options::default(), &[instance]).await;
-    let mut client = rig.connect().await;
+    let harness = ProxyHarness::with(TOPOLOGY, hasty, Options::default(), &[instance]).await;
+    let mut client = harness.connect().await;
     client
         .send(format!("GET /big?{SIZE} HTTP/1.1\r\nHost: a\r\n\r\n"))
         .await;
@@ -100,17 +101,17 @@ async fn unbuffered_bodies_apply_backpressure() {
         sent < HELD,
         "{sent} bytes were taken from the instance while the client read nothing"
     );
-    assert_eq!(rig.in_flight(), 1);
+    assert_eq!(harness.in_flight(), 1);
     drop(client);
-    rig.all_released().await;
+    harness.all_released().await;
 
     let instance = scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
         tokio::time::sleep(STEP_TIMEOUT).await;
     })
     .await;
-    rig.set(&[instance]);
-    let mut client = rig.connect().await;
+    harness.set(&[instance]);
+    let mut client = harness.connect().await;
     client
         .send(format!(
             "POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n"
@@ -130,14 +131,14 @@ async fn unbuffered_bodies_apply_backpressure() {
     // Disconnect the client. Unread bytes hide its EOF from the proxy, so the request ends only at
     // its deadline.
     drop(client);
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
 async fn unbuffered_bodies_are_full_duplex() {
     let (instance, _) = well_behaved().await;
-    let rig = unbuffered(instance).await;
-    let mut client = rig.connect().await;
+    let harness = unbuffered(instance).await;
+    let mut client = harness.connect().await;
     client
         .send("POST /echo HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
         .await;
@@ -147,37 +148,37 @@ async fn unbuffered_bodies_are_full_duplex() {
     client.until("3\r\ntwo\r\n").await;
     client.send("0\r\n\r\n").await;
     client.until("0\r\n\r\n").await;
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
 async fn trailers_pass_in_both_directions_over_http_1() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let answer = {
-        let mut client = rig.connect().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let response = {
+        let mut client = harness.connect().await;
         client
             .send("GET /trailers HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nConnection: te\r\n\r\n")
             .await;
         client.until("x-sum: 42\r\n\r\n").await
     };
-    has(&answer, "trailer: x-sum");
-    lacks(&answer, "maelstrom-evil: 1");
-    let answer = rig
+    has(&response, "trailer: x-sum");
+    lacks(&response, "maelstrom-evil: 1");
+    let response = harness
         .ask(
             "POST /count HTTP/1.1\r\nHost: a\r\nTrailer: x-sum, x-forwarded-for\r\nTransfer-Encoding: chunked\r\n\r\n\
              3\r\nabc\r\n0\r\nx-sum: 7\r\nx-forwarded-for: 6.6.6.6\r\n\r\n",
         )
         .await;
-    has(&answer, "3 {\"x-sum\": \"7\"}");
-    rig.all_released().await;
+    has(&response, "3 {\"x-sum\": \"7\"}");
+    harness.all_released().await;
 }
 
 #[tokio::test]
 async fn a_grpc_call_goes_over_http2_with_its_trailers() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let mut sender = rig.http2::<AnyBody>().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut sender = harness.http2::<AnyBody>().await;
     let mut trailers = HeaderMap::new();
     trailers.insert("x-sum", "7".parse().expect("a value"));
     let body = Full::new(Bytes::from_static(b"abc"))
@@ -190,61 +191,61 @@ async fn a_grpc_call_goes_over_http2_with_its_trailers() {
             .body(body)
             .expect("a request")
     };
-    let answer = sender
+    let response = sender
         .send_request(grpc("/count", body))
         .await
         .expect("an answer");
-    let answer = answer
+    let response = response
         .into_body()
         .collect()
         .await
         .expect("a body")
         .to_bytes();
-    assert_eq!(answer, Bytes::from_static(b"3 {\"x-sum\": \"7\"}"));
-    let answer = sender
+    assert_eq!(response, Bytes::from_static(b"3 {\"x-sum\": \"7\"}"));
+    let response = sender
         .send_request(grpc("/trailers", Empty::new().boxed_unsync()))
         .await
         .expect("an answer");
-    let answer = answer.into_body().collect().await.expect("a body");
-    let trailers = answer.trailers().expect("trailers");
+    let response = response.into_body().collect().await.expect("a body");
+    let trailers = response.trailers().expect("trailers");
     assert_eq!(
         (&trailers["x-sum"], trailers.len()),
         (&"42".parse().expect("a value"), 1)
     );
-    let answer = sender
+    let response = sender
         .send_request(grpc("/grpc/only-trailers", Empty::new().boxed_unsync()))
         .await
         .expect("an answer");
     assert_eq!(
         (
-            &answer.headers()["grpc-status"],
-            &answer.headers()["x-version"]
+            &response.headers()["grpc-status"],
+            &response.headers()["x-version"]
         ),
         (
             &"5".parse().expect("a value"),
             &"HTTP/2.0".parse().expect("a value")
         )
     );
-    rig.all_released().await;
-    rig.set(&[refusing()]);
-    let answer = sender
+    harness.all_released().await;
+    harness.set(&[refusing()]);
+    let response = sender
         .send_request(grpc("/x", Empty::new().boxed_unsync()))
         .await
         .expect("an answer");
-    assert_eq!(answer.headers()["grpc-status"], "14");
-    rig.all_released().await;
+    assert_eq!(response.headers()["grpc-status"], "14");
+    harness.all_released().await;
 }
 
 #[tokio::test]
 async fn a_plain_http2_request_goes_over_http_1_with_host_and_forwarding_headers() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let mut sender = rig.http2::<Empty<Bytes>>().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut sender = harness.http2::<Empty<Bytes>>().await;
     for _ in 0..3 {
         let request = Request::get("http://shop.example/head")
             .body(Empty::new())
             .expect("a request");
-        let answer = sender
+        let response = sender
             .send_request(request)
             .await
             .expect("an answer")
@@ -252,12 +253,12 @@ async fn a_plain_http2_request_goes_over_http_1_with_host_and_forwarding_headers
             .collect()
             .await
             .expect("a body");
-        let answer = String::from_utf8(answer.to_bytes().to_vec()).expect("text");
-        has(&answer, "GET /head HTTP/1.1");
-        has(&answer, "host: shop.example\n");
-        has(&answer, "x-forwarded-host: shop.example\n");
+        let response = String::from_utf8(response.to_bytes().to_vec()).expect("text");
+        has(&response, "GET /head HTTP/1.1");
+        has(&response, "host: shop.example\n");
+        has(&response, "x-forwarded-host: shop.example\n");
     }
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -265,29 +266,38 @@ async fn oversized_body_is_413_with_or_without_content_length() {
     let (instance, _) = well_behaved().await;
     let mut limited = component();
     limited.max_body = Some(1000);
-    let rig = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
-    let mut client = rig.connect().await;
+    let harness = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
+    let mut client = harness.connect().await;
     client.send("POST /count HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1001\r\n\r\n").await;
-    let answer = client.until("\r\n\r\n").await;
-    has(&answer, "HTTP/1.1 413");
-    has(&answer.to_ascii_lowercase(), "connection: close");
-    assert_eq!(rig.served(), 0, "it is refused before an instance is asked");
+    let response = client.until("\r\n\r\n").await;
+    has(&response, "HTTP/1.1 413");
+    has(&response.to_ascii_lowercase(), "connection: close");
+    assert_eq!(
+        harness.served(),
+        0,
+        "it is refused before an instance is asked"
+    );
     let chunk = format!("1f4\r\n{}\r\n", "y".repeat(500));
     let head = "POST /count HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
-    let answer = rig
+    let response = harness
         .ask(&format!("{head}{chunk}{chunk}{chunk}0\r\n\r\n"))
         .await;
-    has(&answer, "HTTP/1.1 413");
-    has(&answer, "\"code\":\"body_too_large\"");
+    has(&response, "HTTP/1.1 413");
+    has(&response, "\"code\":\"body_too_large\"");
     has(
-        &rig.ask(&format!("{head}{chunk}{chunk}0\r\n\r\n")).await,
+        &harness.ask(&format!("{head}{chunk}{chunk}0\r\n\r\n")).await,
         "1000 {}",
     );
     assert!(
-        rig.core.suspects.lock().expect("no panic").is_empty(),
+        harness
+            .admission
+            .suspects
+            .lock()
+            .expect("no panic")
+            .is_empty(),
         "no fault of the instance"
     );
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -295,10 +305,10 @@ async fn a_client_that_sends_all_of_a_body_that_is_too_long_before_it_reads_stil
     let (instance, _) = well_behaved().await;
     let mut limited = component();
     limited.max_body = Some(1000);
-    let rig = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
+    let harness = ProxyHarness::with(TOPOLOGY, limited, Options::default(), &[instance]).await;
     // The body exceeds the combined capacity of all socket buffers on the path.
     let body = vec![b'y'; 50_000_000];
-    let mut client = rig.connect().await;
+    let mut client = harness.connect().await;
     client
         .send(format!(
             "POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n",

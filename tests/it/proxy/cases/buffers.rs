@@ -12,31 +12,31 @@ fn pattern(length: usize) -> String {
 #[tokio::test]
 async fn request_is_dispatched_only_after_the_body_is_buffered() {
     let (instance, seen) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     for (count, body) in [(0, pattern(100)), (2, pattern(1_000_000))] {
-        let mut slow = rig.connect().await;
+        let mut slow = harness.connect().await;
         let (first, last) = body.split_at(body.len() - 1);
         let head = format!(
             "POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
         slow.send(head + first).await;
-        has(&rig.ask(GET).await, "HTTP/1.1 200");
+        has(&harness.ask(GET).await, "HTTP/1.1 200");
         assert_eq!(seen.requests.load(Ordering::SeqCst), count + 1);
         slow.send(last).await;
         has(&slow.read_response().await, &format!("{} {{}}", body.len()));
     }
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
 async fn a_chunked_body_reaches_the_instance_with_its_length() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let request = "POST /head HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n";
-    let answer = rig.ask(request).await;
-    has(&answer, "content-length: 3\n");
-    lacks(&answer, "transfer-encoding");
+    let response = harness.ask(request).await;
+    has(&response, "content-length: 3\n");
+    lacks(&response, "transfer-encoding");
 }
 
 #[tokio::test]
@@ -45,12 +45,12 @@ async fn stalled_body_is_408() {
         body_timeout: Duration::from_millis(100),
         ..Options::default()
     };
-    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[]).await;
-    let answer = rig
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[]).await;
+    let response = harness
         .ask("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
         .await;
-    has(&answer, "HTTP/1.1 408");
-    has(&answer, "connection: close");
+    has(&response, "HTTP/1.1 408");
+    has(&response, "connection: close");
 }
 
 #[tokio::test]
@@ -71,11 +71,11 @@ async fn a_client_that_reads_nothing_leaves_the_instance_free_and_later_gets_eve
         }
     })
     .await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let mut slow = rig.connect().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut slow = harness.connect().await;
     slow.send(GET).await;
     slow.until("\r\n\r\n").await;
-    rig.all_released().await;
+    harness.all_released().await;
     assert!(slow.bytes(body.len()).await == *body, "the body differs");
 }
 
@@ -83,25 +83,25 @@ async fn a_client_that_reads_nothing_leaves_the_instance_free_and_later_gets_eve
 async fn bodies_pass_intact_when_the_disk_is_nearly_or_completely_full() {
     let (instance, _) = well_behaved().await;
     let body = pattern(1_500_000);
-    for (buffer_max, folder) in [
+    for (buffer_max, directory) in [
         (600_000, std::env::temp_dir()),
         (1 << 30, "/nonexistent".into()),
     ] {
         let options = Options {
             buffer_max,
-            buffer_folder: Some(folder.into()),
+            buffer_dir: Some(directory.into()),
             ..Options::default()
         };
-        let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+        let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
         let request = Request::post("http://a/echo").body(Full::new(Bytes::from(body.clone())));
-        let answer = rig
+        let response = harness
             .http2()
             .await
             .send_request(request.expect("a request"))
             .await;
-        let answer = answer.expect("an answer").into_body().collect().await;
+        let response = response.expect("an answer").into_body().collect().await;
         assert!(
-            answer.expect("a body").to_bytes() == body,
+            response.expect("a body").to_bytes() == body,
             "the body differs"
         );
     }

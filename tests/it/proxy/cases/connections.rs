@@ -16,10 +16,10 @@ async fn long_idle_upstream_connection_is_not_reused() {
         }
     })
     .await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut clients = Vec::new();
     for _ in 0..32 {
-        clients.push(rig.connect().await);
+        clients.push(harness.connect().await);
     }
     for pause in [1_499, 1_500, 1_501] {
         for client in &mut clients {
@@ -35,7 +35,7 @@ async fn long_idle_upstream_connection_is_not_reused() {
 }
 
 #[tokio::test]
-async fn a_server_that_serves_one_connection_after_the_other_answers_all() {
+async fn a_server_that_handles_connections_serially_serves_all_requests() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port");
@@ -49,10 +49,10 @@ async fn a_server_that_serves_one_connection_after_the_other_answers_all() {
             }
         }
     });
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..3 {
-        let mut client = rig.connect().await;
+        let mut client = harness.connect().await;
         tasks.spawn(async move {
             for _ in 0..20 {
                 client.send(GET).await;
@@ -75,8 +75,8 @@ async fn an_idle_connection_that_the_instance_closed_is_invisible_to_the_client(
         client.send(OK).await;
     })
     .await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let mut client = rig.connect().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut client = harness.connect().await;
     for _ in 0..10 {
         client
             .send("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
@@ -84,8 +84,15 @@ async fn an_idle_connection_that_the_instance_closed_is_invisible_to_the_client(
         has(&client.read_response().await, "HTTP/1.1 200");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(rig.core.suspects.lock().expect("no panic").is_empty());
-    assert_eq!(rig.served(), 10);
+    assert!(
+        harness
+            .admission
+            .suspects
+            .lock()
+            .expect("no panic")
+            .is_empty()
+    );
+    assert_eq!(harness.served(), 10);
 }
 
 #[tokio::test]
@@ -100,33 +107,33 @@ async fn connections_to_instances_are_reused_and_dropped_when_the_instance_is_fo
         }
     })
     .await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let rests = || rig.forwarder.pool().idle() == 1;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let rests = || harness.forwarder.pool().idle() == 1;
     let connections = || CONNECTIONS.load(Ordering::SeqCst);
     // Connections idle for a second are not reused, so a busy machine may need several attempts.
     let mut time = Duration::MAX;
     while time > Duration::from_secs(1) {
-        has(&rig.ask(GET).await, "HTTP/1.1 200");
+        has(&harness.ask(GET).await, "HTTP/1.1 200");
         let (begun, first) = (SystemTime::now(), connections());
         for _ in 0..5 {
             eventually("its connection rests", rests).await;
-            has(&rig.ask(GET).await, "HTTP/1.1 200");
+            has(&harness.ask(GET).await, "HTTP/1.1 200");
         }
         time = begun.elapsed().unwrap_or(Duration::MAX);
         assert!(connections() == first || time > Duration::from_secs(1));
     }
     eventually("its connection rests", rests).await;
     let before = connections();
-    let id = rig.slots.lock().expect("no panic")[0].instance.clone();
-    rig.forwarder.pool().forget(&id);
-    assert_eq!(rig.forwarder.pool().idle(), 0);
-    has(&rig.ask(GET).await, "HTTP/1.1 200");
+    let id = harness.slots.lock().expect("no panic")[0].instance.clone();
+    harness.forwarder.pool().forget(&id);
+    assert_eq!(harness.forwarder.pool().idle(), 0);
+    has(&harness.ask(GET).await, "HTTP/1.1 200");
     assert_eq!(connections(), before + 1);
     eventually("the new one rests", rests).await;
-    rig.forwarder.pool().sweep();
-    rig.forwarder.pool().sweep();
+    harness.forwarder.pool().sweep();
+    harness.forwarder.pool().sweep();
     assert_eq!(
-        rig.forwarder.pool().idle(),
+        harness.forwarder.pool().idle(),
         0,
         "what waited for two sweeps is closed"
     );
@@ -140,8 +147,8 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
         idle_timeout: Duration::from_millis(800),
         ..Options::default()
     };
-    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
-    let mut slow = rig.connect().await;
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let mut slow = harness.connect().await;
     let head = format!(
         "GET /x HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n",
         "y".repeat(500)
@@ -159,21 +166,21 @@ async fn a_client_that_sends_its_head_too_slowly_or_nothing_is_disconnected() {
     tokio::time::timeout(STEP_TIMEOUT, drip)
         .await
         .expect("it is cut off");
-    let mut second = rig.connect().await;
+    let mut second = harness.connect().await;
     second.send(GET).await;
     has(&second.read_response().await, "HTTP/1.1 200");
     second.send("GET /x HT").await;
     assert_eq!(second.rest().await, "");
-    let mut silent = rig.connect().await;
+    let mut silent = harness.connect().await;
     assert_eq!(silent.rest().await, "");
     // A request in progress is subject to neither the header timeout nor the idle timeout.
-    let mut busy = rig.connect().await;
+    let mut busy = harness.connect().await;
     busy.send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
         .await;
     tokio::time::sleep(Duration::from_millis(1200)).await;
     busy.send("b").await;
     has(&busy.read_response().await, "ab");
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -183,12 +190,12 @@ async fn a_connection_without_a_first_request_may_wait_longer_than_the_head_time
         head_timeout: Duration::from_millis(100),
         ..Options::default()
     };
-    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
-    let mut early = rig.connect().await;
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let mut early = harness.connect().await;
     tokio::time::sleep(Duration::from_millis(400)).await;
     early.send(GET).await;
     has(&early.read_response().await, "HTTP/1.1 200");
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -198,11 +205,11 @@ async fn connection_over_the_limit_evicts_an_idle_one() {
         connections: 1,
         ..Options::default()
     };
-    let rig = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
-    let mut first = rig.connect().await;
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let mut first = harness.connect().await;
     first.send(GET).await;
     has(&first.read_response().await, "HTTP/1.1 200");
-    let mut second = rig.connect().await;
+    let mut second = harness.connect().await;
     second.send(GET).await;
     assert_eq!(first.rest().await, "");
     has(&second.read_response().await, "HTTP/1.1 200");
@@ -212,10 +219,10 @@ async fn connection_over_the_limit_evicts_an_idle_one() {
 async fn thousands_of_requests_from_many_connections_leak_no_permit() {
     let (one, _) = well_behaved().await;
     let (two, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[one, two]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[one, two]).await;
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..32 {
-        let mut client = rig.connect().await;
+        let mut client = harness.connect().await;
         tasks.spawn(async move {
             for round in 0..100 {
                 if (n + round) % 3 == 0 {
@@ -233,6 +240,6 @@ async fn thousands_of_requests_from_many_connections_leak_no_permit() {
         });
     }
     tasks.join_all().await;
-    rig.all_released().await;
-    assert!(rig.served() >= 3200);
+    harness.all_released().await;
+    assert!(harness.served() >= 3200);
 }

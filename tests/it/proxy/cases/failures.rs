@@ -18,14 +18,14 @@ async fn truncated_response_never_looks_complete() {
             }
         })
         .await;
-        let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-        let mut client = rig.connect().await;
+        let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+        let mut client = harness.connect().await;
         client.send(GET).await;
         has(&client.until("hello").await, "HTTP/1.1 200");
         may_end.add_permits(1);
         let rest = client.rest().await;
         assert!(!rest.ends_with("0\r\n\r\n"), "{rest}");
-        let mut sender = rig.http2::<Empty<Bytes>>().await;
+        let mut sender = harness.http2::<Empty<Bytes>>().await;
         let request = Request::get("http://a/x")
             .body(Empty::new())
             .expect("a request");
@@ -36,32 +36,33 @@ async fn truncated_response_never_looks_complete() {
             .into_body();
         may_end.add_permits(1);
         body.collect().await.expect_err("the stream is reset");
-        rig.all_released().await;
+        harness.all_released().await;
     }
 }
 
 #[tokio::test]
-async fn a_request_that_an_instance_refuses_is_answered_by_another() {
+async fn a_request_that_an_instance_refuses_is_served_by_another() {
     let (instance, _) = well_behaved().await;
     let refusing = refusing();
-    let rig = ProxyHarness::new(TOPOLOGY, &[refusing, instance]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[refusing, instance]).await;
     for _ in 0..20 {
         has(
-            &rig.ask("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
+            &harness
+                .ask("POST /count HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
                 .await,
             "HTTP/1.1 200",
         );
     }
-    let suspects = rig.core.suspects.lock().expect("no panic").clone();
+    let suspects = harness.admission.suspects.lock().expect("no panic").clone();
     assert!(
         !suspects.is_empty() && suspects.iter().all(|name| name == "api-00000000"),
         "{suspects:?}"
     );
-    rig.set(&[refusing]);
-    let answer = rig.ask(GET).await;
-    has(&answer, "HTTP/1.1 502");
-    has(&answer, "\"component\":\"api\"");
-    rig.all_released().await;
+    harness.set(&[refusing]);
+    let response = harness.ask(GET).await;
+    has(&response, "HTTP/1.1 502");
+    has(&response, "\"component\":\"api\"");
+    harness.all_released().await;
 }
 
 #[tokio::test]
@@ -70,17 +71,17 @@ async fn when_an_instance_dies_with_a_request_a_post_gets_502_and_a_get_is_retri
         client.until("\r\n\r\n").await;
     })
     .await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let post = rig
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let post = harness
         .ask("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc")
         .await;
     has(&post, "HTTP/1.1 502");
     has(&post, "\"phase\":\"handler\"");
-    rig.all_released().await;
-    assert_eq!(rig.served(), 1);
-    has(&rig.ask(GET).await, "HTTP/1.1 502");
-    rig.all_released().await;
-    assert_eq!(rig.served(), 3);
+    harness.all_released().await;
+    assert_eq!(harness.served(), 1);
+    has(&harness.ask(GET).await, "HTTP/1.1 502");
+    harness.all_released().await;
+    assert_eq!(harness.served(), 3);
 }
 
 #[tokio::test]
@@ -88,11 +89,11 @@ async fn a_passed_deadline_is_504_and_says_in_which_phase() {
     let (instance, _) = well_behaved().await;
     let mut hasty = component();
     hasty.request_timeout = Duration::from_secs(2);
-    let rig = ProxyHarness::with(TOPOLOGY, hasty, Options::default(), &[instance]).await;
-    let answer = rig.ask("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
-    has(&answer, "HTTP/1.1 504");
-    has(&answer, "\"phase\":\"handler\"");
-    rig.all_released().await;
+    let harness = ProxyHarness::with(TOPOLOGY, hasty, Options::default(), &[instance]).await;
+    let response = harness.ask("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    has(&response, "HTTP/1.1 504");
+    has(&response, "\"phase\":\"handler\"");
+    harness.all_released().await;
     // The response head arrives in time, and the body has no timeout.
     let slow = scripted(|_, mut client: Client| async move {
         client.until("\r\n\r\n").await;
@@ -103,14 +104,14 @@ async fn a_passed_deadline_is_504_and_says_in_which_phase() {
         client.send("cd").await;
     })
     .await;
-    rig.set(&[slow]);
-    has(&rig.ask(GET).await, "abcd");
-    rig.set(&[]);
-    let answer = rig.ask(GET).await;
-    has(&answer, "HTTP/1.1 504");
+    harness.set(&[slow]);
+    has(&harness.ask(GET).await, "abcd");
+    harness.set(&[]);
+    let response = harness.ask(GET).await;
+    has(&response, "HTTP/1.1 504");
     assert!(
-        answer.contains("\"phase\":\"start\"") || answer.contains("\"phase\":\"queue\""),
-        "{answer}"
+        response.contains("\"phase\":\"start\"") || response.contains("\"phase\":\"queue\""),
+        "{response}"
     );
 }
 
@@ -130,25 +131,25 @@ async fn get_fails_over_from_an_abandoned_instance_and_post_waits() {
     })
     .await;
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[stuck]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[stuck]).await;
     let post = async {
-        let mut client = rig.connect().await;
+        let mut client = harness.connect().await;
         client
             .send("POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n")
             .await;
         client.read_response().await
     };
     let get = async {
-        eventually("both have the instance", || rig.in_flight() == 2).await;
-        let endpoint = Arc::clone(&rig.slots.lock().expect("no panic")[0]);
-        rig.set(&[instance]);
+        eventually("both have the instance", || harness.in_flight() == 2).await;
+        let endpoint = Arc::clone(&harness.slots.lock().expect("no panic")[0]);
+        harness.set(&[instance]);
         endpoint.give_up();
         eventually("the GET has left it", || endpoint.in_flight() == 1).await;
         go_on.add_permits(2);
     };
-    let (post, got, ()) = tokio::join!(post, rig.ask(GET), get);
+    let (post, got, ()) = tokio::join!(post, harness.ask(GET), get);
     has(&got, "HTTP/1.1 200");
     assert!(!got.contains("late"), "{got}");
     has(&post, "late");
-    rig.all_released().await;
+    harness.all_released().await;
 }

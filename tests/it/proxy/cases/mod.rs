@@ -41,20 +41,20 @@ async fn unbuffered(instance: SocketAddr) -> ProxyHarness {
     ProxyHarness::with(TOPOLOGY, streaming, Options::default(), &[instance]).await
 }
 
-fn has(answer: &str, part: &str) {
+fn has(response: &str, part: &str) {
     assert!(
-        answer
+        response
             .to_ascii_lowercase()
             .contains(&part.to_ascii_lowercase()),
-        "no {part:?} in {answer}"
+        "no {part:?} in {response}"
     );
 }
 
-fn lacks(answer: &str, part: &str) {
+fn lacks(response: &str, part: &str) {
     assert!(
-        !answer
+        !response
             .to_ascii_lowercase()
             .contains(&part.to_ascii_lowercase()),
-        "{part:?} in {answer}"
+        "{part:?} in {response}"
     );
 }

@@ -16,9 +16,9 @@ async fn rejecting_backend() -> SocketAddr {
 
 #[tokio::test]
 async fn early_http2_response_does_not_abort_the_upload() {
-    let rig = unbuffered(rejecting_backend().await).await;
+    let harness = unbuffered(rejecting_backend().await).await;
     for _ in 0..5 {
-        let stream = rig.stream().await;
+        let stream = harness.stream().await;
         let (sender, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
         telemetry::spawn("test client", connection);
         let mut sender = sender.ready().await.expect("room for a stream");
@@ -52,55 +52,62 @@ async fn response_to_an_unread_upload_reaches_the_client() {
         client.send(format!("{head}7\r\ntoo big\r\n0\r\n\r\n")).await;
     })
     .await;
-    for rig in [
+    for harness in [
         unbuffered(instance).await,
         ProxyHarness::new(TOPOLOGY, &[instance]).await,
     ] {
         for _ in 0..10 {
-            let answer = upload(
-                &rig,
+            let response = upload(
+                &harness,
                 "POST /upload HTTP/1.1\r\nHost: a\r\nConnection: close\r\n",
             )
             .await;
-            has(&answer, "HTTP/1.1 413");
-            has(&answer, "too big");
+            has(&response, "HTTP/1.1 413");
+            has(&response, "too big");
         }
-        assert!(rig.core.suspects.lock().expect("no panic").is_empty());
+        assert!(
+            harness
+                .admission
+                .suspects
+                .lock()
+                .expect("no panic")
+                .is_empty()
+        );
     }
 }
 
 #[tokio::test]
 async fn early_response_keeps_the_connection_or_announces_close() {
-    let rig = unbuffered(rejecting_backend().await).await;
+    let harness = unbuffered(rejecting_backend().await).await;
     let head =
         |length: u32| format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n");
-    let mut client = rig.connect().await;
+    let mut client = harness.connect().await;
     for _ in 0..3 {
         client.send(head(3)).await;
-        let answer = client.read_response().await.to_ascii_lowercase();
-        has(&answer, "http/1.1 401");
-        assert!(!answer.contains("connection: close"), "{answer}");
+        let response = client.read_response().await.to_ascii_lowercase();
+        has(&response, "http/1.1 401");
+        assert!(!response.contains("connection: close"), "{response}");
         client.send("abc").await;
     }
     client.send(head(100_000_000)).await;
-    let answer = client.read_response().await.to_ascii_lowercase();
-    has(&answer, "connection: close");
+    let response = client.read_response().await.to_ascii_lowercase();
+    has(&response, "connection: close");
 }
 
 #[tokio::test]
 async fn a_refused_upload_is_answered_with_the_reason() {
-    let rig = ProxyHarness::new(TOPOLOGY, &[]).await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[]).await;
     for _ in 0..20 {
         has(
-            &upload(&rig, "POST /a/../b HTTP/1.1\r\nHost: a\r\n").await,
+            &upload(&harness, "POST /a/../b HTTP/1.1\r\nHost: a\r\n").await,
             "HTTP/1.1 400",
         );
     }
 }
 
 /// Uploads five megabytes, ignoring any early response.
-async fn upload(rig: &ProxyHarness, head: &str) -> String {
-    let stream = rig.stream().await;
+async fn upload(harness: &ProxyHarness, head: &str) -> String {
+    let stream = harness.stream().await;
     let (mut read, mut write) = tokio::io::split(stream);
     let send = async {
         let body = vec![b'a'; 5_000_000];
@@ -114,33 +121,40 @@ async fn upload(rig: &ProxyHarness, head: &str) -> String {
             .expect("nobody resets the client");
         write.flush().await.expect("nobody resets the client");
     };
-    let mut answer = String::new();
-    let (read, ()) = tokio::join!(read.read_to_string(&mut answer), send);
+    let mut response = String::new();
+    let (read, ()) = tokio::join!(read.read_to_string(&mut response), send);
     read.expect("an answer and no reset");
-    answer
+    response
 }
 
 #[tokio::test]
 async fn a_body_that_is_not_valid_is_400_and_no_fault_of_the_instance() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let answer = rig
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let response = harness
         .ask("POST /count HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\nabc")
         .await;
-    has(&answer, "HTTP/1.1 400");
-    has(&answer, "\"code\":\"broken_body\"");
-    assert!(rig.core.suspects.lock().expect("no panic").is_empty());
-    let answer = rig
+    has(&response, "HTTP/1.1 400");
+    has(&response, "\"code\":\"broken_body\"");
+    assert!(
+        harness
+            .admission
+            .suspects
+            .lock()
+            .expect("no panic")
+            .is_empty()
+    );
+    let response = harness
         .ask("POST /x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n")
         .await;
-    has(&answer, "HTTP/1.1 501");
+    has(&response, "HTTP/1.1 501");
 }
 
 #[tokio::test]
 async fn a_client_that_expects_100_gets_it_before_it_sends_its_body() {
     let (instance, _) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let mut client = rig.connect().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut client = harness.connect().await;
     client
         .send(
             "POST /count HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n",
@@ -154,8 +168,8 @@ async fn a_client_that_expects_100_gets_it_before_it_sends_its_body() {
 #[tokio::test]
 async fn client_disconnect_cancels_the_upstream_request() {
     let (instance, seen) = well_behaved().await;
-    let rig = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let mut client = rig.connect().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut client = harness.connect().await;
     client.send("GET /hang HTTP/1.1\r\nHost: a\r\n\r\n").await;
     eventually("it arrives", || seen.requests.load(Ordering::SeqCst) == 1).await;
     drop(client);
@@ -163,7 +177,7 @@ async fn client_disconnect_cancels_the_upstream_request() {
         seen.cancelled.load(Ordering::SeqCst) == 1
     })
     .await;
-    let mut sender = rig.http2::<Empty<Bytes>>().await;
+    let mut sender = harness.http2::<Empty<Bytes>>().await;
     let request = Request::get("http://a/hang")
         .body(Empty::new())
         .expect("a request");
@@ -175,7 +189,7 @@ async fn client_disconnect_cancels_the_upstream_request() {
         seen.cancelled.load(Ordering::SeqCst) == 2
     })
     .await;
-    rig.all_released().await;
+    harness.all_released().await;
 }
 
 /// An instance that reports each upload twice: what it has received up to `part`, as soon as that
@@ -194,16 +208,16 @@ async fn reporting(part: &'static str) -> (SocketAddr, UnboundedReceiver<String>
 }
 
 #[tokio::test]
-async fn an_upload_that_is_cancelled_over_http2_never_looks_complete() {
+async fn an_upload_that_is_canceled_over_http2_never_looks_complete() {
     let (instance, mut received) = reporting("aaaa").await;
-    let rig = unbuffered(instance).await;
+    let harness = unbuffered(instance).await;
     for reason in [
         h2::Reason::NO_ERROR,
         h2::Reason::CANCEL,
         h2::Reason::INTERNAL_ERROR,
     ] {
         for length in [None, Some("100000")] {
-            let stream = rig.stream().await;
+            let stream = harness.stream().await;
             let (sender, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
             telemetry::spawn("test client", connection);
             let mut request = Request::post("http://a/upload");
@@ -227,11 +241,16 @@ async fn an_upload_that_is_cancelled_over_http2_never_looks_complete() {
                 !upload.ends_with("0\r\n\r\n"),
                 "{reason:?}: it looks complete"
             );
-            rig.all_released().await;
+            harness.all_released().await;
         }
     }
     assert!(
-        rig.core.suspects.lock().expect("no panic").is_empty(),
+        harness
+            .admission
+            .suspects
+            .lock()
+            .expect("no panic")
+            .is_empty(),
         "no fault of the instance"
     );
 }
@@ -239,7 +258,7 @@ async fn an_upload_that_is_cancelled_over_http2_never_looks_complete() {
 #[tokio::test]
 async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
     let (instance, mut received) = reporting("half of it").await;
-    let rig = unbuffered(instance).await;
+    let harness = unbuffered(instance).await;
     // `Http2Stream.close()` ends the body, and resets the stream right after.
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
         let length = u8::try_from(payload.len()).expect("a short frame");
@@ -247,7 +266,7 @@ async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
     };
     let (data, headers, reset, settings) = (0, 1, 3, 4);
     let post = b"\x83\x86\x04\x07/upload\x01\x01a";
-    let mut client = rig.connect().await;
+    let mut client = harness.connect().await;
     client.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
     client.send(frame(settings, 0, 0, b"")).await;
     client.send(frame(headers, 4, 1, post)).await;
@@ -262,5 +281,5 @@ async fn an_upload_that_nodejs_closes_over_http2_never_looks_complete() {
         !upload.ends_with("0\r\n\r\n"),
         "it looks complete: {upload}"
     );
-    rig.all_released().await;
+    harness.all_released().await;
 }
