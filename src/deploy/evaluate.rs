@@ -89,7 +89,8 @@ enum StartupVerdict {
     },
 }
 
-/// Evaluates the current revision, `number`. A failed rollback is not rolled back again.
+/// Evaluates the current revision, `number`. A failed undo or rollback is not rolled back, because
+/// that would redeploy the rejected revision.
 fn evaluate_revision(
     all: &Revisions,
     number: u32,
@@ -129,7 +130,7 @@ fn evaluate_revision(
     } else {
         return StartupVerdict::Pending;
     };
-    let can_roll_back = may_roll_back && !matches!(revision.why, ChangeReason::Rollback { .. });
+    let can_roll_back = may_roll_back && revision.why == ChangeReason::Put;
     let back_to = all
         .good_before(number, &observed.serving)
         .filter(|_| can_roll_back)
@@ -261,6 +262,19 @@ mod tests {
             failed(verdict(&all, 3, &observed(1, None, 3))),
             None,
             "a rollback is not rolled back"
+        );
+    }
+
+    #[test]
+    fn failed_undo_does_not_restore_the_rejected_revision() {
+        let mut all = two();
+        all.mark(2, Outcome::Healthy);
+        let undo = ChangeReason::Undo { to: 1 };
+        all.push(("b", &json!({})), "a".into(), Wall(3), undo, json!({}));
+        let verdict = verdict(&all, 3, &observed(1, None, 3));
+        assert!(
+            matches!(verdict, StartupVerdict::Failed { back_to: None, .. }),
+            "{verdict:?}"
         );
     }
 

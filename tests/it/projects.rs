@@ -221,6 +221,10 @@ fn the_history_lists_releases_and_each_undo_goes_further_back() {
     ] {
         laptop.expect(code, node, &format!("project undo p{flags}"));
         assert_eq!(version(node, "p-a"), expected);
+        if expected == "1" {
+            // The component's own history must not offer an undone revision either.
+            laptop.expect(5, node, "comp rollout undo p-a");
+        }
     }
     assert_has(
         &laptop.expect(0, node, "project history p"),

@@ -450,10 +450,11 @@ impl ReleaseController {
             .node_bindings
             .bind(&self.catalog, new, &co_deployed)
             .map_err(|error| EditError::Rejected(error.to_string()))?;
-        // Record a rollback's write as an undo, so that neither an automatic rollback nor a later
+        // Record a restored definition as an undo, so that neither an automatic rollback nor a later
         // undo restores the bad revision.
+        let release = &observed.project.release;
         let restored = revisions::matching(&self.catalog.read(), &component)
-            .filter(|_| observed.project.release.stage != Stage::Rolling);
+            .filter(|_| release.stage != Stage::Rolling || release.undo_to.is_some());
         let put = components::PutComponent {
             why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
             component,
