@@ -342,6 +342,10 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
     laptop.expect(0, node, "apply --detach");
     node.until("the job runs", || runs(&laptop) == 1);
     assert_has(&change().1, &["release 1 of project shop is under way"]);
+    for (method, body) in [("PATCH", r#"{"env": {"HOTFIX": "1"}}"#), ("DELETE", "")] {
+        let (_, response) = node.api(method, "/v1/components/shop-api", body);
+        assert_has(&response, &["release 1 of project shop is under way"]);
+    }
     laptop.write("go", "");
     laptop.expect(0, node, "project show shop --wait");
 

@@ -9,6 +9,7 @@ use http::HeaderMap;
 use serde_json::Value;
 
 use super::access::Caller;
+use super::projects::check_not_releasing;
 use super::{ApiContext, ApiResult, Context, calls, change};
 use crate::admin::api::{
     ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, List,
@@ -182,6 +183,7 @@ pub(super) async fn delete_component(
     _: Query<()>,
     precondition: VersionPrecondition,
 ) -> ApiResult<DeleteResponse> {
+    check_not_releasing(&context.catalog.read(), &name)?;
     let edit = components::remove(name.clone(), change::expected(precondition)?);
     let edited = context.edit(edit).await?;
     // Purge the asset cache, since the name may be reused.
@@ -245,6 +247,7 @@ async fn put(
         } else {
             precondition
         };
+        check_not_releasing(&context.catalog.read(), &name)?;
         let put = components::PutComponent {
             component: checked.new,
             has_explicit_kind: checked.has_explicit_kind,

@@ -251,6 +251,20 @@ fn undo_target(
     Ok((number, target.applied_to(before)))
 }
 
+/// Fails with [`ErrorCode::Busy`] while a project release manages the component, because the release
+/// would overwrite a direct change.
+pub(super) fn check_not_releasing(
+    definitions: &Definitions,
+    name: &ComponentName,
+) -> Result<(), ApiError> {
+    let components = [name.clone()].into();
+    match definitions.projects.lock_holder(&components) {
+        Some((ReleaseOwner::Project(_), _)) => check_unlocked(definitions, &components),
+        // A component release detects a concurrent change and fails instead.
+        Some((ReleaseOwner::Component(_), _)) | None => Ok(()),
+    }
+}
+
 /// Fails with [`ErrorCode::Busy`] if a release locks any of these components.
 pub(super) fn check_unlocked(
     definitions: &Definitions,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 
+use super::projects::check_not_releasing;
 use super::{ApiContext, ApiResult, Context, change};
 use crate::admin::api::{ApiError, List, PutResponse, RevisionView, RolloutView, UndoQuery};
 use crate::admin::server::{Json, Name, Query};
@@ -83,6 +84,7 @@ pub(super) async fn undo_component(
     {
         context.may_put(&earlier)?;
     }
+    check_not_releasing(&context.catalog.read(), &name)?;
     let edit = components::undo(name.clone(), to);
     Ok(change::put_response(
         name.as_str(),
