@@ -153,6 +153,7 @@ pub(super) async fn undo_project(
 ) -> ApiResult<ProjectPlan> {
     let project = context.project(&name)?;
     if project.release.is_open() && query.to.is_none() {
+        context.may_release(&project.members, &ProjectSnapshot::default())?;
         let plan = ProjectPlan {
             name: name.to_string(),
             release: Some(format!("{:016x}", project.release.id)),
