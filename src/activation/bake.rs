@@ -14,8 +14,8 @@ use crate::activation::endpoints::Endpoint;
 use crate::base::id::InstanceId;
 use crate::base::time::Mono;
 use crate::model::bake::{
-    BAKE_RESPONSES, BAKE_TIME_MAX, BakeReport, BakeStage, ErrorBaseline, is_error_rate_elevated,
-    is_error_rate_significant,
+    BAKE_RESPONSES, BAKE_TIME_MAX, BakeReport, BakeStage, ErrorBaseline, ResponseCounts,
+    is_error_rate_elevated, is_error_rate_significant,
 };
 use crate::model::component::{Kind, Singleton};
 use crate::model::event_kind::EventKind;
@@ -35,12 +35,19 @@ const MIN_SUCCESSES: u64 = 5;
 /// new revision fails.
 const STANDBY_FACTOR: u32 = 5;
 
+/// A revision that has not served any request is considered hung after this time plus
+/// `HANG_LATENCY_FACTOR` times the mean latency of the baseline revision.
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
+const HANG_LATENCY_FACTOR: u64 = 3;
+
 #[derive(Debug)]
 pub(super) struct BakeState {
     /// Request metrics of the current revision.
     meter: Arc<Meter>,
     /// Fingerprint and error rate of the baseline revision.
     before: (String, ErrorBaseline),
+    /// See [`HANG_TIMEOUT`]. `None` without a baseline, since slow responses may be normal.
+    hang_timeout: Option<Duration>,
     first_response_at: Option<Mono>,
     stage: BakeStage,
     /// The standby instance and the time it was chosen.
@@ -55,11 +62,28 @@ impl BakeState {
         Self {
             meter,
             before: Default::default(),
+            hang_timeout: None,
             first_response_at: None,
             stage: BakeStage::WarmUp,
             standby: None,
             may_keep_standby: true,
         }
+    }
+
+    /// Response counts, in which unanswered requests are failures until the revision has served one.
+    /// Most clients disconnect before the request timeout, so a hung revision has no other failures.
+    fn tally(&self, now: Mono) -> ResponseCounts {
+        let mut tally = self.meter.tally();
+        if let Some(timeout) = self.hang_timeout.filter(|_| tally.good == 0) {
+            let slow = self.meter.slow_requests().count;
+            let is_hung = self
+                .first_response_at
+                .is_some_and(|at| now.since(at) >= timeout);
+            // A single failure makes the deploy wait, but cannot trigger a rollback.
+            let unanswered = if is_hung { slow } else { u64::from(slow > 1) };
+            tally.failed = tally.failed.max(unanswered);
+        }
+        tally
     }
 
     pub(super) fn is_standby(&self, id: &InstanceId) -> bool {
@@ -77,12 +101,11 @@ impl BakeState {
 impl Activation {
     /// The bake report for the component's owner node. `None` before the first response.
     pub fn bake_report(&self) -> Option<BakeReport> {
-        let BakeState { meter, stage, .. } = &self.trial;
-        let tally = meter.tally();
+        let tally = self.trial.tally(self.last_reconciled);
         let is_enabled = !self.component.rollout.trial.is_zero() && !self.removed;
         (is_enabled && tally.responses() > 0).then(|| BakeReport {
             version: self.fingerprint.clone(),
-            stage: *stage,
+            stage: self.trial.stage,
             tally,
             before: self.trial.before.0.clone(),
             usual: self.trial.before.1,
@@ -105,7 +128,7 @@ impl Activation {
     pub(super) fn begin_bake(&mut self, fingerprint: &str, out: &mut Vec<Effect>) {
         let next = BakeState::new(self.endpoints.meter(fingerprint));
         let last = std::mem::replace(&mut self.trial, next);
-        let (tally, (before, baseline)) = (last.meter.tally(), last.before);
+        let (tally, (before, baseline)) = (last.tally(self.last_reconciled), last.before);
         let is_suspect = last.stage != BakeStage::Over
             && is_error_rate_elevated(tally.failed, tally.responses(), baseline.share());
         if is_suspect && !before.is_empty() {
@@ -113,8 +136,12 @@ impl Activation {
             // standby. Carry over the baseline and standby that it was compared against.
             (self.trial.before, self.trial.may_keep_standby) = ((before, baseline), false);
             self.trial.standby.clone_from(&last.standby);
+            self.trial.hang_timeout = last.hang_timeout;
         } else {
             self.trial.before = (last.meter.fingerprint.clone(), last.meter.baseline());
+            let mean_seconds = last.meter.slow_requests().seconds.checked_div(tally.good);
+            self.trial.hang_timeout = mean_seconds
+                .map(|mean| HANG_TIMEOUT + Duration::from_secs(mean * HANG_LATENCY_FACTOR));
         }
         let standby = last.standby.and_then(|(id, _)| self.instances.get_mut(&id));
         if let Some(standby) =
@@ -135,6 +162,7 @@ impl Activation {
     /// Advances the bake stage and keeps or releases the standby.
     pub(super) fn advance_bake(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let (bake_time, baseline) = (self.component.rollout.trial, self.trial.before.1);
+        let tally = self.trial.tally(now);
         let BakeState {
             meter,
             stage,
@@ -142,7 +170,6 @@ impl Activation {
             standby,
             ..
         } = &mut self.trial;
-        let tally = meter.tally();
         if *stage != BakeStage::Over && tally.responses() > 0 {
             let age = now.since(*first_response_at.get_or_insert(now));
             let (failed, all, baseline_rate) = (tally.failed, tally.responses(), baseline.share());

@@ -12,7 +12,7 @@ mod spikes;
 use serde::{Deserialize, Serialize};
 
 pub use histogram::Histogram;
-pub use meter::{Meter, RequestOrigin, StandbyAttempt, StatusClass};
+pub use meter::{Meter, RequestOrigin, SlowRequests, StandbyAttempt, StatusClass};
 pub use recorder::{MetricsWindow, Recorder};
 pub use spikes::Spike;
 

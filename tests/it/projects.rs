@@ -1,7 +1,11 @@
 //! Project releases with the process runtime: planning, undo and failure handling.
 
+use std::collections::VecDeque;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::support::background_clients::under_load;
 use crate::support::cluster::Cluster;
@@ -329,6 +333,30 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
         [version(node, "shop-web"), version(node, "shop-worker")],
         ["200", "200"]
     );
+}
+
+#[test]
+fn apply_fails_if_the_release_hangs_and_clients_give_up() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    write_site(&laptop, 200, &[]);
+    laptop.expect(0, node, "apply");
+    assert_eq!(node.ask("api.localhost", "/release").0, 200);
+    write_site(&laptop, 0, &[]);
+    std::thread::scope(|scope| {
+        let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
+        let mut clients = VecDeque::new();
+        while !apply.is_finished() {
+            let mut client = TcpStream::connect(node.http).expect("a connection");
+            let request = b"GET /release HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
+            client.write_all(request).expect("sent");
+            clients.push_front(client);
+            // Each client disconnects after about three seconds.
+            clients.truncate(30);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        assert_has(&apply.join().expect("it fails"), &["or no answer"]);
+    });
+    assert_eq!(version(node, "shop-web"), "200");
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! - `/sleep?ms=`, `/exit?code=`, `/alloc?mb=`, `/status/<code>`; `/count`: the number of requests
 //!   so far
 //! - `/file/<version>`: a file that never changes, if `VERSION` is that version
-//! - `/release`: answers with the status in `STATUS`
+//! - `/release`: answers with the status in `STATUS`, or never if that is 0
 //! - `/echo`: sends the body back as it arrives
 //! - `/spawn-child`: starts a sleeping child in its own process group and answers with its pid
 //! - `/events?ms=`: two server-sent events with that pause between them
@@ -295,6 +295,9 @@ fn handle_request(
             .collect(),
         "/release" => {
             status = env("STATUS").parse().unwrap_or(200);
+            if status == 0 {
+                std::thread::sleep(Duration::from_secs(1000));
+            }
             String::new()
         }
         "/cwd" => std::env::current_dir()?.display().to_string(),

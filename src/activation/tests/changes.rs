@@ -264,3 +264,30 @@ fn an_old_instance_becomes_the_standby_unless_it_is_frozen() {
         );
     }
 }
+
+#[test]
+fn unanswered_requests_fail_the_bake_unless_the_baseline_was_slow_too() {
+    for (baseline_seconds, expected) in [(0, 200), (20, 1)] {
+        let (mut harness, _) = Harness::warm(|_| {});
+        let old = harness.activation.endpoints().meter("v1");
+        old.tally_success();
+        (0..baseline_seconds).for_each(|second| old.record_slow_second(second == 0));
+        harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
+        let new = harness.activation.endpoints().meter("v2");
+        (0..200).for_each(|_| new.record_slow_second(true));
+        let mut failed_after = |seconds| {
+            harness.pass(Duration::from_secs(seconds));
+            harness.handle_input(ActivationInput::Tick);
+            harness
+                .activation
+                .bake_report()
+                .expect("a report")
+                .tally
+                .failed
+        };
+        assert_eq!(failed_after(0), 1, "the deploy waits");
+        assert_eq!(failed_after(40), expected);
+        new.tally_success();
+        assert_eq!(failed_after(0), 0, "the revision was only slow");
+    }
+}

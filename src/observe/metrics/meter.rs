@@ -69,6 +69,15 @@ struct SlowPathCounters {
     tally: ResponseCounts,
     /// Recent failures, each with its origin and the response count at the time.
     last: VecDeque<(RequestOrigin, u64)>,
+    slow: SlowRequests,
+}
+
+/// Requests that waited a second or more for their response, including pending and abandoned ones.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SlowRequests {
+    pub count: u64,
+    /// Total time waited so far, in whole seconds.
+    pub seconds: u64,
 }
 
 /// Guard for a request retried on the standby. Dropping it before completion discards the attempt.
@@ -208,10 +217,22 @@ impl Meter {
         }
     }
 
+    /// Records that a request has waited another second for its response.
+    pub fn record_slow_second(&self, is_first: bool) {
+        let slow = &mut self.slow_path.lock().slow;
+        slow.count += u64::from(is_first);
+        slow.seconds += 1;
+    }
+
+    pub fn slow_requests(&self) -> SlowRequests {
+        self.slow_path.lock().slow
+    }
+
     /// Resets the [`ResponseCounts`].
     pub fn reset_tally(&self) {
         self.forget_failures();
         self.good.store(0, Relaxed);
+        self.slow_path.lock().slow = SlowRequests::default();
     }
 
     /// Clears the failures in the [`ResponseCounts`], keeping the successes.

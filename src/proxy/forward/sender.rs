@@ -32,8 +32,8 @@ use crate::proxy::retry::{AttemptError, RetryBudget};
 /// KiB) and the parsed head.
 const REQUEST_MEMORY: u64 = 12 * 1024;
 
-/// Interval at which a slow request checks whether its instance has been abandoned.
-const ABANDON_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a slow request reports its wait and checks whether its instance was abandoned.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-request HTTP state shared across attempts, including the retry budget.
 pub(super) struct HttpSender<'a> {
@@ -142,7 +142,8 @@ impl ProtocolSender for HttpSender<'_> {
             self.forwarder.admission.random()
         });
         let exchange = self.exchange(component, &permit, request);
-        let result = await_response(permit.endpoint(), exchange, limit, is_replayable).await;
+        let result =
+            await_response(permit.endpoint(), exchange, limit, is_replayable, is_event).await;
         let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
         // Decide whether to fail without a retry if an operator terminated the instance. Client
         // requests to a service are exempt: the service keeps running briefly, and they may be
@@ -279,14 +280,19 @@ async fn await_response<T>(
     exchange: impl Future<Output = Result<T, AttemptError>>,
     limit: Duration,
     is_replayable: bool,
+    is_event: bool,
 ) -> Result<Result<T, AttemptError>, Elapsed> {
     let (mut exchange, mut left) = (pin!(exchange), limit);
-    while is_replayable && left > ABANDON_POLL_INTERVAL {
-        match tokio::time::timeout(ABANDON_POLL_INTERVAL, exchange.as_mut()).await {
+    while left > SLOW_POLL_INTERVAL {
+        match tokio::time::timeout(SLOW_POLL_INTERVAL, exchange.as_mut()).await {
             Ok(result) => return Ok(result),
-            Err(_) if endpoint.is_given_up() => return Ok(Err(AttemptError::Unhealthy)),
-            Err(_) => left -= ABANDON_POLL_INTERVAL,
+            Err(_) if is_replayable && endpoint.is_given_up() => {
+                return Ok(Err(AttemptError::Unhealthy));
+            }
+            Err(_) if is_event => {}
+            Err(_) => endpoint.meter.record_slow_second(left == limit),
         }
+        left -= SLOW_POLL_INTERVAL;
     }
     tokio::time::timeout(left, exchange).await
 }
