@@ -27,6 +27,7 @@ use crate::placement::controller::{DEFAULT_BACKOFF, Scope, WorkQueue};
 pub(crate) mod acme;
 pub(crate) mod alerts;
 mod blobs;
+mod disk_pressure;
 mod gc;
 mod global_jobs;
 mod http_client;
@@ -50,6 +51,7 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
     runner.spawn(alerts::AlertController::new(services, monitor.problems()));
     runner.spawn(rotation::KeyringController::new(services, config));
     runner.spawn(rotation::RotationController::new(services));
+    runner.spawn(disk_pressure::DiskPressureController::new(services, config));
     runner.spawn(global_jobs::GlobalJobController::new(services, config));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));

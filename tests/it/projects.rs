@@ -516,6 +516,35 @@ fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
 }
 
 #[test]
+#[ignore = "requires root"]
+fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
+    let disks = ClusterDisks::mount("evict-full", 3);
+    let (cluster, laptop) = (Cluster::start("evict-full", 3), Workstation::new());
+    let hosts = |node: &Daemon| {
+        let list = node.get_json("/v1/instances?component=shop-worker");
+        let instances = list["items"].as_array().expect("a list").iter();
+        Vec::from_iter(instances.map(|instance| instance["node"].clone()))
+    };
+    write_site(&laptop, 200, &["worker"]);
+    laptop.expect(0, &cluster.nodes[0], "apply");
+    let host = hosts(&cluster.nodes[0]).remove(0);
+    let full = ["n0", "n1", "n2"]
+        .iter()
+        .position(|name| host == *name)
+        .expect("a node");
+    let healthy = &cluster.nodes[(full + 1) % 3];
+
+    disks.fill(&cluster, full);
+
+    cluster.until("the worker has moved", || !hosts(healthy).contains(&host));
+    write_site(&laptop, 204, &["worker"]);
+    laptop.expect(0, healthy, "apply");
+    for node in &cluster.nodes {
+        assert_eq!(node.ask("api.localhost", "/release").0, 204);
+    }
+}
+
+#[test]
 fn a_global_service_runs_on_each_node_and_a_global_job_once_also_on_one_that_joins() {
     let (cluster, laptop) = (Cluster::start("global", 2), Workstation::new());
     let file = format!(

@@ -26,6 +26,7 @@ use crate::crdt::PeerChange;
 use crate::daemon::cluster::{Cluster, Discovery};
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
+use crate::model::node_mode::NodeMode;
 use crate::node::instances::ResourceTotals;
 use crate::node::status::NodeInfo;
 use crate::node::{KnownNodes, Node, NodeResponse};
@@ -80,6 +81,8 @@ pub(crate) enum Message {
     Adopt(Vec<(InstanceId, ActivationInput)>),
     /// Updates this node's published info.
     UpdateInfo(NodeInfoUpdate),
+    /// Begins or ends the automatic drain of a node whose disk is full.
+    DiskPressure(bool),
     /// Queries the status of one or all components.
     GetStatus {
         component: Option<ComponentName>,
@@ -213,6 +216,7 @@ pub(crate) struct NodeTask {
     peer_metadata: watch::Sender<PeerMetadata>,
     timers: peers::MaintenanceTimers,
     lockout: LockoutDetector,
+    has_disk_pressure: bool,
     /// Debounce deadline for reloading event sources.
     sources_due: Option<Mono>,
     /// Signalled once the first placement plan is computed.
@@ -241,6 +245,7 @@ impl NodeTask {
             registry_changes: VecDeque::new(),
             timers: peers::MaintenanceTimers::new(&context),
             lockout: LockoutDetector::default(),
+            has_disk_pressure: false,
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
             context,
@@ -412,6 +417,10 @@ impl NodeTask {
                     reply.send(explanation.map(|explanation| PlacementPlan { explanation, owner }));
             }
             Message::KeepInstances => self.node.keep_instances(),
+            Message::DiskPressure(has_pressure) => {
+                self.has_disk_pressure = has_pressure;
+                self.set_mode();
+            }
             Message::Drain => self.node.drain(now),
             Message::StopAll { done, only_strict } => self.stop_all(done, only_strict),
             Message::Leave => return false,
@@ -419,13 +428,16 @@ impl NodeTask {
         true
     }
 
-    /// Applies the operator-set node mode. Ignored during shutdown, when the node has already
-    /// announced that it is draining.
+    /// Applies the operator-set node mode, or a drain under disk pressure. Ignored during shutdown,
+    /// when the node has already announced that it is draining.
     fn set_mode(&mut self) {
         let modes = self.context.registry_watch.modes.borrow_and_update();
         let me = self.node.view().me();
-        let set = modes.get(&me).copied().unwrap_or_default();
+        let mut set = modes.get(&me).copied().unwrap_or_default();
         drop(modes);
+        if self.has_disk_pressure && set.mode != NodeMode::Draining {
+            (set.mode, set.keeps_bound) = (NodeMode::Draining, true);
+        }
         if self.context.stop_serving.is_cancelled() {
             return;
         }
