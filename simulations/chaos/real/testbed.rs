@@ -400,7 +400,7 @@ fn sweep(root: &Path) {
         .lines()
         .rev()
         .filter_map(|line| line.split(' ').nth(1))
-        .filter(|at| at.starts_with(&*path));
+        .filter(|at| Path::new(at).starts_with(root));
     for at in below {
         let _ = Command::new("umount").args(["--lazy", at]).status();
     }
