@@ -19,7 +19,7 @@ pub enum Message {
     Datagram(Bytes),
     /// A datagram from this host has passed the queue of a slow receiver.
     Dequeued(Host, Bytes),
-    /// The transport found the port of this host closed.
+    /// A connection to this host was refused (ICMP port unreachable).
     Refused(Host),
 }
 

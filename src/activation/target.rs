@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Activation;
 use super::instance::{Instance, State};
 use crate::model::Component;
-use crate::model::component::{Kind, RestartOrder, Workload};
+use crate::model::component::{Kind, UpdateOrder, Workload};
 use crate::model::node_target::NodeTarget;
 
 /// Queueing delay after which a node starts job instances beyond its own target.
@@ -187,6 +187,6 @@ impl Activation {
             }
             Workload::Image(_) => network.as_deref() == Some("host"),
         };
-        fixed_port || *restart_order == RestartOrder::StopFirst
+        fixed_port || *restart_order == UpdateOrder::StopFirst
     }
 }

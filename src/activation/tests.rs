@@ -18,7 +18,7 @@ mod waiting;
 use super::*;
 use crate::activation::endpoints::Endpoint;
 use crate::base::time::Wall;
-use crate::model::component::{Kind, RestartOrder};
+use crate::model::component::{Kind, UpdateOrder};
 use crate::model::instance::{InstanceState, ResourceUsage};
 
 /// Test harness: an activation, a virtual clock and the pending effects.

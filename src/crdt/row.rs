@@ -79,7 +79,7 @@ impl Kind {
     pub const KEYRING: Self = Self(22);
     /// A node's events in flight and waiting for one component, reported to one peer.
     pub const DEMAND: Self = Self(40);
-    /// A node's bake-time counters for one component, reported to the component's owner.
+    /// A node's bake-time counters for one component, reported to the node elected to evaluate them.
     pub const BAKE: Self = Self(41);
 }
 

@@ -92,13 +92,13 @@ pub struct Release {
     /// Fingerprints of the revisions that the release introduced. Set on completion.
     pub revisions: BTreeMap<ComponentName, String>,
     /// Components that the release's rollback did not revert, with the reason.
-    pub kept: BTreeMap<ComponentName, KeepReason>,
+    pub kept: BTreeMap<ComponentName, RollbackSkipReason>,
 }
 
 /// The reason a rollback does not revert a component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
-pub enum KeepReason {
+pub enum RollbackSkipReason {
     #[strum(to_string = "the job has run, and its effects are not reverted")]
     Migration,
     #[strum(to_string = "it keeps its new image, which may have upgraded the files in its volumes")]
@@ -224,7 +224,7 @@ impl Release {
         current: &Component,
         before: Option<&Component>,
         target: Option<&Component>,
-    ) -> Option<KeepReason> {
+    ) -> Option<RollbackSkipReason> {
         let name = &current.name;
         if matches!(&self.stage, Stage::GoingBack(problem) if problem.component.as_ref() == Some(name))
         {
@@ -232,11 +232,11 @@ impl Release {
         }
         let mut known = before.into_iter().chain(target);
         if !self.revisions.is_empty() && known.all(|known| current.is_new_version_of(known)) {
-            return Some(KeepReason::Modified);
+            return Some(RollbackSkipReason::Modified);
         }
         current
             .may_have_upgraded_data(before?)
-            .then_some(KeepReason::Data)
+            .then_some(RollbackSkipReason::Data)
     }
 
     /// A deterministic delivery id for the job, so another node can find it after failover.
@@ -492,7 +492,7 @@ mod tests {
     #[test]
     fn a_rollback_keeps_an_upgraded_database_unless_it_is_what_failed() {
         for (failed, image, mount, expected) in [
-            ("web", "db:2", "data:/data", Some(KeepReason::Data)),
+            ("web", "db:2", "data:/data", Some(RollbackSkipReason::Data)),
             ("db", "db:2", "data:/data", None),
             ("web", "db:1", "data:/data", None),
             ("web", "db:2", "data:/data:ro", None),

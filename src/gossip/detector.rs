@@ -17,7 +17,7 @@ use super::{Event, Member, Membership, Peer, State};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
 
-/// SWIM's protocol period. It causes all idle traffic: one ping and one ack per node.
+/// SWIM's protocol period. An idle node sends only one ping and one ack per period.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -144,7 +144,7 @@ pub struct Component {
     /// is aborted.
     pub before: Option<ComponentName>,
     /// Whether a changed component starts new instances before it stops old ones.
-    pub restart_order: RestartOrder,
+    pub restart_order: UpdateOrder,
     /// Rollout strategy.
     pub rollout: RolloutStrategy,
     pub volumes: Vec<Volume>,
@@ -346,7 +346,8 @@ pub struct HealthCheckConfig {
     pub failures: NonZeroU32,
 }
 
-/// The default `Host` for a component without a route. Frameworks allow it in development mode.
+/// The default `Host` for a component without a route. Web frameworks have it in their default
+/// host allowlist.
 pub const LOCALHOST: &str = "localhost";
 
 impl HealthCheckConfig {
@@ -366,7 +367,7 @@ impl HealthCheckConfig {
 /// The order in which an instance is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-pub enum RestartOrder {
+pub enum UpdateOrder {
     /// The new instance is ready before the old one stops, so there is no downtime.
     #[default]
     StartFirst,

@@ -174,7 +174,7 @@ impl<'a> Object<'a> {
         e.add(&join(&path, name), shorten(name), error);
     }
 
-    /// The known fields and groups, or the known fields of a group.
+    /// Returns the known field names inside `group`, or the top-level names if it is `None`.
     fn names(&self, group: Option<&str>) -> Vec<&'static str> {
         let mut names = Vec::new();
         for path in self.known.borrow().iter() {

@@ -23,7 +23,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use access_policy::{AccessPolicy, Rate};
+pub use access_policy::{AccessPolicy, RateLimit};
 pub use cron::{
     CatchUpPolicy, Cron, DeliveryGuarantee, DstGapPolicy, DstOverlapPolicy, OverlapPolicy,
 };

@@ -192,9 +192,9 @@ struct Upload {
 /// so the truncated upload would otherwise look complete. Not applied to gRPC.
 const RESET_GRACE: Duration = Duration::from_millis(20);
 
-/// Time to keep draining an upload after the instance responded early. Otherwise an HTTP/2 stream
-/// is reset, making some clients (curl before 8.0) drop the response, and an HTTP/1.1 connection
-/// closes, losing its next request.
+/// Time to keep draining an upload after the instance responded early. Without draining, an HTTP/2
+/// stream is reset, making some clients (curl before 8.0) drop the response, and an HTTP/1.1
+/// connection closes while the client may be reusing it.
 const LINGER: Duration = Duration::from_secs(10);
 
 impl Upload {

@@ -272,7 +272,7 @@ impl InstancePool {
             return Ok(sender.clone());
         }
         let (stream, address) = (dial(to, limit).await?, to.address());
-        let (sender, connection) = http2::Builder::new(Spawner)
+        let (sender, connection) = http2::Builder::new(Http2Executor)
             .initial_stream_window_size(FLOW_CONTROL_WINDOWS.0)
             .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)
             .handshake(TokioIo::new(stream))
@@ -294,9 +294,9 @@ const FLOW_CONTROL_WINDOWS: (u32, u32) = (1 << 20, 64 << 20);
 
 /// Runs the background tasks of HTTP/2 connections.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Spawner;
+pub(crate) struct Http2Executor;
 
-impl<F> hyper::rt::Executor<F> for Spawner
+impl<F> hyper::rt::Executor<F> for Http2Executor
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,

@@ -51,8 +51,8 @@ const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const EVENT_WAIT: Duration = Duration::from_secs(600);
 
 /// How long a job keeps running, or retains its result, while no node polls it. Long enough for a
-/// daemon restart or upgrade. Nodes search one second longer (`SEARCH_TIMEOUT` in
-/// `src/source/delivery.rs`).
+/// daemon restart or upgrade. Nodes look for the job of a redelivered event one second longer
+/// (`SEARCH_TIMEOUT` in `src/source/delivery.rs`).
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Grace period between the stop signal and SIGKILL.

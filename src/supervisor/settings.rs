@@ -101,10 +101,10 @@ pub(super) struct FunctionSettings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub(super) enum EventFormat {
-    /// Function URLs and HTTP APIs.
+    /// Lambda payload format 2.0, used by function URLs and API Gateway HTTP APIs.
     #[serde(rename = "2.0")]
     V2,
-    /// REST APIs.
+    /// Lambda payload format 1.0, used by API Gateway REST APIs.
     #[serde(rename = "1.0")]
     V1,
     /// Application load balancers.

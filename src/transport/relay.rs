@@ -46,11 +46,11 @@ const HEADER_LEN: usize = 1 + 8 + 16 + 2;
 /// Type of a stream on a relay connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RelayStreamKind {
-    /// Forward the remaining bytes to the named node.
+    /// Forward the remaining bytes to the node in the stream header.
     Stream = 0,
-    /// Forward the following call to the named node.
+    /// Forward this stream's RPC to the node in the stream header.
     CallTo = 1,
-    /// The following call was relayed from the named node.
+    /// This stream's RPC was relayed from the node in the stream header.
     CallFrom = 2,
 }
 

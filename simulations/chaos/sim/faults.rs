@@ -87,7 +87,7 @@ impl Simulation {
             ScriptAction::Pause { host, .. } if self.machines[host].paused.is_some() => {}
             ScriptAction::Pause { host, ms } => {
                 // End the pause 1 ns late, so that events due exactly at its nominal end do not
-                // overtake deferred events.
+                // run before the events that were deferred during the pause.
                 let until = after(ms).after(Duration::from_nanos(1));
                 self.machines[host].paused = Some(until);
                 self.machines[host].resumed = Some(until);

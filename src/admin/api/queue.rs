@@ -57,7 +57,7 @@ pub struct PeekResponse {
     pub note: Option<String>,
 }
 
-/// A message of a queue.
+/// An SQS message, read without deleting it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MessageView {
     /// The id assigned by the queue service.

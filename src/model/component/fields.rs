@@ -13,9 +13,9 @@ use serde_json::json;
 use crate::base::id::ComponentName;
 use crate::model::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
-    HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartOrder, RolloutOrder,
-    RolloutStrategy, Singleton, StopConfig, User, Volume, VolumeKind, Workload, mesh, settings,
-    values, volumes,
+    HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RolloutOrder, RolloutStrategy,
+    Singleton, StopConfig, UpdateOrder, User, Volume, VolumeKind, Workload, mesh, settings, values,
+    volumes,
 };
 use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::model::{address, source};
@@ -384,7 +384,7 @@ fields! { RolloutStrategy {
 impl NamedEnum for Kind {}
 impl NamedEnum for EventFormat {}
 impl NamedEnum for PullPolicy {}
-impl NamedEnum for RestartOrder {}
+impl NamedEnum for UpdateOrder {}
 impl NamedEnum for RolloutOrder {}
 
 impl NamedEnum for Affinity {
@@ -431,11 +431,11 @@ fn default_restart_order(
     singleton: Singleton,
     port: Option<NonZeroU16>,
     writes: bool,
-) -> RestartOrder {
+) -> UpdateOrder {
     if singleton == Singleton::Strict || port.is_some() || writes {
-        RestartOrder::StopFirst
+        UpdateOrder::StopFirst
     } else {
-        RestartOrder::StartFirst
+        UpdateOrder::StartFirst
     }
 }
 

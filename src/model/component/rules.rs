@@ -7,7 +7,7 @@ use std::num::NonZeroU16;
 use crate::model::cfg::InjectionMode;
 use crate::model::component::fields::{EVENT_TIMEOUT, INSTANCES_MAX, PORT_VARIABLE, fixed_port};
 use crate::model::component::{
-    Affinity, Component, EventFormat, Kind, LogOptions, Protocol, RestartOrder, Singleton, Workload,
+    Affinity, Component, EventFormat, Kind, LogOptions, Protocol, Singleton, UpdateOrder, Workload,
 };
 use crate::model::reader::{Errors, Object};
 use crate::model::units::{format_bytes, format_duration};
@@ -32,7 +32,7 @@ impl Component {
         }
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
         let order = top.get("restart");
-        if self.restart_order == RestartOrder::StartFirst {
+        if self.restart_order == UpdateOrder::StartFirst {
             if let Some(port) = port {
                 let problem = format!(
                     "would start the new instance while the old one still uses port {port} of the \

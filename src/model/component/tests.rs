@@ -206,7 +206,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
     let component = good(program(json!({"PORT": 3000})));
     assert_eq!(component.named_port().map(NonZeroU16::get), Some(3000));
     assert_eq!(component.max_per_node.get(), 1);
-    assert_eq!(component.restart_order, RestartOrder::StopFirst);
+    assert_eq!(component.restart_order, UpdateOrder::StopFirst);
     // `port` and `PORT` may differ, as for a server behind a proxy in the same container.
     let both = good(json!({"image": "shop", "port": 80, "env": {"PORT": 3000}}));
     assert_eq!(both.named_port().map(NonZeroU16::get), Some(80));
@@ -230,7 +230,7 @@ fn a_program_with_a_fixed_port_never_runs_twice_on_a_node() {
     let component = good(json!({"command": ["server"], "port": 9000}));
     assert_eq!(
         (component.max_per_node.get(), component.restart_order),
-        (1, RestartOrder::StopFirst)
+        (1, UpdateOrder::StopFirst)
     );
     let side_by_side = json!({"command": ["server"], "port": 9000, "instances": {"per_node": 2}});
     assert!(
@@ -249,7 +249,7 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         (best.singleton, best.max_instances.get()),
         (Singleton::BestEffort, 1)
     );
-    assert_eq!(best.restart_order, RestartOrder::StartFirst);
+    assert_eq!(best.restart_order, UpdateOrder::StartFirst);
     let strict = good(json!({"command": ["server"], "singleton": "Strict", "min": 1}));
     assert_eq!(
         (
@@ -259,7 +259,7 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         ),
         (Singleton::Strict, 1, 1)
     );
-    assert_eq!(strict.restart_order, RestartOrder::StopFirst);
+    assert_eq!(strict.restart_order, UpdateOrder::StopFirst);
     let many = validation_error(json!({"command": ["server"], "singleton": "strict", "max": 2}));
     assert!(
         many.field == "max" && many.problem.contains("at most one instance"),
@@ -335,13 +335,13 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
     for (volume, expected) in [
         (
             json!("data:/var/lib/postgresql/data"),
-            RestartOrder::StopFirst,
+            UpdateOrder::StopFirst,
         ),
-        (json!("/srv/db:/data"), RestartOrder::StopFirst),
-        (json!("/srv/www:/data:ro"), RestartOrder::StartFirst),
+        (json!("/srv/db:/data"), UpdateOrder::StopFirst),
+        (json!("/srv/www:/data:ro"), UpdateOrder::StartFirst),
         (
             json!({"type": "tmpfs", "target": "/tmp"}),
-            RestartOrder::StartFirst,
+            UpdateOrder::StartFirst,
         ),
     ] {
         assert_eq!(
@@ -351,7 +351,7 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
         );
     }
     let decided = json!({"image": "a", "volumes": ["data:/data"], "restart": "start-first", "min": 1, "max": 1});
-    assert_eq!(order(decided.clone()), RestartOrder::StartFirst);
+    assert_eq!(order(decided.clone()), UpdateOrder::StartFirst);
     assert_eq!(good(decided.clone()).notes(&decided), [""; 0]);
     let database = json!({"image": "postgres", "volumes": ["data:/data"]});
     let warnings = good(database.clone()).notes(&database).join("\n");
@@ -383,11 +383,11 @@ fn explicit_values_survive_image_volume_discovery() {
         (known.max_instances.get(), known.restart_order)
     };
     let plain = good(json!({"image": "shop"}));
-    assert_eq!(later(&plain.to_doc()), (1, RestartOrder::StopFirst));
+    assert_eq!(later(&plain.to_doc()), (1, UpdateOrder::StopFirst));
     let set = good(json!({"image": "shop", "max": 10, "restart": "start-first"}));
     let changed = good(set.merged(&json!({"env": {"A": "1"}})));
     for component in [set, changed] {
-        let expected = (10, RestartOrder::StartFirst);
+        let expected = (10, UpdateOrder::StartFirst);
         assert_eq!(later(&component.to_doc()), expected);
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::model::component::fields::writes_to;
-use crate::model::component::{Component, Kind, RestartOrder, Singleton, Workload};
+use crate::model::component::{Component, Kind, Singleton, UpdateOrder, Workload};
 use crate::model::units::format_duration;
 
 impl Component {
@@ -31,7 +31,7 @@ impl Component {
         if !writes
             && self.kind != Kind::Worker
             && self.max_instances.get() == 1
-            && self.restart_order == RestartOrder::StartFirst
+            && self.restart_order == UpdateOrder::StartFirst
         {
             warnings.push(
                 "during a change, two instances run for a moment despite max: 1; set restart: \

@@ -24,7 +24,7 @@ pub struct AccessPolicy {
     pub basic_auth: Option<CfgName>,
     /// The setting that holds bearer tokens, one per line.
     pub bearer_auth: Option<CfgName>,
-    pub rate: Option<Rate>,
+    pub rate: Option<RateLimit>,
     /// Whether requests are held at the node instead of being forwarded.
     pub hold: bool,
     /// The HSTS `max-age`.
@@ -35,7 +35,7 @@ fields! { AccessPolicy {
     allow: "allow" with(networks) = Vec::new(),
     basic_auth: "basic_auth" parsed(setting) => json!(basic_auth.as_ref().map(CfgName::as_str)),
     bearer_auth: "bearer_auth" parsed(setting) => json!(bearer_auth.as_ref().map(CfgName::as_str)),
-    rate: "rate" parsed(Rate::parse) => json!(rate.map(|rate| rate.to_string())),
+    rate: "rate" parsed(RateLimit::parse) => json!(rate.map(|rate| rate.to_string())),
     hold: "hold" flag() = false,
     hsts: "hsts" duration(Duration::ZERO..=Duration::from_secs(730 * 24 * 3600)),
 }}
@@ -69,7 +69,7 @@ fn setting(text: &str) -> Result<CfgName, ValueError> {
 
 /// Per-client rate limit. The whole allowance may be used in one burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rate {
+pub struct RateLimit {
     pub requests: NonZeroU32,
     pub period: Duration,
 }
@@ -80,7 +80,7 @@ const PERIODS: [(&str, Duration); 3] = [
     ("h", Duration::from_secs(3600)),
 ];
 
-impl Rate {
+impl RateLimit {
     /// Parses a rate such as `10/s`.
     ///
     /// # Errors
@@ -97,7 +97,7 @@ impl Rate {
     }
 }
 
-impl fmt::Display for Rate {
+impl fmt::Display for RateLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = PERIODS.iter().find(|(_, period)| *period == self.period);
         write!(

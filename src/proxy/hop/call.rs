@@ -150,7 +150,9 @@ impl HopRequest<'_> {
                         continue;
                     }
                     _ => {
-                        return HopOutcome::Lost("the other node asked for a body twice".to_owned());
+                        return HopOutcome::Lost(
+                            "the other node asked for a body twice".to_owned(),
+                        );
                     }
                 },
                 Some(Ok(Frame::Head(bytes))) => match ResponseHead::get(bytes) {

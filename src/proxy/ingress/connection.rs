@@ -189,7 +189,7 @@ async fn serve_http2(
     service: impl HttpService<Incoming, ResBody = Body, Error = Infallible, Future: Send + 'static>,
 ) -> hyper::Result<()> {
     let options = &server.options;
-    let connection = http2::Builder::new(Spawner)
+    let connection = http2::Builder::new(Http2Executor)
         .timer(TokioTimer::new())
         .max_concurrent_streams(options.streams)
         .max_header_list_size(u32::try_from(options.head_max).unwrap_or(u32::MAX))
@@ -289,9 +289,9 @@ async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamSt
 
 /// The executor for HTTP/2 stream tasks.
 #[derive(Debug, Clone, Copy)]
-struct Spawner;
+struct Http2Executor;
 
-impl<F> hyper::rt::Executor<F> for Spawner
+impl<F> hyper::rt::Executor<F> for Http2Executor
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,

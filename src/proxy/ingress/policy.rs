@@ -16,7 +16,7 @@ use super::Server;
 use crate::base::connections::ClientKey;
 use crate::base::id::SourceName;
 use crate::base::time::Mono;
-use crate::model::source::Rate;
+use crate::model::source::RateLimit;
 use crate::proxy::ingress::error_response::RequestRejection;
 use crate::proxy::router::RouteTarget;
 
@@ -40,7 +40,7 @@ impl RateLimiter {
     fn count(
         &self,
         key: (ClientKey, Option<SourceName>),
-        rate: Rate,
+        rate: RateLimit,
         now: Mono,
     ) -> Result<(), Duration> {
         let mut all = self.0.lock();
@@ -137,7 +137,10 @@ mod tests {
 
     #[test]
     fn rate_limit_allows_burst_and_refills_gradually() {
-        let (rates, rate) = (RateLimiter::default(), Rate::parse("4/s").expect("a rate"));
+        let (rates, rate) = (
+            RateLimiter::default(),
+            RateLimit::parse("4/s").expect("a rate"),
+        );
         let count = |client: u8, millis: u64| {
             let client = IpAddr::from([192, 0, 2, client]).into();
             rates.count((client, None), rate, Mono(millis * 1_000_000))

@@ -15,7 +15,7 @@ use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write};
 use crate::deploy::Revision;
 use crate::deploy::release::{
-    KeepReason, Project, ProjectResources, Release, ReleaseFailure, Stage,
+    Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
 };
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
@@ -357,7 +357,7 @@ impl ObservedRelease {
                     release
                         .ran
                         .iter()
-                        .map(|job| (job.clone(), KeepReason::Migration)),
+                        .map(|job| (job.clone(), RollbackSkipReason::Migration)),
                 );
             }
             release.stage = stage;

@@ -15,7 +15,7 @@ use crate::registry::store::{Store, StoreError};
 use crate::source::cron::history::{Outcome, Status};
 use crate::source::cron::{RunHistory, claim};
 
-/// A claim on the scheduled time of an at-most-once run.
+/// A node's request for the exclusive right to start one run of an at-most-once schedule.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct RunClaim {
     pub(crate) source: SourceName,

@@ -56,8 +56,8 @@ impl FireTimes {
         };
         let zone = TimeZone::get(&cron.timezone)
             .map_err(|error| ValueError::new(error.to_string(), "an IANA name"))?;
-        // Schedules matching every hour follow elapsed time: DST gaps are not caught up, and folds
-        // fire twice.
+        // The DST policies do not apply to schedules that match every hour. Those keep their
+        // interval: a skipped hour has no runs, and a repeated hour has its runs twice.
         let by_clock = !fields.is_every_hour();
         Ok(Self(ScheduleKind::Fields(ZonedCronSchedule {
             fields,

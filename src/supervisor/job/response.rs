@@ -81,7 +81,7 @@ enum ResponseMode {
     Client,
     /// A manual invocation; failure details are included.
     Caller,
-    /// Buffered response for other event sources, such as schedules and queues. Only the tail of
+    /// Buffered response for asynchronous sources, such as schedules and queues. Only the tail of
     /// the output is kept.
     Result,
     /// Streamed, with the exit code as a trailer.

@@ -14,7 +14,7 @@ use crate::base::time::Wall;
 use crate::daemon::api::ApiContext;
 use crate::daemon::api::components::require_job;
 use crate::deploy::release::{Project, ProjectResources, find_cycle};
-use crate::model::component::{Kind, RestartOrder, VolumeKind};
+use crate::model::component::{Kind, UpdateOrder, VolumeKind};
 use crate::model::event_kind::EventKind;
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
@@ -223,7 +223,7 @@ impl ApiContext {
             _ if new.kind == Kind::Job => starts(new, runs),
             _ if !is_replaced => "keeps its instances".to_owned(),
             0 => starts(new, runs),
-            1 if new.restart_order == RestartOrder::StopFirst => {
+            1 if new.restart_order == UpdateOrder::StopFirst => {
                 let time = self.start_seconds(&new.name);
                 let time = time.map_or_else(
                     || "until the new one is ready".to_owned(),

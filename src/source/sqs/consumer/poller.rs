@@ -60,7 +60,7 @@ pub enum Output {
     Gone(String),
 }
 
-/// The queues of a source.
+/// The SQS queues discovered for an event source.
 #[derive(Debug)]
 pub struct QueueListing {
     pub found: Vec<ResolvedQueue>,
