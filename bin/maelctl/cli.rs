@@ -111,10 +111,12 @@ impl Format {
 /// The version that a put is based on.
 #[derive(Debug, Args)]
 pub(crate) struct Precondition {
-    /// Fail with exit code 6 unless the resource is currently at this version
+    /// Update the resource only if its current version is VERSION (optimistic locking, like
+    /// resourceVersion in Kubernetes), and otherwise fail with exit code 6
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     if_version: Option<String>,
-    /// Fail with exit code 6 if the resource already exists
+    /// Only create a new resource, like `kubectl create`. If the resource already exists, the
+    /// command changes nothing and fails with exit code 6
     #[arg(long)]
     if_absent: bool,
 }
@@ -132,8 +134,8 @@ impl Precondition {
 /// The version that a removal is based on.
 #[derive(Debug, Args)]
 pub(crate) struct RmPrecondition {
-    /// Fail with exit code 6 unless the resource is currently at this version (requires a single
-    /// name)
+    /// Remove the resource only if its current version is VERSION, and otherwise fail with exit
+    /// code 6. With this flag, you can remove only one resource at a time
     #[arg(long, value_name = "VERSION")]
     if_version: Option<String>,
 }

@@ -68,7 +68,7 @@ pub(crate) enum Command {
     /// Manage cron schedules and view their run history
     #[command(subcommand)]
     Cron(cron::CronCommand),
-    /// Manage settings that are passed to components
+    /// Manage settings (configuration values, like Kubernetes ConfigMaps)
     #[command(subcommand, aliases = ["config", "setting", "settings"])]
     Cfg(cfg::SettingCommand),
     /// Manage secrets (encrypted settings)

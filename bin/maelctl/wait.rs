@@ -10,7 +10,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WaitOptions {
-    /// Maximum time to wait before exiting with code 7
+    /// Maximum time to wait for the operation to finish. If the timeout expires, maelctl exits with
+    /// code 7
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = cli::duration)]
     timeout: Duration,
 }

@@ -52,8 +52,9 @@ pub(crate) enum Command {
     Token(Token),
     /// Join or rejoin a cluster, using a join token from stdin
     ///
-    /// If the local node is running, it is reloaded automatically. The local node must either
-    /// belong to the same cluster already, or have no components and no peers.
+    /// If maelstromd is already running on this machine, the join command reloads it automatically.
+    /// A node can join only if it is a standalone node without components, or if it is rejoining
+    /// its own cluster.
     Join(Join),
     /// Print the version
     Version,
@@ -134,8 +135,9 @@ pub(crate) struct Token {
     /// Create a single-use token
     #[arg(long)]
     pub(crate) once: bool,
-    /// Generate the key for a new cluster, which is valid until it is rotated. New nodes that share
-    /// this token and list each other in --join form the cluster
+    /// Generate a bootstrap token for a new cluster. The bootstrap token stays valid until you
+    /// rotate the cluster key. To form the cluster, start every node with the same bootstrap token
+    /// and list the other nodes in --join
     #[arg(long, conflicts_with_all = ["life", "once"])]
     pub(crate) new: bool,
 }

@@ -52,24 +52,52 @@ The `x-maelstrom` section of a service accepts [component fields](component-fiel
 
 | Key | Description |
 | --- | --- |
-| `http`, `tcp`, `cron`, `sqs`, `once` | An [event source](event-source-fields.md) of that kind |
+| `http`, `tcp`, `cron`, `sqs`, `once` | An [event source](event-source-fields.md) for the service: an HTTP route, TCP port, cron schedule, SQS queue or one-time event |
 | `sources` | Additional event sources, keyed by name |
 | `secrets` | Environment variables whose values are already stored in the cluster as secrets |
-| `run` | Whether a job runs as part of a release |
+| `run` | Whether `maelctl apply` runs this job when it deploys the project |
 
 ";
+
+const IGNORED: &str = "**Not supported:** `maelctl apply` ignores the key and prints a warning";
+const REJECTED: &str = "**Not supported:** `maelctl apply` rejects the Compose file with an error";
+
+/// Workarounds for unsupported keys, by the first key of the table row.
+#[rustfmt::skip]
+const ALTERNATIVES: &[(&str, &str)] = &[
+    ("dns", "To use custom DNS servers, configure them in `/etc/docker/daemon.json` on each node"),
+    ("networks.*.ipv4_address", "Containers have no static addresses, so connect to a service by its name"),
+    ("external_links", "To connect to a component outside the project, list it in `x-maelstrom: {uses: [NAME]}`"),
+    ("group_add", "To set the container's primary group, use `user: USER:GROUP`"),
+    ("memswap_limit", "A container with a memory limit cannot use swap, and is killed if it exceeds the limit"),
+    ("cpu_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
+    ("deploy.placement.max_replicas_per_node", "To limit the replicas per node, set `x-maelstrom: {instances: {per_node: N}}`"),
+    ("post_start", "Move lifecycle hook commands into the container's entrypoint script or into a job"),
+    ("volumes_from", "To share data between two services, mount the same named volume in both"),
+    ("volumes[].volume.subpath", "Instead of mounting a subdirectory of a volume, use a separate volume"),
+    ("gpus", "To give a container access to a GPU, list the GPU's device files under `devices`"),
+    ("build.dockerfile_inline", "To use advanced build options, run `docker compose build` and then `maelctl apply --no-build`"),
+    ("include", "To merge several Compose files, pass each file to `maelctl apply` with `-f`"),
+];
 
 #[test]
 fn compose_reference_is_up_to_date() {
     let row = |(keys, support): &(&str, KeySupport)| {
+        let advice = ALTERNATIVES
+            .iter()
+            .find(|(first, _)| keys.split(' ').next() == Some(*first))
+            .map(|(_, text)| format!(". {text}"))
+            .unwrap_or_default();
         let keys = keys
             .split(' ')
             .map(|key| format!("`{}`", key.replace("[]", "").replace(".*", "")));
         let behavior = match support {
             KeySupport::Supported(text) => (*text).to_owned(),
-            KeySupport::Harmless => "Accepted, but has no effect".to_owned(),
-            KeySupport::Ignored(text) => format!("**Ignored** with the warning \"{text}\""),
-            KeySupport::Unsupported(text) => format!("**Rejected** with the error \"{text}\""),
+            KeySupport::Harmless => {
+                "Accepted for compatibility with Docker Compose, but ignored".to_owned()
+            }
+            KeySupport::Ignored(_) => format!("{IGNORED}{advice}"),
+            KeySupport::Unsupported(_) => format!("{REJECTED}{advice}"),
         };
         [Vec::from_iter(keys).join(", "), behavior]
     };

@@ -101,8 +101,9 @@ pub struct Config {
     #[arg(long, env = "MAEL_ACME_ROOT", value_name = "FILE")]
     #[arg(value_parser = read_roots)]
     acme_root: Option<RootCertificates>,
-    /// TCP listen address of the admin API. A non-loopback address requires TLS and an API token. A
-    /// loopback address also accepts root and the daemon's user without a token
+    /// TCP listen address of the admin API. If the admin API listens on a non-loopback address,
+    /// clients must use TLS and an API token. If the admin API listens on a loopback address, local
+    /// clients that run as root or as the daemon's user need no token
     #[arg(long, env = "MAEL_API", value_name = "ADDR")]
     #[arg(default_value = "none", value_parser = address_or_none)]
     pub api: AddressOrNone,
@@ -164,7 +165,8 @@ pub struct Config {
     #[arg(num_args = 0..=1, require_equals = true)]
     pub new_id: bool,
     /// Start the node in isolation to inspect its data, with peer connections, schedules and queues
-    /// disabled. Changes are discarded at the next start
+    /// disabled. Changes made to the cluster state while the node is isolated are discarded when
+    /// the daemon next starts
     #[arg(long, env = "MAEL_ALONE", value_name = "BOOL")]
     #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true)]
@@ -178,17 +180,19 @@ pub struct Config {
     #[arg(long, env = "MAEL_RUNTIME")]
     #[arg(default_value = "auto")]
     pub runtime: RuntimeChoice,
-    /// Default user for host processes when the daemon runs as root. `auto` uses the owner of the
-    /// working directory or a dedicated user per component, and `root` gives processes full access
-    /// to the host
+    /// How a daemon that runs as root chooses the user for host (non-container) processes that do
+    /// not specify one. In `auto` mode, a process runs as the non-root user who owns its working
+    /// directory, or as a dedicated user if there is no such owner. In `root` mode, the process
+    /// runs as root, with full access to the host
     #[arg(long, env = "MAEL_RUN_AS", value_name = "MODE")]
     #[arg(default_value = "auto")]
     pub run_as: RunAs,
     /// Address of the Docker daemon [default: `$DOCKER_HOST`, otherwise the standard socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
-    /// Total memory that instances can reserve on this node. An explicit value is also enforced as
-    /// a limit on their combined usage [default: 80% of system memory]
+    /// Total memory that instances can reserve on this node. If you set this option, the node also
+    /// enforces it as a limit on the combined memory usage of all instances [default: 80% of system
+    /// memory]
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
     #[arg(value_parser = memory)]
     pub memory: Option<u64>,

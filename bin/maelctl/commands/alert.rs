@@ -40,9 +40,10 @@ const INPUT_MAX: usize = 64 * 1024;
     disable_help_subcommand = true
 )]
 pub(crate) enum AlertCommand {
-    /// Create or replace an alert
+    /// Create or replace an alert, which sends notifications about cluster problems to a URL or
+    /// email address
     Put(PutArgs),
-    /// List alerts with their last delivery and last error
+    /// List alerts, with the most recent notification and delivery error of each
     #[command(
         alias = "list",
         before_help = "Examples:\n  maelctl alert ls\n  maelctl alert ls -o wide\n"
@@ -77,7 +78,8 @@ pub(crate) struct PutArgs {
     /// Time window for grouping problems into one notification [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     wait: Option<Duration>,
-    /// How long a problem must stay clear before it is reported as resolved [default: 5m]
+    /// How long to wait after a problem ends, in case it recurs, before sending the resolved
+    /// notification [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     quiet: Option<Duration>,
 }

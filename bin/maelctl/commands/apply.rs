@@ -29,11 +29,12 @@ Examples:
 ";
 
 const AFTER_HELP: &str = "\
-    maelctl shows the planned changes and then starts a release. The release runs in the cluster \
-    and continues if maelctl disconnects. If any service fails to deploy, the whole release is \
-    rolled back. To revert a successful release, run `maelctl rollback PROJECT`. If Docker Compose \
-    is still running the project on a node, stop those containers first, because Maelstrom does \
-    not take over a volume that another container is writing to.";
+    maelctl shows the planned changes and then starts a release, which is a versioned deployment \
+    of the whole project. The release runs in the cluster and continues if maelctl disconnects. If \
+    any service fails to deploy, the whole release is rolled back. To revert a successful release, \
+    run `maelctl rollback PROJECT`. If Docker Compose is still running the project on a node, stop \
+    those containers first, because Maelstrom does not take over a volume that another container \
+    is writing to.";
 
 /// The flags that select a project.
 #[derive(Debug, clap::Args)]
@@ -56,14 +57,14 @@ pub(crate) struct ComposeArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl diff\n  maelctl diff -f compose.prod.yaml --prune -o json\n",
-    after_help = "The command exits with code 3 if there are changes. Images are built locally but \
-                  are not uploaded."
+    after_help = "The command exits with code 3 if there are changes. To detect image changes, \
+                  `maelctl diff` builds images locally, but does not upload them to the cluster."
 )]
 pub(crate) struct DiffArgs {
     #[command(flatten)]
     which: ComposeArgs,
-    /// Public hostname of the project, which is saved for later releases
-    /// [default: PROJECT.localhost]
+    /// Public hostname for the project's HTTP routes. Later deployments reuse this hostname if you
+    /// omit the flag [default: PROJECT.localhost]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
     /// Remove components that are no longer in the Compose file, but keep their volumes

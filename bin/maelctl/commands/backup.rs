@@ -18,7 +18,7 @@ Examples:
 
 const AFTER_HELP: &str = "\
     A backup contains the components, event sources, settings, secrets and run history of the \
-    whole cluster. It does not contain volume data, images or logs. Store backups securely, \
+    whole cluster. A backup does not contain volume data, images or logs. Store backups securely, \
     because anyone who has a backup can join the cluster and read its secrets. To restore a \
     backup, run `maelstromd restore FILE`.";
 

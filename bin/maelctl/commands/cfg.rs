@@ -14,10 +14,10 @@ mod rm;
 mod show;
 
 const AFTER_HELP: &str = "\
-    A component receives the settings that it references with `maelctl comp put --cfg NAME`, plus \
-    all settings that are scoped to it with --component. Each setting is passed as an environment \
-    variable or as a file. Changing a setting triggers a rolling update of the components that use \
-    it.";
+    To pass a cluster-wide setting to a component, run `maelctl comp set COMPONENT --cfg NAME`. A \
+    setting that you create with --component is passed to that component automatically. Each \
+    setting is passed as an environment variable or as a file. Changing a setting triggers a \
+    rolling update of the components that use it.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -52,8 +52,10 @@ pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<()
 #[derive(Debug, Subcommand)]
 #[command(
     before_help = "Examples:\n  maelctl secret put API_KEY --file api.key --component api\n  maelctl secret ls\n",
-    after_help = "A secret is a setting that is stored encrypted. Secrets and plain-text settings share one \
-                  namespace, and components receive both in the same way (see `maelctl cfg --help`).",
+    after_help = "A secret is a setting that is stored encrypted. The --cfg flag injects both \
+                  secrets and plain-text settings into a component, as in `maelctl comp set api \
+                  --cfg API_KEY`. Creating a secret replaces a plain-text setting that has the \
+                  same name and scope.",
     disable_help_subcommand = true
 )]
 pub(crate) enum SecretCommand {
@@ -93,8 +95,8 @@ pub(crate) async fn run_secret(command: SecretCommand, context: &Context) -> Res
 /// The component that a setting belongs to.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ScopeArgs {
-    /// Component that the setting is scoped to. A scoped setting overrides a global setting of the
-    /// same name
+    /// Operate on the settings or secrets that belong to this component. A value stored for one
+    /// component overrides a cluster-wide value of the same name for that component
     #[arg(short, long, value_name = "COMPONENT", add = names::components())]
     component: Option<ComponentName>,
 }

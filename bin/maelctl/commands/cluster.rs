@@ -26,16 +26,18 @@ const ROTATE_AFTER_HELP: &str = "\
     disable_help_subcommand = true
 )]
 pub(crate) enum ClusterCommand {
-    /// Rotate the cluster key without downtime
+    /// Rotate the cluster key (the shared key that nodes use to authenticate each other) without
+    /// downtime
     #[command(before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotate --grace 10m\n", after_help = ROTATE_AFTER_HELP)]
     Rotate {
-        /// How long the old key remains valid for offline nodes. Nodes that return later must
-        /// rejoin with `maelstromd join` [default: 24h]
+        /// How long the old cluster key remains valid, so that offline nodes can reconnect and
+        /// receive the new key. Nodes that reconnect after the old key expires must rejoin with
+        /// `maelstromd join` [default: 24h]
         #[arg(long, value_name = "DURATION", env = "MAEL_ROTATION_GRACE", value_parser = cli::duration)]
         grace: Option<Duration>,
     },
-    /// Show the progress of the latest key rotation, and list secrets that have not been changed
-    /// since then
+    /// Show the progress of the latest key rotation, and list the secrets whose values were last
+    /// updated before that rotation
     #[command(before_help = "Examples:\n  maelctl cluster rotation\n")]
     Rotation,
 }

@@ -27,8 +27,8 @@ pub(crate) enum Command {
         /// Name of the context
         #[arg(value_parser = cli::name)]
         name: String,
-        /// Node URLs, of which maelctl uses the first reachable one [default: the addresses in the
-        /// API token, which is saved with the context]
+        /// URLs of one or more nodes. maelctl connects to the first node that is reachable
+        /// [default: the addresses in the API token, which is saved with the context]
         #[arg(value_name = "URL", value_delimiter = ',')]
         nodes: Vec<Target>,
     },

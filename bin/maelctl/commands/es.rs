@@ -39,6 +39,7 @@ pub(crate) enum EventSourceCommand {
     Disable(switch::Args),
     /// Pause HTTP routes and queue their incoming requests, for example during maintenance
     #[command(
+        alias = "pause",
         before_help = "Examples:\n  maelctl es hold shop && ./migrate; maelctl es resume shop\n"
     )]
     Hold(switch::Args),

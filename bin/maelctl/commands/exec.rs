@@ -31,8 +31,9 @@ Examples:
 
 const AFTER_HELP: &str = "\
     maelctl exits with the remote command's exit code, or with 125 if the command could not start \
-    or the connection was lost. A service or function that has scaled to zero is started first. \
-    When maelctl exits, the remote command and its child processes are terminated.";
+    or the connection was lost. If a service or function has scaled to zero, Maelstrom starts an \
+    instance before running the command. When maelctl exits, the remote command and its child \
+    processes are terminated.";
 
 /// Timeout for the node's cleanup after the command. Removing a container takes under a second.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -40,7 +40,8 @@ pub(crate) struct Args {
     /// Show logs up to this time
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
     until: Option<TimeSpec>,
-    /// Filter logs by regular expression. A match inside a stack trace shows the whole trace
+    /// Filter logs by regular expression. If the expression matches one line of a multi-line stack
+    /// trace, the whole stack trace is shown
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Option<String>,
     /// Show the logs of one scheduled run, using an ID from `maelctl cron history NAME -o name`

@@ -74,9 +74,11 @@ pub(crate) enum ProjectCommand {
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A rollback restores the project's definitions, files, secrets and routes. It does not restore \
-                  volume data or run jobs. Each additional rollback goes back one more release. To roll back a \
-                  standalone component, use `maelctl comp rollout undo`."
+    after_help = "A rollback restores the project's definitions, files, secrets and routes. A \
+                  rollback does not restore volume data, and does not run jobs such as database \
+                  migrations. If you run the rollback command again, the project goes back one \
+                  more release. To roll back a component that is not part of a Compose project, \
+                  use `maelctl comp rollout undo`."
 )]
 pub(crate) struct RollbackArgs {
     #[command(flatten)]

@@ -18,7 +18,7 @@ pub(crate) struct Args {
     #[arg(value_parser = cli::name, add = names::components())]
     name: String,
     /// A fixed instance count (N), an autoscaling range (MIN-MAX), or 0 to scale to zero until the
-    /// next event
+    /// next request or other event starts an instance
     #[arg(value_name = "N", value_parser = changes)]
     changes: Value,
 }

@@ -19,9 +19,10 @@ use crate::wait::WaitOptions;
     before_help = "Examples:\n  maelctl stop hello\n  maelctl stop nightly-4t2kx0pm\n",
     after_help = "A stopped component stays stopped across deployments and node restarts until you \
                   run `maelctl start`. While a component is stopped, its routes return status 503 \
-                  and its schedules and queues are paused. In-flight requests have one minute to \
-                  finish. Running jobs receive the stop signal immediately and are not retried. If \
-                  you stop a single instance, Maelstrom starts a replacement when one is needed."
+                  and its schedules and queues are paused. When you stop a component, its \
+                  in-flight requests have one minute to finish. Running jobs receive the stop \
+                  signal immediately and are not retried. If you stop a single instance, Maelstrom \
+                  starts a replacement when one is needed."
 )]
 pub(crate) struct Stop {
     /// Component names, or instance IDs from `maelctl ps`

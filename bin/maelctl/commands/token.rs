@@ -17,8 +17,8 @@ Examples:
 ";
 
 const CREATE_AFTER_HELP: &str = "\
-    The token is displayed only once. It embeds the addresses of the nodes that expose the admin \
-    API with `maelstromd serve --api`, so a client needs no other configuration.";
+    The token is displayed only once. An API token contains the addresses of the nodes that expose \
+    the admin API with `maelstromd serve --api`, so a client needs no other configuration.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -51,7 +51,8 @@ pub(crate) enum Token {
     /// List API tokens
     #[command(alias = "list", before_help = "Examples:\n  maelctl token ls\n")]
     Ls,
-    /// Revoke tokens and any tokens created with them, and close their connections
+    /// Revoke API tokens and disconnect their clients. If a revoked token was used to create other
+    /// API tokens, those tokens are revoked too
     #[command(aliases = ["rm", "delete", "remove"], before_help = "Examples:\n  maelctl token revoke ann\n")]
     Revoke {
         /// Names of the tokens

@@ -26,8 +26,9 @@ Examples:
 ";
 
 const AFTER_HELP: &str = "\
-    Rates are averaged over the last 10 seconds. Press q to quit. With `-o name`, the command \
-    prints one open problem per line, and prints nothing if the cluster is healthy.";
+    Request and error rates are averaged over the last 10 seconds. Press q to quit. With `-o \
+    name`, the command prints one line for each unresolved problem, such as a crashing component, \
+    and prints nothing if the cluster is healthy.";
 
 /// Refresh interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

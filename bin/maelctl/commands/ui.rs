@@ -53,7 +53,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
-    /// Dashboard path to open, as shown in the footer of each view
+    /// URL path of the dashboard page to open, such as /schedules
     #[arg(default_value = "/", value_parser = view)]
     path: String,
     /// Local port to listen on [default: a free port]

@@ -21,13 +21,15 @@ pub(crate) enum Volume {
     /// Move a volume and the components that mount it to another node
     #[command(alias = "mv")]
     Move(move_to::Args),
-    /// Allow components to start with a volume that is missing or was recreated
+    /// Confirm that components may start even though their volume was deleted or recreated outside
+    /// Maelstrom
     #[command(
         before_help = "Examples:\n  maelctl volume accept pgdata\n  maelctl volume accept pgdata --on node2\n",
-        after_help = "Components do not start while `maelctl volume ls` reports their volume as \
-                      missing or recreated. After you accept the volume, the components use its \
-                      current contents, or a new volume if none exists. Accepting a volume does \
-                      not delete any data."
+        after_help = "As a safety check against data loss, Maelstrom does not start a component \
+                      whose volume `maelctl volume ls` reports as missing or recreated. `maelctl \
+                      volume accept` overrides the safety check, so the component starts with the \
+                      volume's current contents, or with a new, empty volume if none exists. The \
+                      command does not delete any data."
     )]
     Accept(VolumeSelector),
     /// Remove volumes and permanently delete their data
@@ -35,8 +37,8 @@ pub(crate) enum Volume {
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
         after_help = "You cannot remove a volume that a component uses, but you can remove the old \
-                      copy left by `maelctl volume move`. Removing a missing volume confirms that \
-                      its data is lost."
+                      copy left by `maelctl volume move`. If a volume no longer exists on its \
+                      node, `maelctl volume rm` deletes the cluster's record of the volume."
     )]
     Rm(VolumeSelector),
 }

@@ -35,7 +35,8 @@ pub(super) async fn list_alerts(
     Ok(context.list(views.collect()))
 }
 
-/// Creates or replaces an alert. Preconditions are skipped if nothing changes.
+/// Creates or replaces an alert. If the alert already has the submitted definition, the request
+/// succeeds without a version check.
 #[utoipa::path(
     put,
     path = "/v1/alerts/{name}",

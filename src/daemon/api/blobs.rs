@@ -15,8 +15,10 @@ use crate::daemon::agent::blobs::TransferError;
 use crate::daemon::agent::moves::STALL_TIMEOUT;
 use crate::model::blob::Digest;
 
-/// Returns the requested blobs that no live node stores, after checking that this node has space
-/// for them. Blobs that already exist are retained for another day.
+/// Takes a list of blobs (image or file data), and returns the blobs that must be uploaded because
+/// no running node has them. The request fails if this node lacks the disk space for the upload.
+/// Listed blobs that the cluster already has are protected from garbage collection for one more
+/// day.
 #[utoipa::path(
     post,
     path = "/v1/blobs/missing",
@@ -45,7 +47,8 @@ pub(super) async fn missing_blobs(
     Ok(Json(BlobList { blobs }))
 }
 
-/// Uploads a blob to this node. The blob's name is `sha256:` followed by its hexadecimal digest.
+/// Uploads a blob (image or file data for a deployment) to this node. The blob's name is `sha256:`
+/// followed by its hexadecimal digest.
 #[utoipa::path(
     put,
     path = "/v1/blobs/{name}",

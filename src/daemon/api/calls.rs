@@ -33,8 +33,9 @@ pub(super) fn delivery(id: &CallId) -> String {
     format!("call/{id}")
 }
 
-/// Returns the status of the job started by a request with the `maelstrom-call` header. The result
-/// is retained for 15 seconds or until it is read.
+/// Returns the status of a job, identified by the ID that the client sent in the `maelstrom-call`
+/// header when it started the job. The result of a finished job can be read once, within 15
+/// seconds.
 #[utoipa::path(get, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn get_call(
     State(context): Context,
@@ -44,8 +45,9 @@ pub(super) async fn get_call(
     context.job_of(&id, None).await
 }
 
-/// Cancels the job or pre-deploy job started by a request with the `maelstrom-call` header. The job
-/// receives SIGINT, followed by SIGKILL after 10 seconds.
+/// Cancels a running job, identified by the ID that the client sent in the `maelstrom-call` header
+/// when it started the job or deployment. The job receives SIGINT, followed by SIGKILL after 10
+/// seconds.
 #[utoipa::path(delete, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn end_call(
     State(context): Context,

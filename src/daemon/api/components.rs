@@ -125,8 +125,8 @@ pub(super) async fn patch_component(
     put(&context, name, change, precondition, query, &headers).await
 }
 
-/// Purges the cached assets of earlier revisions on all nodes. Returns the nodes that did not
-/// respond.
+/// Clears every node's cache of the static assets that earlier revisions of the component served.
+/// The response lists any nodes that could not be reached.
 #[utoipa::path(
     post,
     path = "/v1/components/{name}/forget-files",

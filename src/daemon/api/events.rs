@@ -30,8 +30,9 @@ const COMPONENT_VIEW_EVENTS: usize = 8;
 /// Timeout for reading archived events, so a hung disk does not hide the recent ones.
 const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Streams cluster events as JSON Lines, oldest first. With a time range, searches the archives of
-/// all nodes. Missing events are reported by an event of kind `gap`.
+/// Streams cluster events as JSON Lines, oldest first. If the request specifies a time range, the
+/// stored event history of all nodes is searched. If some events cannot be returned, the stream
+/// contains a placeholder event of kind `gap`.
 #[utoipa::path(
     get,
     path = "/v1/events",

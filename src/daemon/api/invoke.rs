@@ -25,8 +25,8 @@ const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
 
 /// Sends an event to a component and returns its response body.
 ///
-/// Each `maelstrom-header: NAME: VALUE` request header becomes a header of the event. The
-/// component's response headers are wrapped the same way.
+/// To pass an HTTP header to the component, send it as `maelstrom-header: NAME: VALUE`. Each
+/// response header of the component is returned as `maelstrom-header: NAME: VALUE`.
 #[utoipa::path(
     post,
     path = "/v1/invoke/{name}",

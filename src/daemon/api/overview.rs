@@ -40,7 +40,8 @@ pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<Rec
     })
 }
 
-/// Streams the cluster overview, followed by up to four JSON merge patches (RFC 7396) per second.
+/// Streams the cluster status: first a full snapshot, and then changes as JSON merge patches (RFC
+/// 7396), up to four times per second.
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
 pub(super) async fn get_live(
     State(context): Context,

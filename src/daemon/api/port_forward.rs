@@ -12,7 +12,7 @@ use crate::admin::server::{Name, PendingUpgrade, Query, Upgrade};
 use crate::base::id::ComponentName;
 use crate::proxy::components::ComponentLookup as _;
 
-/// Opens a TCP tunnel to a component's port, starting or thawing an instance if needed. Requires
+/// Opens a TCP tunnel to a component's port, starting or unpausing an instance if needed. Requires
 /// the headers `Connection: upgrade` and `Upgrade: tcp`.
 #[utoipa::path(
     post,

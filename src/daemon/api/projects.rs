@@ -118,7 +118,8 @@ pub(super) async fn get_spec(
     }))
 }
 
-/// Starts a release of the given spec. If any component fails, all are rolled back.
+/// Deploys the project definition in the request body as a new release. If any component fails to
+/// deploy, the whole release is rolled back.
 #[utoipa::path(
     put,
     path = "/v1/projects/{name}",

@@ -79,8 +79,8 @@ pub(super) async fn peek_queue(
 }
 
 /// Moves messages from a dead-letter queue back to the source queue. If the queue service has no
-/// native redrive, each request moves messages for a few seconds. An interrupted redrive can leave
-/// one message in both queues.
+/// native redrive, each API call moves messages for only a few seconds, so repeat the call until
+/// the dead-letter queue is empty. An interrupted redrive can leave one message in both queues.
 #[utoipa::path(
     post,
     path = "/v1/queues/{name}/redrive",

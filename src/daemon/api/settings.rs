@@ -20,7 +20,7 @@ use crate::registry::secrets;
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
 const MAX_LISTED_VALUE: usize = 1024;
 
-/// Lists global settings, followed by component-scoped settings.
+/// Lists cluster-wide settings and secrets, followed by those that belong to a single component.
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<SettingView>)))]
 pub(super) async fn list_settings(
     State(context): Context,

@@ -91,8 +91,9 @@ pub(super) async fn create_token(
     Ok(Json(view))
 }
 
-/// Revokes a token and those created with it, and closes their open connections. A partitioned node
-/// applies the revocation when it reconnects.
+/// Revokes an API token and disconnects its clients. If the revoked token was used to create other
+/// API tokens, those tokens are revoked too. A node that is cut off by a network partition accepts
+/// a revoked token until the node reconnects to the cluster.
 #[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = TokenView)))]
 pub(super) async fn revoke_token(
     State(context): Context,

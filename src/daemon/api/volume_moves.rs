@@ -13,7 +13,7 @@ use crate::daemon::rpc::volume_moves::{GetMove, StartMove, movable, move_view};
 use crate::registry::catalog::Catalog;
 
 /// Starts an asynchronous move of a volume to another node, along with the components that mount it
-/// and their other volumes. Idempotent: succeeds if the volume is already on or moving to that
+/// and their other volumes. The request also succeeds if the volume is already on or moving to that
 /// node.
 #[utoipa::path(
     post,

@@ -32,8 +32,8 @@ pub(super) async fn list_volumes(
     Ok(context.partial_list(volumes, &missing))
 }
 
-/// Removes a volume and its data. The volume must be unused by any component, or be a stale copy
-/// left by a move.
+/// Removes a volume and its data. A volume can be removed only if no component uses it, or if it is
+/// the old copy that remains after a move to another node.
 #[utoipa::path(
     delete,
     path = "/v1/volumes/{name}",
@@ -124,7 +124,8 @@ pub(super) async fn remove_volume(
     })
 }
 
-/// Accepts a missing or recreated volume in its current state, which unblocks its components.
+/// Confirms that components may start even though their volume was deleted or recreated outside
+/// Maelstrom and may have lost its data.
 #[utoipa::path(
     post,
     path = "/v1/volumes/{name}/accept",

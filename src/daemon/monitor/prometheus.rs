@@ -128,7 +128,7 @@ impl Monitor {
         let plain: [(&str, &str, Value); 6] = [
             (
                 "maelstrom_cold_starts_total",
-                "Instances started while requests were waiting, by `component`.",
+                "Number of cold starts (instances started while requests were waiting), by `component`.",
                 |counters, _| counters.cold_starts as f64,
             ),
             (
@@ -169,7 +169,7 @@ impl Monitor {
     fn write_cluster(&self, text: &mut TextEncoder) {
         text.metric(
             "maelstrom_problems",
-            "Number of open problems, by `kind` (cluster-wide).",
+            "Number of unresolved problems, such as crashing components or unreachable nodes, by `kind` (cluster-wide).",
         );
         let problems = Arc::clone(&self.problems.borrow());
         for &kind in ProblemKind::VARIANTS {
@@ -265,7 +265,7 @@ impl Monitor {
         );
         text.metric(
             "maelstrom_build_info",
-            "Always 1, labeled with `node` and `version`.",
+            "Build information in the `node` and `version` labels, with a constant value of 1.",
         )
         .sample(labels, 1);
         if let Some(disk) = self.disk() {

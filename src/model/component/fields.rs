@@ -83,15 +83,19 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Payload format of HTTP events: API Gateway `2.0` or `1.0`, or `alb` [default: 2.0]
     #[flag(Functions, 2, "FORMAT")]
     events: "events" choice() = EventFormat::V2,
-    /// Component that receives the function's failed asynchronous and scheduled invocations
+    /// Component that receives the event when an asynchronous or scheduled invocation of the
+    /// function fails, like an on-failure destination in AWS Lambda
     #[flag(Functions, 4, "NAME")]
     dead_letter: live "dead_letter" parsed(values::component_name),
-    /// Port that the application listens on [default: the image's exposed port or 8080; a host
-    /// process receives a free port in `$PORT`]
+    /// Port that the application listens on [default: for a container, the port in the image's
+    /// EXPOSE instruction, otherwise 8080; a host process is assigned a free port through the PORT
+    /// environment variable]
     #[flag(Common, 4, "PORT")]
     port: "port" whole(1..=65_535),
-    /// Set the PORT environment variable in the container. If this is disabled and no port is
-    /// configured, Maelstrom uses the first port that the container opens [default: true]
+    /// Whether to set the PORT environment variable, which tells the application in the container
+    /// which port to listen on. If --port-variable is false and --port is not set, Maelstrom sends
+    /// traffic to the image's EXPOSE port or, if nothing listens there, to the lowest TCP port that
+    /// the application listens on [default: true]
     #[flag(Networking, 3, "BOOL")]
     port_variable: "port_variable" flag() = true,
     /// Expose an additional port to other components (repeatable)
@@ -101,16 +105,19 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// (`http`) [default: http for jobs, functions and services with --health-path, otherwise tcp]
     #[flag(Networking, 2, "NAME")]
     protocol: live "protocol" choice(),
-    /// Component that this component can reach by name, such as db or cache=shop-cache
-    /// (repeatable). For a host process, append :PORT if the port cannot be inferred from the
-    /// target component or from environment variables
+    /// Allow connections to another component by hostname, like `links` in Docker Compose
+    /// (repeatable). For example, cache=shop-cache makes the component shop-cache reachable at the
+    /// hostname cache. If the client runs as a host process and Maelstrom cannot detect which port
+    /// it connects to, add the port, as in db:5432
     #[flag(Common, 8, "[NAME=]COMPONENT", delimiter = ',')]
     uses: "uses" with(mesh::read_uses) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
-    /// Pass a setting or secret as an environment variable (NAME or NAME=VARIABLE) or as a file
-    /// (NAME=/PATH or NAME=./FILE) (repeatable)
+    /// Inject a stored setting (`maelctl cfg put`) or secret (`maelctl secret put`) into the
+    /// component, like a ConfigMap or Secret reference in Kubernetes (repeatable). Write NAME or
+    /// NAME=VARIABLE to inject the stored value as an environment variable, and NAME=/PATH or
+    /// NAME=./FILE to inject it as a file
     #[flag(Common, 6, "NAME[=TARGET]")]
     // The fingerprint covers settings separately, through the settings hash.
     cfg: live "cfg" with(settings::read) = Vec::new(),
@@ -118,8 +125,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Resources, 2, "SIZE")]
     // Docker refuses to start a container with less than 6 MiB.
     memory_limit: "memory.limit" bytes(6 << 20..=MEMORY_MAX),
-    /// Memory reserved for each instance during placement [default: 128MiB, or the memory limit if
-    /// lower]
+    /// Memory that the scheduler reserves for each instance, like a memory request in Kubernetes
+    /// [default: 128MiB, or the memory limit if lower]
     #[flag(Resources, 1, "SIZE", long = "memory")]
     memory_reserve: "memory.reserve" bytes(0..=MEMORY_MAX)
         = memory_limit.map_or(DEFAULT_MEMORY_RESERVE, |limit| limit.min(DEFAULT_MEMORY_RESERVE)),
@@ -138,8 +145,9 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Runtime, 6, "NAME=VALUE", long = "label", short = 'l')]
     labels: "labels" pairs(values::label, |_| Ok(())) = BTreeMap::new(),
 
-    /// Maximum concurrent requests per instance. For services, the default is a soft limit that
-    /// rises when no more instances can start [default: 80; 1 for jobs and functions]
+    /// Maximum concurrent requests per instance. If you do not set a limit for a service, Maelstrom
+    /// can exceed the default limit when the service cannot scale out any further [default: 80; 1
+    /// for jobs and functions]
     #[flag(Scaling, 3, "N", long = "concurrency")]
     // 80 is Cloud Run's default and suits an event loop or thread pool. The original Maelstrom's
     // default of 1 started a container for every second request. Exceeding the ephemeral ports of
@@ -160,14 +168,17 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     // stays below the 28,000 ephemeral ports of one address pair.
     connections: live "concurrency.connections" whole(1..=100_000) = at_least_one(10_000),
     /// Sticky sessions: `cookie` pins every client to an instance, and `none` disables pinning
-    /// [default: a client is pinned after its first client-specific response]
+    /// [default: a client is pinned to an instance once it receives a response that shared caches
+    /// cannot store, such as one with a Set-Cookie header]
     #[flag(Requests, 2, "KIND")]
     affinity: live "affinity" choice() = Affinity::Auto,
-    /// Run a single instance. `strict` never allows two instances, whereas `best-effort` can run
-    /// two during a rollout, a move or a network partition
+    /// Run only one instance of the component in the cluster. A `strict` singleton never has two
+    /// instances at the same time, whereas a `best-effort` singleton can have two during a rollout,
+    /// a move to another node or a network partition
     #[flag(Scaling, 10, "KIND")]
     singleton: live "singleton" choice() = Singleton::No,
-    /// Run one instance on every eligible node. A global job runs once per node
+    /// Run one instance on every eligible node, like a Kubernetes DaemonSet. If the component is a
+    /// job, each invocation runs the job once on every eligible node
     #[flag(Scaling, 9, "BOOL", long = "global", implicit_value = "true")]
     is_global: live "instances.global" flag() = false,
     /// Minimum number of instances, where 0 enables scale to zero [default: 0; 1 for workers]
@@ -193,15 +204,18 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             None if !is_global => max_instances,
             None | Some(_) => NonZeroU32::MIN,
         },
-    /// Idle time before an instance is frozen (paused in memory), or `never`. Do not freeze
-    /// pre-fork servers such as Gunicorn or Puma [default: never; 0s for functions]
+    /// How long an instance can be idle before Maelstrom freezes it (suspends its processes, like
+    /// `docker pause`) until the next request. The value `never` keeps idle instances from being
+    /// paused. Do not enable pausing for Gunicorn or Puma, because these servers mistake the pause
+    /// for a worker timeout [default: never; 0s for functions]
     #[flag(Scaling, 6, "DURATION", long = "freeze-after")]
     // Opt-in for services: servers that monitor their workers (gunicorn, Puma) kill them as
     // unresponsive after a freeze.
     freeze_after: live "idle.freeze" unless("never", |field, e| field.duration(e, freeze_times(kind)))
         = (kind == Kind::Function).then_some(Duration::ZERO)
         => freeze_after.map_or_else(|| "never".into(), |time| time.written()),
-    /// Idle time before an instance is stopped [default: 5m; 10s for jobs]
+    /// How long an instance can go without requests before the autoscaler stops it [default: 5m;
+    /// 10s for jobs]
     #[flag(Scaling, 5, "DURATION", long = "idle")]
     // The default matches the original Maelstrom. Cloud Run keeps idle instances for up to 15
     // minutes.
@@ -249,7 +263,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// bidirectional streaming [default: true]
     #[flag(Requests, 6, "on|off")]
     buffer: live "buffer" switch() = true,
-    /// Pre-deploy job, such as a database migration. If the job fails, the deployment is canceled
+    /// Name of a job to run before a new revision is deployed, such as a database migration. If the
+    /// job fails, the deployment is canceled
     #[flag(Rollouts, 1, "JOB")]
     before: live "before" parsed(values::component_name),
     /// Update strategy: `start-first` starts the new instance before stopping the old one, and
@@ -273,7 +288,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
 }}
 
 fields! { Image(credentials: Option<Credentials>) {
-    /// Container image, such as nginx:1 [default: none, which runs the command as a host process]
+    /// Container image, such as nginx:1 [default: without an image, the command runs directly on
+    /// the node as a host process]
     #[flag(Common, 1, "IMAGE", long = "image")]
     reference: "image.reference" parsed(values::image) = String::new(),
     /// Image digest that all nodes run [default: resolved from the tag at deploy time]
@@ -290,8 +306,9 @@ fields! { Image(credentials: Option<Credentials>) {
     #[flag(Runtime, 5, "BOOL", implicit_value = "true")]
     // Off by default, as in Docker and Compose: an image's own init (s6-overlay) must be PID 1.
     init: "init" flag() = false,
-    /// Image pull policy: `always`, `missing` or `never`. `maelctl apply` sets `cluster` for images
-    /// that it uploads [default: missing]
+    /// Image pull policy: `always`, `missing` or `never`. When `maelctl apply` uploads a local
+    /// image, it sets the pull policy to `cluster`, which makes nodes fetch the image from each
+    /// other instead of from a registry [default: missing]
     #[flag(Runtime, 2, "WHEN")]
     pull: "pull" choice() = PullPolicy::Missing,
     ..container: ContainerOptions,
@@ -373,8 +390,9 @@ fields! { RolloutStrategy {
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
     deadline: live "rollout.deadline" duration(TIMEOUT_RANGE) = Duration::from_secs(600),
-    /// Bake time, during which Maelstrom monitors the new revision's error rate and keeps an old
-    /// instance on standby. Use 0s to disable the bake time [default: 2m]
+    /// How long Maelstrom monitors a new revision's error rate while keeping an old instance on
+    /// standby for a fast rollback (the bake time). Use 0s to skip this monitoring period [default:
+    /// 2m]
     #[flag(Rollouts, 6, "DURATION")]
     // The default bake time is long enough to evaluate a revision that gets one request every ten
     // seconds, and short enough to retire old code quickly.

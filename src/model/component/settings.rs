@@ -50,10 +50,10 @@ impl ToDocValue for SettingRef {
         FieldType::StringOrObject(vec![
             FieldSpec::scalar("name").with_help("Name of the setting or secret"),
             FieldSpec::scalar("env").with_help(
-                "Environment variable that holds the value, or the file path if `file` is set",
+                "Name of the environment variable that receives the setting or secret. If `file` is also set, the environment variable contains the path of that file instead of the value",
             ),
             FieldSpec::scalar("file").with_help(
-                "File that holds the value: a container path, or a name in `$MAELSTROM_CFG`",
+                "File to which the setting or secret is written: either an absolute path in the container, or a file name inside the directory given by `$MAELSTROM_CFG`",
             ),
         ])
     }

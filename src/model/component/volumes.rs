@@ -121,7 +121,7 @@ impl ToDocValue for Volume {
             FieldSpec::new("read_only", FieldType::Boolean)
                 .with_help("Mount the volume read-only [default: false]"),
             FieldSpec::scalar("options").with_help(
-                "Mount options for tmpfs, or `create` to create a missing host directory",
+                "Mount options of a tmpfs mount. For a bind mount, the option `create` creates the host directory if it does not exist",
             ),
         ])
     }

@@ -27,7 +27,8 @@ fields! { Once {
     /// Delivery time in RFC 3339 format. An event with a past time is delivered immediately
     at: "at" required("a time such as 2030-01-31T08:00:00Z", moment) = Wall(u64::MAX)
         => at.to_string().into(),
-    /// How long after the delivery time a failed event is still retried
+    /// How long Maelstrom keeps retrying a failed delivery, measured from the event's scheduled
+    /// time
     // The default outlasts a failed rollout and its rollback. The maximum matches a queue's
     // two-week message retention.
     give_up_after: "give_up_after"

@@ -25,12 +25,13 @@ Examples:
 const AFTER_HELP: &str = "\
     Secrets are stored encrypted and are never displayed. Pass secret values with --file, because \
     command-line arguments are visible to other local users and are saved in your shell history. \
-    Trailing newlines are stripped from environment variables but preserved in files.";
+    Trailing newlines are stripped when a value is injected as an environment variable, but are \
+    preserved when it is injected as a file.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
-    /// Name and value of the setting. Omit the value when you use --file
+    /// Name and value of the setting or secret. Omit the value when you use --file
     #[arg(value_name = "NAME[=VALUE]", required_unless_present = "env_file")]
     what: Option<String>,
     /// Import all variables from a .env file in Docker Compose format, or from stdin with `-`
@@ -46,7 +47,7 @@ pub(crate) struct Args {
     scope: ScopeArgs,
     #[command(flatten)]
     precondition: Precondition,
-    /// Validate the setting without saving it
+    /// Validate the name and value without saving them
     #[arg(long)]
     dry_run: bool,
 }

@@ -58,7 +58,8 @@ pub(crate) struct Args {
     wait: bool,
     #[command(flatten)]
     time: WaitOptions,
-    /// Purge the cached static assets of earlier revisions
+    /// Clear the ingress proxy's cache of static assets, such as JavaScript and CSS files, that
+    /// earlier revisions of the component served
     #[arg(long, conflicts_with = "dry_run")]
     forget_files: bool,
 }

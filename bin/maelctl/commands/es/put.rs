@@ -79,11 +79,12 @@ struct HttpFlags {
     /// Require a bearer token, using a setting or secret that contains one token per line
     #[arg(long, value_name = "SETTING", add = names::settings())]
     bearer_auth: Option<String>,
-    /// Rate limit per client on each node, such as 10/s, 300/m or 1000/h. Excess requests receive
-    /// status 429
+    /// Request rate limit per client, such as 10/s, 300/m or 1000/h. Each node enforces the rate
+    /// limit independently. Excess requests receive status 429
     #[arg(long)]
     rate: Option<String>,
-    /// Queue incoming requests until you run `maelctl es resume`
+    /// Pause the HTTP route, so that incoming requests wait in a queue until you run `maelctl es
+    /// resume`
     #[arg(long)]
     hold: bool,
     /// Send the Strict-Transport-Security (HSTS) header with this max-age, such as 365d
@@ -122,15 +123,16 @@ struct CronFlags {
     /// the new run, `replace` cancels the old run, and `queue` delays the new run [default: allow]
     #[arg(long, value_name = "POLICY")]
     overlap: Option<String>,
-    /// Missed runs to start after an outage: `none`, `latest`, `all` (up to 100), or `all:N` for
-    /// the last N [default: latest]
+    /// Which scheduled runs to catch up on if they were missed during an outage: `none`, `latest`,
+    /// `all` (up to 100), or `all:N` for the last N [default: latest]
     #[arg(long, value_name = "POLICY")]
     missed: Option<String>,
     /// How long after its scheduled time a run may still start or be retried [default: 1h]
     #[arg(long, value_name = "DURATION")]
     start_deadline: Option<String>,
-    /// Maximum delay added to runs to spread load. Each schedule gets a fixed offset within this
-    /// range [default: 0s]
+    /// Maximum start delay (jitter), which keeps cron schedules from all starting at the same
+    /// moment. Maelstrom picks one delay up to this maximum and applies it to every run of the
+    /// schedule [default: 0s]
     #[arg(long, value_name = "DURATION")]
     jitter: Option<String>,
     /// Number of times to retry a failed run, with exponential backoff [default: 0; 2 for
@@ -145,8 +147,8 @@ struct CronFlags {
     /// [default: run-at-transition]
     #[arg(long, value_name = "POLICY")]
     dst_gap: Option<String>,
-    /// Which occurrence runs when daylight saving time repeats the scheduled time: `first`,
-    /// `second` or `both` [default: first]
+    /// When to run if the scheduled time occurs twice because daylight saving time ends: at the
+    /// `first` occurrence, at the `second`, or at `both` [default: first]
     #[arg(long, value_name = "POLICY")]
     dst_overlap: Option<String>,
 }
@@ -163,7 +165,8 @@ struct SqsFlags {
     /// Maximum number of messages processed concurrently across the cluster [default: 10]
     #[arg(long, value_name = "N")]
     concurrency: Option<u32>,
-    /// Maximum number of messages per request, up to 10 [default: 1]
+    /// Maximum number of SQS messages delivered to the component in one request, up to 10 [default:
+    /// 1]
     #[arg(long, value_name = "N")]
     batch: Option<u32>,
     /// Maximum time to wait for a batch to fill (standard queues only) [default: 0s]
@@ -200,8 +203,8 @@ struct RequestFlags {
     /// HTTP request path, such as /tasks/clean [default: /]
     #[arg(long)]
     path: Option<String>,
-    /// Request timeout, including the wait for an instance [default: the component's request
-    /// timeout]
+    /// Timeout for each request to the component, including the time spent waiting for an available
+    /// instance [default: the component's request timeout]
     #[arg(long, value_name = "DURATION")]
     timeout: Option<String>,
 }

@@ -24,8 +24,8 @@ pub(crate) struct LabelArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node rename ip-10-0-0-5 db1\n",
-    after_help = "Renaming a node does not move the components that are bound to it. Logs and \
-                  events show the new name after the node's next reload."
+    after_help = "Components that are pinned to a node stay on that node when you rename it. Logs \
+                  and events show the new node name after you reload maelstromd on that node."
 )]
 pub(crate) struct RenameArgs {
     /// Name or ID of the node

@@ -31,8 +31,8 @@ pub(crate) struct NodeSelector {
     /// Names or IDs of the nodes
     #[arg(required = true, value_name = "NAME", value_parser = cli::name)]
     names: Vec<String>,
-    /// Proceed even if this is the last active node. A forced drain also stops components that
-    /// cannot move
+    /// Proceed even if no schedulable node would remain. With `maelctl node drain`, --force also
+    /// stops components that cannot be rescheduled on another node
     #[arg(long)]
     force: bool,
 }

@@ -9,12 +9,13 @@ use crate::exit::Failure;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node rm node2\n",
-    after_help = "Only nodes in the `down` or `left` state can be removed. Removing a node blocks \
-                  its ID permanently and invalidates existing join tokens. If someone else may \
-                  have access to the node's disk, also run `maelctl cluster rotate`. To reuse the \
-                  machine, join it again with an empty data directory and a new token. Components \
-                  whose volumes are on the removed machine stay stopped until it rejoins, so that \
-                  they never start without their data."
+    after_help = "Only nodes in the `down` or `left` state can be removed. A removed node can \
+                  never rejoin with the same node ID. Removing a node also invalidates all \
+                  existing join tokens. If someone else may have access to the node's disk, also \
+                  run `maelctl cluster rotate`. To reuse the machine, join it again with an empty \
+                  data directory and a new token. Components whose volumes are on the removed \
+                  machine stay stopped until it rejoins, so that they never start without their \
+                  data."
 )]
 pub(crate) struct Args {
     /// Names or IDs of the nodes

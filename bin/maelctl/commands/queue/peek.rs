@@ -11,10 +11,10 @@ use crate::output::{bytes, optional};
 const BODY_WIDTH: usize = 60;
 
 const AFTER_HELP: &str = "\
-    Peeking receives each message and releases it immediately, which increments the message's \
-    receive count. If the queue has a redrive policy, repeated peeking can move messages to the \
-    dead-letter queue. In a FIFO queue, peeking briefly blocks the message group, and groups that \
-    are being processed are not shown.";
+    Peeking receives each message from SQS and immediately makes it visible to consumers again, \
+    which increments the message's receive count. If the queue has a redrive policy, repeated \
+    peeking can move messages to the dead-letter queue. In a FIFO queue, peeking briefly blocks \
+    the message group, and groups that are being processed are not shown.";
 
 #[derive(Debug, clap::Args)]
 #[command(

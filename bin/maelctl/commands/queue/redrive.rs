@@ -8,9 +8,10 @@ use crate::exit::Failure;
 
 const AFTER_HELP: &str = "\
     If the queue service supports native redrive, as Amazon SQS does, the messages move in the \
-    background. If it does not, or if you pass --max, the node moves the messages one at a time \
-    and preserves their order and attributes. An interrupted redrive can leave a message in both \
-    queues, but never loses a message. A redrive resets the receive count of each message.";
+    background. If the queue service has no native redrive, or if you pass --max, the node moves \
+    the messages one at a time and preserves their order and attributes. An interrupted redrive \
+    can leave a message in both queues, but never loses a message. A redrive resets the receive \
+    count of each message.";
 
 #[derive(Debug, clap::Args)]
 #[command(

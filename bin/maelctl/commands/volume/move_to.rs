@@ -22,9 +22,10 @@ const PROGRESS_EVERY: u32 = 10;
 #[command(
     before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # delete the old copy after the move\n",
     after_help = "Components that mount the volume are stopped during the move, and their other \
-                  volumes move with them. Incoming events are queued while the data is copied. If \
-                  the move fails, the components restart on the original node. The old copy of the \
-                  volume stays on the original node until you remove it."
+                  volumes move with them. Requests and other events for the stopped components are \
+                  queued while the volume is copied. If the move fails, the components restart on \
+                  the original node. The old copy of the volume stays on the original node until \
+                  you remove it."
 )]
 pub(crate) struct Args {
     /// Name of the volume
