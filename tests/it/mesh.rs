@@ -267,14 +267,14 @@ fn a_caller_that_makes_its_sockets_block_delays_nobody_else() {
     // flag.
     let script = r#"
 import glob, os, socket, time
-folder = glob.glob(f"/dev/shm/maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls")[0]
+directory = glob.glob(f"/dev/shm/maelstrom-*/{os.environ['MAELSTROM_INSTANCE_ID']}/calls")[0]
 for path in glob.glob("/proc/[0-9]*/cmdline"):
     try:
         if open(path).read() == f"maelstrom-keeper\0{directory}\0":
             os.kill(int(path.split("/")[2]), 9)
     except (OSError, ValueError):
         pass
-os.chdir(folder)
+os.chdir(directory)
 time.sleep(0.5)
 daemon, own = socket.socket(socket.AF_UNIX), socket.socket()
 daemon.connect("socket")
