@@ -71,7 +71,7 @@ pub(crate) enum Command {
     /// Manage settings (configuration values, like Kubernetes ConfigMaps)
     #[command(subcommand, aliases = ["config", "setting", "settings"])]
     Cfg(cfg::SettingCommand),
-    /// Manage secrets (encrypted settings)
+    /// Manage secrets (encrypted configuration values)
     #[command(subcommand, alias = "secrets")]
     Secret(cfg::SecretCommand),
     /// Inspect, redrive and purge SQS queues

@@ -181,9 +181,9 @@ pub struct Config {
     #[arg(default_value = "auto")]
     pub runtime: RuntimeChoice,
     /// How a daemon that runs as root chooses the user for host (non-container) processes that do
-    /// not specify one. In `auto` mode, a process runs as the non-root user who owns its working
-    /// directory, or as a dedicated user if there is no such owner. In `root` mode, the process
-    /// runs as root, with full access to the host
+    /// not specify one. In `auto` mode, a process runs as the owner of its working directory or, if
+    /// that owner is root, as an unprivileged Linux user that Maelstrom creates. In `root` mode,
+    /// the process runs as root, with full access to the host
     #[arg(long, env = "MAEL_RUN_AS", value_name = "MODE")]
     #[arg(default_value = "auto")]
     pub run_as: RunAs,

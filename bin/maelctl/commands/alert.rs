@@ -28,7 +28,7 @@ Examples:
 const PUT_AFTER_HELP: &str = "\
     The cluster sends one notification when a problem starts and another when the problem is \
     resolved. The `heartbeat` format acts as a dead man's switch: the cluster calls the URL every \
-    minute while there are no open problems, so an external service can detect a total outage. \
+    minute while no alert condition is firing, so an external service can detect a total outage. \
     Alert URLs are stored encrypted and are never displayed.";
 
 /// Maximum bytes read for a URL. The node enforces the exact limit.
@@ -63,23 +63,23 @@ pub(crate) enum AlertCommand {
 #[derive(Debug, clap::Args)]
 #[command(before_help = PUT_EXAMPLES, after_help = PUT_AFTER_HELP, allow_missing_positional = true)]
 pub(crate) struct PutArgs {
-    /// Name of the alert [default: the name of the format]
+    /// Name of the alert [default: the notification format, such as slack]
     #[arg(add = names::alerts())]
     name: Option<String>,
     /// Receiver URL (`https://...`, `http://...` or `mailto:ADDRESS`), or `-` to read the URL from
     /// stdin
     url: String,
-    /// Comma-separated problem types that trigger a notification [default: all except slow]
+    /// Comma-separated alert conditions that trigger a notification [default: all except slow]
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = one_of::<ProblemKind>())]
     on: Vec<ProblemKind>,
     /// Notification format [default: detected from the URL, otherwise webhook]
     #[arg(long, value_parser = one_of::<AlertFormat>())]
     format: Option<AlertFormat>,
-    /// Time window for grouping problems into one notification [default: 10s]
+    /// Time window for grouping firing alerts into one notification [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     wait: Option<Duration>,
-    /// How long to wait after a problem ends, in case it recurs, before sending the resolved
-    /// notification [default: 5m]
+    /// How long to wait after an alert condition clears, in case it recurs, before sending the
+    /// resolved notification [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
     quiet: Option<Duration>,
 }

@@ -17,10 +17,10 @@ Examples:
 ";
 
 const AFTER_HELP: &str = "\
-    A backup contains the components, event sources, settings, secrets and run history of the \
-    whole cluster. A backup does not contain volume data, images or logs. Store backups securely, \
-    because anyone who has a backup can join the cluster and read its secrets. To restore a \
-    backup, run `maelstromd restore FILE`.";
+    A backup contains the components, event sources, configuration values, secrets and cron \
+    history of the whole cluster. A backup does not contain volume data, images or logs. Store \
+    backups securely, because anyone who has a backup can join the cluster and read its secrets. \
+    To restore a backup, run `maelstromd restore FILE`.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]

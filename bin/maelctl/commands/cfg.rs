@@ -14,9 +14,10 @@ mod rm;
 mod show;
 
 const AFTER_HELP: &str = "\
-    To pass a cluster-wide setting to a component, run `maelctl comp set COMPONENT --cfg NAME`. A \
-    setting that you create with --component is passed to that component automatically. Each \
-    setting is passed as an environment variable or as a file. Changing a setting triggers a \
+    To pass a cluster-wide configuration value to a component, run \
+    `maelctl comp set COMPONENT --cfg NAME`. A configuration value that you create with \
+    --component is passed to that component automatically. A component receives each configuration \
+    value as an environment variable or as a file. Changing a configuration value triggers a \
     rolling update of the components that use it.";
 
 #[derive(Debug, Subcommand)]
@@ -26,13 +27,13 @@ const AFTER_HELP: &str = "\
     disable_help_subcommand = true
 )]
 pub(crate) enum SettingCommand {
-    /// Create or replace a setting
+    /// Create or replace a setting (a named configuration value)
     #[command(alias = "set")]
     Put(put::Args),
     /// List settings
     #[command(alias = "list")]
     Ls(ls::Args),
-    /// Show a setting (secret values are never displayed)
+    /// Show a configuration value (secret values are never displayed)
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove settings
@@ -52,10 +53,10 @@ pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<()
 #[derive(Debug, Subcommand)]
 #[command(
     before_help = "Examples:\n  maelctl secret put API_KEY --file api.key --component api\n  maelctl secret ls\n",
-    after_help = "A secret is a setting that is stored encrypted. The --cfg flag injects both \
-                  secrets and plain-text settings into a component, as in `maelctl comp set api \
-                  --cfg API_KEY`. Creating a secret replaces a plain-text setting that has the \
-                  same name and scope.",
+    after_help = "A secret is a configuration value that is stored encrypted. The --cfg flag \
+                  injects both secrets and plain-text configuration values into a component, as in \
+                  `maelctl comp set api --cfg API_KEY`. Creating a secret replaces any plain-text \
+                  configuration value that was stored with the same name and --component.",
     disable_help_subcommand = true
 )]
 pub(crate) enum SecretCommand {
@@ -95,7 +96,7 @@ pub(crate) async fn run_secret(command: SecretCommand, context: &Context) -> Res
 /// The component that a setting belongs to.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ScopeArgs {
-    /// Operate on the settings or secrets that belong to this component. A value stored for one
+    /// Operate on the given component's configuration values or secrets. A value stored for one
     /// component overrides a cluster-wide value of the same name for that component
     #[arg(short, long, value_name = "COMPONENT", add = names::components())]
     component: Option<ComponentName>,

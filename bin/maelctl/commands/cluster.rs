@@ -36,8 +36,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "DURATION", env = "MAEL_ROTATION_GRACE", value_parser = cli::duration)]
         grace: Option<Duration>,
     },
-    /// Show the progress of the latest key rotation, and list the secrets whose values were last
-    /// updated before that rotation
+    /// Show the progress of the latest key rotation, and list the secrets that have not been
+    /// changed since the rotation
     #[command(before_help = "Examples:\n  maelctl cluster rotation\n")]
     Rotation,
 }

@@ -59,8 +59,8 @@ pub(crate) struct Args {
     /// Allocate a pseudo-terminal
     #[arg(short, long)]
     tty: bool,
-    /// Run the command in a temporary instance that has the component's image, settings and volumes
-    /// but receives no traffic
+    /// Run the command in a temporary instance that has the component's image, environment and
+    /// volumes but receives no traffic
     #[arg(long)]
     new: bool,
     /// Command and arguments [default: an interactive shell]

@@ -33,7 +33,7 @@ pub(crate) enum Token {
         #[arg(value_parser = cli::name)]
         name: String,
         /// Role of the token: `view` has read-only access without secrets, `deploy` can also change
-        /// and run unprivileged components, and `admin` has full access
+        /// and run components without host privileges, and `admin` has full access
         #[arg(long, value_parser = role)]
         role: Role,
         /// Restrict the token to components, volumes and projects with these names. A trailing `*`

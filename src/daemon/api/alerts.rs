@@ -22,7 +22,7 @@ use crate::registry::catalog::Catalog;
 use crate::registry::rows::alerts::{self, AlertRows};
 use crate::registry::rows::{Entry, Rows as _};
 
-/// Lists alerts without their URLs.
+/// Lists alerts, omitting their confidential receiver URLs.
 #[utoipa::path(get, path = "/v1/alerts", responses((status = 200, body = List<AlertView>)))]
 pub(super) async fn list_alerts(
     State(context): Context,

@@ -170,7 +170,7 @@ pub(super) async fn unstop_component(
     context.set_stopped(name, false).await
 }
 
-/// Removes a component, its event sources and its settings.
+/// Removes a component, its event sources and its configuration values.
 #[utoipa::path(
     delete,
     path = "/v1/components/{name}",

@@ -20,7 +20,7 @@ use crate::registry::secrets;
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
 const MAX_LISTED_VALUE: usize = 1024;
 
-/// Lists cluster-wide settings and secrets, followed by those that belong to a single component.
+/// Lists configuration values and secrets: first cluster-wide ones, then per-component ones.
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<SettingView>)))]
 pub(super) async fn list_settings(
     State(context): Context,
@@ -40,7 +40,7 @@ pub(super) async fn list_settings(
     Ok(context.list(views.collect()))
 }
 
-/// Returns a setting. Secret values are omitted.
+/// Returns a configuration value. Secret values are omitted.
 #[utoipa::path(
     get,
     path = "/v1/cfg/{name}",
@@ -67,7 +67,7 @@ pub(super) async fn get_setting(
     Ok((etag(&view.version), Json(view)))
 }
 
-/// Creates or replaces a setting. An existing secret cannot be converted to a plain-text setting.
+/// Creates or replaces a configuration value. An existing secret cannot be converted to plain text.
 #[utoipa::path(
     put,
     path = "/v1/cfg/{name}",
@@ -102,7 +102,7 @@ pub(super) async fn put_setting(
     Ok(response)
 }
 
-/// Removes a setting.
+/// Removes a configuration value or secret.
 #[utoipa::path(
     delete,
     path = "/v1/cfg/{name}",

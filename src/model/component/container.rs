@@ -62,11 +62,11 @@ impl ContainerOptions {
 }
 
 fields! { ContainerOptions {
-    /// User name or UID that the application runs as. For a host process, the special value `own`
-    /// runs the process as a dedicated user that Maelstrom creates for the component [default: a
-    /// container runs as the image's user. If the daemon runs as root, a host process runs as the
-    /// non-root user who owns its working directory, or as a dedicated user if there is no such
-    /// owner]
+    /// User name or UID that the application runs as. For a host process, `--user own` runs the
+    /// process as an unprivileged Linux user, mael-NAME, that Maelstrom creates for the component
+    /// [default: a container runs as the image's user. If the daemon runs as root, a host process
+    /// runs as the owner of its working directory or, if that owner is root, as an unprivileged
+    /// Linux user that Maelstrom creates]
     #[flag(Security, 1, "USER[:GROUP]")]
     user: "user" parsed(|text| values::key(text, "USER or USER:GROUP")),
     /// Working directory [default: the image's working directory; a temporary directory for a host

@@ -87,9 +87,9 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// function fails, like an on-failure destination in AWS Lambda
     #[flag(Functions, 4, "NAME")]
     dead_letter: live "dead_letter" parsed(values::component_name),
-    /// Port that the application listens on [default: for a container, the port in the image's
-    /// EXPOSE instruction, otherwise 8080; a host process is assigned a free port through the PORT
-    /// environment variable]
+    /// Port that the application listens on [default: a container uses its image's EXPOSE port, or
+    /// 8080 if the image has none. A host (non-container) process must listen on the port that
+    /// Maelstrom passes in the PORT environment variable]
     #[flag(Common, 4, "PORT")]
     port: "port" whole(1..=65_535),
     /// Whether to set the PORT environment variable, which tells the application in the container
@@ -102,19 +102,20 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Networking, 1, "PORT", delimiter = ',')]
     expose: live "expose" with(mesh::read_ports) = Vec::new(),
     /// How traffic from other components is load balanced: per connection (`tcp`) or per request
-    /// (`http`) [default: http for jobs, functions and services with --health-path, otherwise tcp]
+    /// (`http`) [default: http if --health-path is set or --kind is job or function, otherwise tcp]
     #[flag(Networking, 2, "NAME")]
     protocol: live "protocol" choice(),
     /// Allow connections to another component by hostname, like `links` in Docker Compose
     /// (repeatable). For example, cache=shop-cache makes the component shop-cache reachable at the
-    /// hostname cache. If the client runs as a host process and Maelstrom cannot detect which port
-    /// it connects to, add the port, as in db:5432
+    /// hostname cache. For connections from a host (non-container) process, append the destination
+    /// port, as in db:5432, unless the destination component declares that port with --port or
+    /// --expose
     #[flag(Common, 8, "[NAME=]COMPONENT", delimiter = ',')]
     uses: "uses" with(mesh::read_uses) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
-    /// Inject a stored setting (`maelctl cfg put`) or secret (`maelctl secret put`) into the
+    /// Inject a configuration value (`maelctl cfg put`) or secret (`maelctl secret put`) into the
     /// component, like a ConfigMap or Secret reference in Kubernetes (repeatable). Write NAME or
     /// NAME=VARIABLE to inject the stored value as an environment variable, and NAME=/PATH or
     /// NAME=./FILE to inject it as a file
@@ -145,9 +146,9 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Runtime, 6, "NAME=VALUE", long = "label", short = 'l')]
     labels: "labels" pairs(values::label, |_| Ok(())) = BTreeMap::new(),
 
-    /// Maximum concurrent requests per instance. If you do not set a limit for a service, Maelstrom
-    /// can exceed the default limit when the service cannot scale out any further [default: 80; 1
-    /// for jobs and functions]
+    /// Maximum concurrent requests per instance. If --concurrency is not set and a service cannot
+    /// scale out any further, its instances can receive more than the default 80 concurrent
+    /// requests [default: 80; 1 for jobs and functions]
     #[flag(Scaling, 3, "N", long = "concurrency")]
     // 80 is Cloud Run's default and suits an event loop or thread pool. The original Maelstrom's
     // default of 1 started a container for every second request. Exceeding the ephemeral ports of
@@ -196,8 +197,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             default_max_instances(kind, singleton, writes_to(&volumes, &image_volumes))
                 .max(min_instances)
         }),
-    /// Maximum number of instances per node [default: the cluster-wide maximum; 1 with a fixed host
-    /// port]
+    /// Maximum number of instances per node [default: the value of --max, or 1 if the component
+    /// listens on a fixed host port]
     #[flag(Scaling, 8, "N", long = "per-node")]
     max_per_node: live "instances.per_node" whole(1..=INSTANCES_MAX)
         = match fixed_port(&workload, named_port(kind, port, &env), &network) {
@@ -227,7 +228,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     // take a minute to start on a busy machine.
     start_timeout: live "start_timeout" duration(TIMEOUT_RANGE) = START_TIMEOUT,
     /// Maximum time until the response headers arrive, including queueing and any cold start
-    /// [default: 5m; one year for jobs; at least the event timeout plus 1m for functions]
+    /// [default: 5m for services and one year for jobs. Functions use --event-timeout plus 1m, but
+    /// at least 5m]
     #[flag(Requests, 1, "DURATION")]
     // The timeout must cover pull, start and handler, so 60 s would fail the first request to a
     // slow component. Knative, Cloud Run and the original Maelstrom use 300 s.
@@ -269,7 +271,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     before: live "before" parsed(values::component_name),
     /// Update strategy: `start-first` starts the new instance before stopping the old one, and
     /// `stop-first` does the reverse, which causes brief downtime [default: start-first; stop-first
-    /// for strict singletons, writable volumes and fixed host ports]
+    /// if the component has a writable volume, a fixed host port or --singleton strict]
     #[flag(Rollouts, 2, "ORDER")]
     restart_order: live "restart" choice()
         = default_restart_order(

@@ -48,12 +48,12 @@ impl ToDocValue for SettingRef {
 
     fn field_type() -> FieldType {
         FieldType::StringOrObject(vec![
-            FieldSpec::scalar("name").with_help("Name of the setting or secret"),
+            FieldSpec::scalar("name").with_help("Name of the configuration value or secret"),
             FieldSpec::scalar("env").with_help(
-                "Name of the environment variable that receives the setting or secret. If `file` is also set, the environment variable contains the path of that file instead of the value",
+                "Name of the environment variable that receives the configuration value or secret. If `file` is also set, the environment variable contains the path of that file instead of the value",
             ),
             FieldSpec::scalar("file").with_help(
-                "File to which the setting or secret is written: either an absolute path in the container, or a file name inside the directory given by `$MAELSTROM_CFG`",
+                "File to which the configuration value or secret is written: either an absolute path in the container, or a file name inside the directory given by `$MAELSTROM_CFG`",
             ),
         ])
     }

@@ -31,7 +31,7 @@ const AFTER_HELP: &str = "\
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct Args {
-    /// Name and value of the setting or secret. Omit the value when you use --file
+    /// Name and value to store. Omit the value when you use --file
     #[arg(value_name = "NAME[=VALUE]", required_unless_present = "env_file")]
     what: Option<String>,
     /// Import all variables from a .env file in Docker Compose format, or from stdin with `-`

@@ -13,13 +13,13 @@ use crate::names;
     before_help = "Examples:\n  maelctl cfg rm LOG_LEVEL\n  maelctl cfg rm LOG_LEVEL --component api\n"
 )]
 pub(crate) struct Args {
-    /// Names of the settings or secrets
+    /// Names of the configuration values or secrets
     #[arg(required = true, value_name = "NAME", add = names::settings())]
     names: Vec<CfgName>,
     #[command(flatten)]
     scope: ScopeArgs,
-    /// Remove the setting or secret even if components still reference it. Components that
-    /// reference a removed value cannot start new instances
+    /// Remove the configuration value or secret even if components still reference it. Components
+    /// that reference a removed value cannot start new instances
     #[arg(long)]
     force: bool,
     #[command(flatten)]

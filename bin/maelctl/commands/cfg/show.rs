@@ -13,7 +13,7 @@ use crate::output::DetailView;
     before_help = "Examples:\n  maelctl cfg show LOG_LEVEL\n  maelctl cfg show LOG_LEVEL --component api -o json\n"
 )]
 pub(crate) struct Args {
-    /// Name of the setting or secret
+    /// Name of the configuration value or secret
     #[arg(add = names::settings())]
     name: CfgName,
     #[command(flatten)]

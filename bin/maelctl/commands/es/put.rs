@@ -32,7 +32,8 @@ pub(crate) struct Args {
     /// Component that receives the events
     #[arg(long, short, value_name = "NAME", add = names::components())]
     component: Option<String>,
-    /// Component port that receives the HTTP or TCP traffic [default: the component's main port]
+    /// Component port that receives the HTTP or TCP traffic [default: the `port` in the component's
+    /// definition]
     #[arg(long)]
     port: Option<u16>,
     /// Keep the event source disabled until you run `maelctl es enable`
@@ -72,11 +73,12 @@ struct HttpFlags {
     /// [default: all clients]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow: Vec<String>,
-    /// Require HTTP basic authentication, using a setting or secret that contains one USER:PASSWORD
-    /// per line
+    /// Require HTTP basic authentication, using a stored secret or configuration value that
+    /// contains one USER:PASSWORD per line
     #[arg(long, value_name = "SETTING", add = names::settings())]
     basic_auth: Option<String>,
-    /// Require a bearer token, using a setting or secret that contains one token per line
+    /// Require a bearer token, using a stored secret or configuration value that contains one token
+    /// per line
     #[arg(long, value_name = "SETTING", add = names::settings())]
     bearer_auth: Option<String>,
     /// Request rate limit per client, such as 10/s, 300/m or 1000/h. Each node enforces the rate

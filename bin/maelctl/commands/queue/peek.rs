@@ -14,7 +14,7 @@ const AFTER_HELP: &str = "\
     Peeking receives each message from SQS and immediately makes it visible to consumers again, \
     which increments the message's receive count. If the queue has a redrive policy, repeated \
     peeking can move messages to the dead-letter queue. In a FIFO queue, peeking briefly blocks \
-    the message group, and groups that are being processed are not shown.";
+    the message group, and does not show message groups that have messages in flight.";
 
 #[derive(Debug, clap::Args)]
 #[command(
