@@ -73,6 +73,10 @@ class Cluster:
         self.api = None
 
     async def start(self):
+        await self.start_nodes()
+        await (self.start_haproxy() if HAS_TLS else self.start_nginx())
+
+    async def start_nodes(self):
         if not (self.bin / 'maelstromd').exists():
             raise Failure(f'{self.bin} has no maelstromd: build it, or name its folder in MAEL_BIN')
         # The nodes go on while their programs are replaced by a newer build.
@@ -81,7 +85,6 @@ class Cluster:
                 shutil.copy2(self.bin / program, self.folder / program)
         for n in range(3):
             await self.start_node(n)
-        await (self.start_haproxy() if HAS_TLS else self.start_nginx())
 
     async def start_haproxy(self):
         servers = '\n'.join(f'    server node{n} 127.0.0.1:{self.port + 1 + 2 * n}' for n in range(3))
