@@ -523,7 +523,8 @@ mod tests {
                 }
             })
             .collect();
-        let expected = "Continue,Redirect,data 65536,data 65536,data 1,trailers 2,End,Broken,question 5";
+        let expected =
+            "Continue,Redirect,data 65536,data 65536,data 1,trailers 2,End,Broken,question 5";
         assert_eq!(shown.join(","), expected);
     }
 
