@@ -18,6 +18,7 @@ mod chaos;
 mod keyring;
 mod membership;
 mod net;
+mod preemption;
 mod projects;
 mod registry;
 mod seed_runner;

@@ -81,6 +81,7 @@ impl Simulation {
             | Effect::RequestLease(_)
             | Effect::Freeze(_)
             | Effect::Thaw(_)
+            | Effect::SampleUsage(_)
             | Effect::Log(..)
             | Effect::Forget(_)
             | Effect::Discard(_) => {}

@@ -16,6 +16,7 @@ mod instance;
 mod lifecycle;
 mod memory;
 mod messages;
+mod preemption;
 pub mod queue;
 mod reconcile;
 mod scale_down;
@@ -46,6 +47,7 @@ use memory::MemoryAccounting;
 pub use messages::{
     ActivationInput, Effect, EffectError, Headroom, InstanceView, StartFailureDetails,
 };
+pub use preemption::PreemptionCandidate;
 pub use queue::WaiterId;
 use queue::{Queue, Waiter};
 use scale_up::EVICTION_COOLDOWN;
@@ -84,6 +86,8 @@ pub struct Activation {
     /// Number of forwarded events still in flight.
     forwarded: u32,
     memory: MemoryAccounting,
+    /// Earliest time of the next on-demand usage sample.
+    next_usage_sample: Mono,
     starts: StartBackoff,
     trial: BakeState,
     /// Retry time of a start that was deferred until other starts finish.
@@ -129,6 +133,7 @@ impl Activation {
             singleton_lease: None,
             forwarded: 0,
             memory: MemoryAccounting::default(),
+            next_usage_sample: Mono(0),
             starts: StartBackoff::default(),
             next_start: None,
             removed: false,
@@ -220,19 +225,22 @@ impl Activation {
 
     /// Bytes of memory reserved by all instances, including draining and stopping ones.
     pub fn reserved_memory(&self) -> u64 {
-        self.instances.values().fold(0, |sum, instance| {
-            sum.saturating_add(instance.component.memory_reserve)
-        })
+        self.reserved_by(|_| true)
     }
 
     /// Bytes of reserved memory that terminating instances are about to release.
     pub fn leaving(&self, now: Mono) -> u64 {
-        let soon = |instance: &&Instance| {
-            let is_new = matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT);
-            instance.state == State::Stopping || (is_new && !self.trial.is_standby(&instance.id))
-        };
-        let leaving = self.instances.values().filter(soon);
-        leaving.fold(0, |sum, instance| {
+        self.reserved_by(|instance| self.is_leaving(instance, now))
+    }
+
+    fn is_leaving(&self, instance: &Instance, now: Mono) -> bool {
+        let is_new = matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT);
+        instance.state == State::Stopping || (is_new && !self.trial.is_standby(&instance.id))
+    }
+
+    fn reserved_by(&self, is_match: impl Fn(&Instance) -> bool) -> u64 {
+        let matching = self.instances.values().filter(|one| is_match(one));
+        matching.fold(0, |sum, instance| {
             sum.saturating_add(instance.component.memory_reserve)
         })
     }
@@ -469,6 +477,8 @@ impl Activation {
                 self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_target);
             }
             ActivationInput::Evict(id, by) => self.evict(&id, &by, now, out),
+            ActivationInput::Preempt(id, by) => self.preempt(&id, by, now.mono, out),
+            ActivationInput::SampleUsage => self.sample_usage(now.mono, out),
             ActivationInput::InsufficientMemory { left, capacity } => {
                 self.insufficient_memory(left, capacity, now, out)
             }

@@ -84,6 +84,8 @@ pub(super) struct Instance {
     /// Whether the instance was started outside the placement plan, as a fallback for an event that
     /// could not reach the instances on other nodes.
     pub(super) is_last_resort: bool,
+    /// When the instance was preempted for another component.
+    pub(super) preempted_at: Option<Mono>,
     /// The reason for stopping the instance. `None` until a stop is decided.
     pub(super) stop_reason: Option<StopReason>,
 }
@@ -123,6 +125,7 @@ impl Instance {
             last_busy: Mono(0),
             thawed: Mono(0),
             is_last_resort: false,
+            preempted_at: None,
             stop_reason: None,
         }
     }

@@ -361,7 +361,8 @@ impl Activation {
             return;
         };
         instance.add_memory(usage.memory);
-        if instance.fingerprint == self.fingerprint {
+        // A job's usage depends on its event, so it does not predict the next instance's.
+        if instance.fingerprint == self.fingerprint && self.component.kind != Kind::Job {
             self.memory.set_used(instance.used_memory());
         }
         let known = instance.processor.replace((now, time));

@@ -113,6 +113,10 @@ pub enum ActivationInput {
     Terminate(InstanceId),
     /// Stop an unused instance: the named component needs its memory.
     Evict(InstanceId, ComponentName),
+    /// Drain an instance even if it is busy: the named component needs memory for its first one.
+    Preempt(InstanceId, ComponentName),
+    /// The node needs current memory usage figures for this component's instances.
+    SampleUsage,
     /// The memory for the next start will not become free soon.
     InsufficientMemory {
         /// Unreserved memory, in bytes.
@@ -143,6 +147,8 @@ pub enum Effect {
     Stop(InstanceId, Arc<Component>),
     /// Run one health check.
     Check(InstanceId, Arc<Component>, SocketAddr),
+    /// Measure resource usage and report [`ActivationInput::UsageSampled`], if it is available.
+    SampleUsage(InstanceId),
     /// Request the singleton lease for this component (`true`), or release it because no instance
     /// is left (`false`).
     RequestLease(bool),

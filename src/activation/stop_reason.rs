@@ -36,6 +36,8 @@ pub(super) enum StopReason {
     Evicted(Duration, ComponentName),
     /// Evicted as surplus, despite open connections, to free memory for the named component.
     Unneeded(ComponentName),
+    /// Preempted to free memory for the first instance of the named component.
+    Preempted(ComponentName),
     /// Thawing the instance failed.
     ThawFailed(String),
     /// The instance is a strict singleton, and this node does not hold its lease.
@@ -55,7 +57,7 @@ impl StopReason {
     /// Whether connected clients are allowed to finish gracefully.
     pub(super) fn is_graceful(&self) -> bool {
         let is_update = matches!(self, Self::Replaced | Self::NoMemoryForReplacement);
-        is_update || self.is_move() || *self == Self::LowDemand
+        is_update || self.is_move() || matches!(self, Self::LowDemand | Self::Preempted(_))
     }
 
     /// Whether the instance is stopping because it was rescheduled to another node.
@@ -85,6 +87,7 @@ impl fmt::Display for StopReason {
             Self::Unneeded(by) => {
                 write!(f, "not needed any more, and {by} needs its memory")
             }
+            Self::Preempted(by) => write!(f, "preempted to free memory for {by}"),
             Self::ThawFailed(reason) => write!(f, "it could not be thawed: {reason}"),
             Self::NoLease => f.write_str(
                 "a strict singleton needs the votes of more than half of the nodes, and too few \

@@ -3,6 +3,7 @@
 //! [`InstanceManager::handle`] takes input events, [`InstanceManager::poll_effect`] returns the resulting
 //! [`Effect`]s, and [`InstanceManager::poll_timeout`] gives the next deadline.
 
+mod memory;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,6 +16,7 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 use crate::model::Component;
+use memory::MemoryClaim;
 use steps::WorkItem;
 
 /// Resource totals across a node's instances.
@@ -47,8 +49,8 @@ impl ResourceTotals {
 /// The activations of all components on this node.
 ///
 /// Invariants: `totals` caches the sum over all activations, to avoid scanning 100,000 components.
-/// No instance starts beyond the capacity, so the totals exceed it only if it was lowered while
-/// instances ran.
+/// Reservations exceed the capacity only by those of preempted instances, or if the capacity was
+/// lowered while instances ran.
 #[derive(Debug)]
 pub struct InstanceManager {
     totals: ResourceTotals,
@@ -62,6 +64,8 @@ pub struct InstanceManager {
     waiting_to_start: BTreeSet<ComponentName>,
     /// Components whose next start waits for memory.
     short_of_memory: BTreeSet<ComponentName>,
+    /// Memory that is set aside for the first instances of starved components.
+    claims: BTreeMap<ComponentName, MemoryClaim>,
     activations: BTreeMap<ComponentName, Activation>,
     timers: TimerQueue<ComponentName>,
     effects: VecDeque<(ComponentName, Effect)>,
@@ -83,6 +87,7 @@ impl InstanceManager {
             starting: BTreeMap::new(),
             waiting_to_start: BTreeSet::new(),
             short_of_memory: BTreeSet::new(),
+            claims: BTreeMap::new(),
             activations: BTreeMap::new(),
             timers: TimerQueue::default(),
             effects: VecDeque::new(),
@@ -218,6 +223,7 @@ impl InstanceManager {
 
     /// Applies an input event to one component, and returns follow-up steps for the others.
     fn apply(&mut self, name: ComponentName, input: ActivationInput, now: Now) -> Vec<WorkItem> {
+        let memory = self.available_memory(&name, now.mono);
         let Some(activation) = self.activations.get_mut(&name) else {
             self.reject_unknown(name, input);
             return Vec::new();
@@ -253,7 +259,7 @@ impl InstanceManager {
             .retain(|_, since| now.mono.since(*since) < START_SLOT_DURATION);
         let headroom = Headroom {
             unused: self.capacity.saturating_sub(self.totals.used),
-            memory: self.capacity.saturating_sub(self.totals.reserved),
+            memory,
             starts: self.starts_max.saturating_sub(self.starting.len()),
         };
         let before = ResourceTotals::of(Some(activation));
@@ -295,6 +301,9 @@ impl InstanceManager {
             name,
             activation.waits_to_start(),
         );
+        if !activation.is_starved() {
+            self.claims.remove(name);
+        }
         let is_gone = activation.is_gone();
         if activation.take_changed() || is_gone {
             self.changed.insert(name.clone());
@@ -544,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_instances_are_never_evicted_and_the_event_is_rejected() {
+    fn last_busy_instances_are_never_evicted_and_the_event_is_rejected() {
         let (mut node, [.., three], now) = full();
         wait(&mut node, &three, now);
         let (stops, rejections) = effects(&mut node);

@@ -1,6 +1,7 @@
 //! Placement in a real cluster: all nodes share the requests that arrive at one, memory is never
 //! allocated twice, and labels are respected.
 
+use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -220,6 +221,40 @@ fn request_waits_for_memory_and_timeout_states_the_reason() {
     busy.into_iter()
         .for_each(|asked| assert_eq!(asked.join().expect("asked"), 200));
     assert_eq!(patient.join().expect("asked"), 200);
+}
+
+#[test]
+fn first_instance_starts_while_blocked_requests_hold_all_memory() {
+    for nodes in [1, 3] {
+        let cluster =
+            Cluster::start_with(&format!("preempt{nodes}"), nodes, &["--memory", "256MiB"]);
+        deploy(&cluster, "callee", json!({}));
+        deploy(&cluster, "caller", json!({"concurrency": 1}));
+        // Like callers of `callee`, these requests stay in flight until it has responded.
+        let block = |node: &Daemon| {
+            let mut stream = TcpStream::connect(node.http).expect("a connection");
+            let request = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: caller.localhost\r\n\r\n";
+            stream.write_all(request).expect("sent");
+            stream
+        };
+        let blocked = Vec::from_iter(cluster.nodes.iter().cycle().take(nodes * 4).map(block));
+        let busy = || {
+            let instances = cluster.nodes[0].instances().into_iter();
+            instances
+                .filter(|one| one["component"] == "caller" && one["in_flight"] == 1)
+                .count()
+        };
+        cluster.until("the callers hold all memory", || busy() == nodes * 2);
+        for node in &cluster.nodes {
+            let (status, text) = send_request(node.http, "callee", "/");
+            assert_eq!(status, 200, "{text}\n{}", cluster.logs());
+        }
+        cluster.until("no caller was aborted", || busy() == nodes * 2);
+        drop(blocked);
+        cluster.until("the overcommit ends", || {
+            cluster.nodes.iter().all(|node| reserved(node) <= 256 * MIB)
+        });
+    }
 }
 
 #[test]

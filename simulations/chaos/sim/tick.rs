@@ -309,6 +309,8 @@ impl Simulation {
                     runtime(name, ActivationInput::Frozen(id, Ok(()))),
                 );
             }
+            // Simulated instances use their whole reservation, which is assumed without a sample.
+            Effect::SampleUsage(_) => {}
             Effect::Thaw(id) => {
                 self.set_frozen(host, &id, false);
                 self.later(

@@ -186,6 +186,14 @@ impl WorkerContext {
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
             // Sample usage last, so a hung container engine cannot delay the health result.
+            worker_context.sample_usage(id);
+        });
+    }
+
+    /// Reports an instance's resource usage in the background.
+    pub(crate) fn sample_usage(self: &Arc<Self>, id: InstanceId) {
+        let worker_context = Arc::clone(self);
+        telemetry::spawn("usage sample", async move {
             if let Some(usage) = worker_context.runtime.usage(&id).await {
                 let input = ActivationInput::UsageSampled(id.clone(), usage);
                 worker_context.report(&id, input).await;

@@ -16,7 +16,7 @@ pub(super) enum WorkItem {
     OfferMemory(Option<ComponentName>),
     /// Records whether a component waits for memory.
     SetAwaitingMemory(ComponentName, bool),
-    /// Evict other components' instances to free this many bytes.
+    /// Evict or preempt other components' instances to free this many bytes.
     Evict(ComponentName, u64),
 }
 
@@ -33,7 +33,7 @@ impl InstanceManager {
                     super::set_member(&mut self.short_of_memory, &name, is_short);
                     continue;
                 }
-                WorkItem::Evict(name, reserve) => self.evict_for(name, reserve, now),
+                WorkItem::Evict(name, reserve) => self.reclaim_for(name, reserve, now.mono),
             };
             steps.extend(next.into_iter().rev());
         }
@@ -47,47 +47,20 @@ impl InstanceManager {
         names.into_iter().map(tick).collect()
     }
 
-    /// Retries components waiting for memory. Those with queued events come first, so that an
-    /// evicted component does not reclaim the memory.
+    /// Retries components waiting for memory. Starved ones come first, then those with queued
+    /// events, so that an evicted component does not reclaim the memory.
     fn offer_memory(&mut self, also: Option<ComponentName>) -> Vec<WorkItem> {
         self.short_of_memory.extend(also);
         let mut names = Vec::from_iter(take(&mut self.short_of_memory));
-        names.sort_by_key(|name| self.waits_since(name).is_none());
+        names.sort_by_key(|name| {
+            let is_starved = self.get(name).is_some_and(Activation::is_starved);
+            let since = self.waits_since(name).unwrap_or(Mono(u64::MAX));
+            (!is_starved, since)
+        });
         names.into_iter().map(tick).collect()
     }
 
-    /// Evicts just enough idle instances of other components, in LRU order, to free `reserve`
-    /// bytes. If that is impossible, evicts none and sends the component [`ActivationInput::InsufficientMemory`].
-    fn evict_for(&self, name: ComponentName, reserve: u64, now: Now) -> Vec<WorkItem> {
-        let capacity = self.capacity;
-        let left = capacity.saturating_sub(self.totals.reserved);
-        let leaving = self.iter().map(|one| one.leaving(now.mono));
-        let mut missing = reserve.saturating_sub(leaving.fold(left, u64::saturating_add));
-        let for_an_event = self.waits_since(&name).is_some();
-        let others = self.iter().filter(|one| one.component().name != name);
-        let mut candidates = Vec::from_iter(others.flat_map(|other| other.evictable(for_an_event)));
-        candidates.sort();
-        let mut evictions = Vec::new();
-        for (_, id, freed) in candidates {
-            if missing == 0 {
-                break;
-            }
-            missing = missing.saturating_sub(freed);
-            evictions.push(WorkItem::Apply(
-                id.component(),
-                ActivationInput::Evict(id, name.clone()),
-            ));
-        }
-        if missing > 0 {
-            return vec![WorkItem::Apply(
-                name,
-                ActivationInput::InsufficientMemory { left, capacity },
-            )];
-        }
-        evictions
-    }
-
-    fn waits_since(&self, name: &ComponentName) -> Option<Mono> {
+    pub(super) fn waits_since(&self, name: &ComponentName) -> Option<Mono> {
         self.get(name).and_then(Activation::waits_since)
     }
 }

@@ -50,6 +50,7 @@ impl NodeTask {
                 self.workers.remove(&id);
             }
             Effect::Check(id, component, address) => context.check(id, component, address),
+            Effect::SampleUsage(id) => context.sample_usage(id),
             Effect::Grant(ticket, endpoint) => self.grant(ticket, endpoint),
             Effect::Reject(ticket, failure) => drop(self.reply_to_waiter(ticket, Err(failure))),
             Effect::Forward(ticket) => {
