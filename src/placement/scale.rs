@@ -10,6 +10,8 @@
 //! The count drops to zero after a window without events. Remaining instances stay warm until their
 //! idle timeout or until their memory is needed: they are a cache, not part of the plan.
 
+mod cold_start;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::num::NonZeroU32;
@@ -19,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::time::Mono;
 use crate::model::Component;
+pub(super) use cold_start::ColdStart;
 
 /// Maximum scale-down stabilization window. 30 s is the time after which an idle instance is
 /// frozen; Knative waits 60 s, but has no frozen instances to fall back on.
@@ -125,6 +128,8 @@ pub enum ScaleReason {
         /// The concurrency target, in events per instance.
         target: u32,
     },
+    /// Events were queued during a cold start, and the first instances may be enough for them.
+    ColdStart,
     /// Scale-down is delayed because demand was recently higher.
     Recent {
         /// The peak of the average event count within the stabilization window.
@@ -139,6 +144,7 @@ impl fmt::Display for ScaleReason {
         match self {
             Self::Unused => f.write_str("no events for a while"),
             Self::Minimum => f.write_str("the configured minimum"),
+            Self::ColdStart => f.write_str("the initial count for a backlog from a cold start"),
             Self::Maximum { need } => {
                 write!(f, "the configured maximum; the load would need {need}")
             }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::elect::{Candidate, leader};
 use super::planner::{Explanation, NodeRequirements, Planner, Targets};
 use super::rendezvous::Key;
-use super::scale::{Autoscaler, ScaleReason, ScalingPolicy, WINDOW};
+use super::scale::{Autoscaler, ColdStart, ScaleReason, ScalingPolicy, WINDOW};
 use super::snapshot::PlacementSnapshot;
 use super::view::{Constraint, Engine, Node, NodeMode, PlacementRequest, Singleton};
 use crate::base::hash::hash64;
@@ -213,7 +213,7 @@ struct ScheduledComponent {
     observed: ObservedComponent,
     owner: Option<NodeId>,
     /// Autoscaler state, present only while this node is the owner.
-    scale: Option<Autoscaler>,
+    scale: Option<(Autoscaler, ColdStart)>,
     /// The effective desired instance count. `wanted_from` is the node that published it.
     wanted: DesiredCount,
     wanted_from: Option<NodeId>,
@@ -452,21 +452,13 @@ impl Scheduler {
                 .max()
                 .unwrap_or(0)
                 .max(entry.wanted.count);
-            let scale = entry
-                .scale
-                .get_or_insert_with(|| Autoscaler::resume(&rule, max_count, now));
-            let demand = entry
-                .observed
-                .running
-                .values()
-                .fold(0_u32, |sum, node| sum.saturating_add(node.events));
-            scale.handle(&rule, demand, now);
-            let (count, reason) = scale.wanted();
-            entry.wanted = DesiredCount {
-                count,
-                because: reason,
-            };
-            entry.due = scale.poll_timeout(&rule);
+            let (scale, cold_start) = entry.scale.get_or_insert_with(|| {
+                (
+                    Autoscaler::resume(&rule, max_count, now),
+                    ColdStart::default(),
+                )
+            });
+            (entry.wanted, entry.due) = autoscale(scale, cold_start, &rule, &entry.observed, now);
         } else {
             entry.scale = None;
             let by = entry.owner.and_then(|owner| published_counts.get(&owner));
@@ -783,6 +775,42 @@ impl Scheduler {
             }
         }
     }
+}
+
+/// Feeds the cluster-wide demand to the autoscaler. Returns the desired count and the next deadline.
+fn autoscale(
+    scale: &mut Autoscaler,
+    cold_start: &mut ColdStart,
+    rule: &ScalingPolicy,
+    observed: &ObservedComponent,
+    now: Mono,
+) -> (DesiredCount, Option<Mono>) {
+    let total = |of: fn(&InstanceCounts) -> u32| {
+        observed
+            .running
+            .values()
+            .map(of)
+            .fold(0, u32::saturating_add)
+    };
+    let events = total(|node| node.events);
+    // A job needs one instance per event, so its whole backlog is demand.
+    let demand = if observed.definition.as_ref().is_some_and(|one| one.is_job) {
+        events
+    } else {
+        let count = scale.wanted().0.max(total(|node| node.starting));
+        cold_start.limit(rule, events, count, total(|node| node.ready) > 0, now)
+    };
+    let count = scale.handle(rule, demand, now);
+    let because = if demand < events && count < rule.max {
+        ScaleReason::ColdStart
+    } else {
+        scale.wanted().1
+    };
+    let deadlines = [scale.poll_timeout(rule), cold_start.poll_timeout(now)];
+    (
+        DesiredCount { count, because },
+        deadlines.into_iter().flatten().min(),
+    )
 }
 
 #[cfg(test)]

@@ -532,3 +532,62 @@ fn an_instance_with_open_connections_keeps_its_place_until_they_end() {
         assert_eq!(counts(holder, 0), place, "it may move");
     }
 }
+
+/// Simulates 30 s of a function with an 8 s start, beginning at zero instances. Times are in
+/// milliseconds; `arrivals` gives the new events at each time. Returns when each instance started.
+fn scale_from_zero(is_job: bool, duration: u64, arrivals: impl Fn(u64) -> u32) -> Vec<u64> {
+    let Cluster {
+        mut definition,
+        mut schedulers,
+        ..
+    } = Cluster::new(1);
+    (definition.rule.target, definition.rule.limit) = (NonZeroU32::MIN, NonZeroU32::MIN);
+    definition.is_job = is_job;
+    let (id, mut scheduler) = schedulers.pop_first().expect("a node");
+    let (mut starts, mut ends, mut queued) = (Vec::<u64>::new(), Vec::new(), 0);
+    for now in (0..30_000).step_by(10) {
+        let ready = starts.iter().filter(|at| **at + 8_000 <= now).count() as u32;
+        ends.retain(|end| *end > now);
+        queued += arrivals(now);
+        while queued > 0 && ends.len() < ready as usize {
+            queued -= 1;
+            ends.push(now + duration);
+        }
+        let running = InstanceCounts {
+            events: queued + ends.len() as u32,
+            permits: ready,
+            ready,
+            current: ready,
+            starting: starts.len() as u32 - ready,
+            ..InstanceCounts::default()
+        };
+        let observed = ObservedComponent {
+            definition: Some(definition.clone()),
+            running: [(id, running)].into(),
+            wanted: BTreeMap::new(),
+        };
+        scheduler.handle_component(&api(), observed);
+        scheduler.settle(Mono(now * 1_000_000));
+        let count = scheduler.entries[&api()].wanted.count as usize;
+        starts.resize(count.max(starts.len()), now);
+    }
+    starts
+}
+
+#[test]
+fn cold_start_backlog_of_short_events_starts_two_instances() {
+    let steady = scale_from_zero(false, 50, |now| u32::from(now.is_multiple_of(330)));
+    let burst = scale_from_zero(false, 50, |now| if now == 0 { 100 } else { 0 });
+    assert_eq!((steady.len(), burst.len()), (2, 2));
+}
+
+#[test]
+fn cold_start_backlog_that_does_not_shrink_scales_out() {
+    let burst = |now| if now == 0 { 10 } else { 0 };
+    let slow = scale_from_zero(false, 8_000, burst);
+    assert!(slow.len() == 10 && slow[9] < 9_500, "{slow:?}");
+    let overloaded = scale_from_zero(false, 50, |_| 1);
+    assert!(overloaded[4] < 9_500, "{overloaded:?}");
+    let jobs = scale_from_zero(true, 50, burst);
+    assert!(jobs[9] < 500, "{jobs:?}");
+}
