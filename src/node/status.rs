@@ -640,7 +640,11 @@ impl StatusView {
             }
         }
         let first = || {
+            // The plan starts a minimum instance regardless of images. Choosing another node at the
+            // same time would create the volumes twice.
+            let follows_plan = component.min_instances > 0 && component.awaits_binding();
             let has_image = self.has_image(component);
+            let has_image = |node| follows_plan || has_image(node);
             placement.first(&component.name, &needs(component), avoid, has_image)
         };
         choose(me, local, &peers, is_sent, random, first)

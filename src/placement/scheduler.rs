@@ -45,6 +45,8 @@ pub struct SchedulingSpec {
     pub is_job: bool,
     /// Whether every eligible node runs one instance, regardless of demand.
     pub is_global: bool,
+    /// See [`Component::awaits_binding`].
+    pub awaits_binding: bool,
 }
 
 impl SchedulingSpec {
@@ -67,6 +69,7 @@ impl SchedulingSpec {
             order: component.rollout.order,
             is_job: component.kind == Kind::Job,
             is_global: component.is_global && component.kind != Kind::Job,
+            awaits_binding: component.awaits_binding(),
         }
     }
 
@@ -694,12 +697,36 @@ impl Scheduler {
         }
     }
 
+    /// Overrides the `planned` node of a component that is not bound yet with the node that is
+    /// already starting it. Moving the instance would create its volumes on both nodes.
+    fn follow_first_start(&self, observed: &ObservedComponent, planned: Targets) -> Targets {
+        let applies = |one: &&SchedulingSpec| {
+            one.awaits_binding
+                && !one.is_global
+                && one.singleton != Singleton::Strict
+                && !planned.is_empty()
+        };
+        let Some(definition) = observed.definition.as_ref().filter(applies) else {
+            return planned;
+        };
+        if observed.running.is_empty() && definition.rule.min == 0 {
+            // The owner's desired count has overtaken the report of the node that has the event.
+            return Targets::new();
+        }
+        let is_eligible = |node: &Node| definition.needs().unschedulable_reason(node).is_none();
+        let hosts = observed.running.iter().filter(|(id, there)| {
+            there.ready + there.starting > 0 && self.nodes.get(id).is_some_and(is_eligible)
+        });
+        let first = hosts.min_by_key(|(id, there)| (there.ready == 0, !planned.contains_key(id)));
+        first.map_or(planned, |(id, _)| [(*id, 1)].into())
+    }
+
     /// Updates the target of this node.
     fn target(&mut self, name: &ComponentName) {
         let Some(entry) = self.entries.get(name) else {
             return;
         };
-        let targets = self.planner.targets(name);
+        let targets = self.follow_first_start(&entry.observed, self.planner.targets(name));
         let target = self.own_target(name, entry, &targets);
         let Some(entry) = self.entries.get_mut(name) else {
             return;

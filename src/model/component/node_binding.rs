@@ -83,6 +83,11 @@ impl Component {
         written.map(|volume| volume.source.as_str()).collect()
     }
 
+    /// Whether the component will be bound to the node on which its first instance becomes ready.
+    pub fn awaits_binding(&self) -> bool {
+        self.home.is_none() && !self.kept_volumes().is_empty() && self.named_node().is_none()
+    }
+
     /// Whether this definition's image may have migrated volume data to a format that the image of
     /// `old` cannot read.
     pub fn may_have_upgraded_data(&self, old: &Self) -> bool {

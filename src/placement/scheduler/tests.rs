@@ -35,6 +35,7 @@ impl Cluster {
         let definition = SchedulingSpec {
             is_job: false,
             is_global: false,
+            awaits_binding: false,
             rule: ScalingPolicy {
                 target: number(7),
                 limit: number(10),
@@ -590,4 +591,39 @@ fn cold_start_backlog_that_does_not_shrink_scales_out() {
     assert!(overloaded[4] < 9_500, "{overloaded:?}");
     let jobs = scale_from_zero(true, 50, burst);
     assert!(jobs[9] < 500, "{jobs:?}");
+}
+
+#[test]
+fn unbound_component_with_a_volume_starts_on_only_one_node() {
+    for host in (1..=4).map(NodeId) {
+        let mut cluster = Cluster::new(4);
+        (
+            cluster.definition.awaits_binding,
+            cluster.definition.rule.max,
+        ) = (true, 1);
+        let desired = DesiredCount {
+            count: 1,
+            ..DesiredCount::default()
+        };
+        let wanted = BTreeMap::from([(cluster.owner(), desired)]);
+        let starting = InstanceCounts {
+            events: 1,
+            starting: 1,
+            ..InstanceCounts::default()
+        };
+        // The desired count may arrive before the host's report.
+        for running in [BTreeMap::new(), [(host, starting)].into()] {
+            for (id, scheduler) in &mut cluster.schedulers {
+                let observed = ObservedComponent {
+                    definition: Some(cluster.definition.clone()),
+                    running: running.clone(),
+                    wanted: wanted.clone(),
+                };
+                scheduler.handle_component(&api(), observed);
+                scheduler.settle(cluster.now);
+                let count = scheduler.entries[&api()].target.count;
+                assert_eq!(count, u32::from(running.contains_key(id)), "{id} {host}");
+            }
+        }
+    }
 }
