@@ -26,7 +26,9 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::api::{ApiError, ErrorCode};
-use crate::base::connections::{ConnectionActivity, ConnectionSlots, Connections, Limits, Server};
+use crate::base::connections::{
+    ConnectionActivity, ConnectionSlots, Connections, DescriptorClass, Limits, Server,
+};
 
 mod origin_check;
 mod query;
@@ -157,7 +159,15 @@ async fn run(shared: Arc<ServerContext>, tcp: Option<TcpListener>, unix: Option<
                     drop(slot);
                 }
             };
-            shared.connections.accept(|| tcp.accept(), serve).await;
+            let class = if shared.options.is_public {
+                DescriptorClass::Client
+            } else {
+                DescriptorClass::Admin
+            };
+            shared
+                .connections
+                .accept(|| class.accept(&tcp), serve)
+                .await;
         }
     };
     let unix = async {

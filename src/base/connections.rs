@@ -5,12 +5,13 @@
 //! close themselves when [`Connections::lingered`] resolves. See `admin::server::serve` for an
 //! example.
 
+mod descriptors;
 mod quota;
 mod slots;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -18,13 +19,25 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::base::clock::Clock;
 use crate::base::telemetry;
+pub(crate) use descriptors::{DescriptorClass, proxied_connections_max};
 pub use quota::{ClientKey, Quota, QuotaPermit};
 pub use slots::{ActiveRequest, ConnectionActivity, ConnectionSlot, ConnectionSlots};
 
 /// Backoff after a failed `accept` (out of file descriptors or memory). Avoids spinning while
 /// recovering promptly.
-pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// Backs off after a failed `accept`. Logs once per minute, because clients can cause the failure.
+pub(crate) async fn accept_failed(server: &str, error: io::Error) {
+    static LOGGED_MINUTE: AtomicU64 = AtomicU64::new(0);
+    let minute = Clock::wall().0 / 60_000;
+    if LOGGED_MINUTE.swap(minute, Ordering::Relaxed) != minute {
+        tracing::warn!(%error, server, "cannot accept a connection");
+    }
+    tokio::time::sleep(ACCEPT_BACKOFF).await;
+}
 
 /// Connection limits and shutdown timeouts of a server.
 #[derive(Debug, Clone, Copy)]
@@ -90,10 +103,7 @@ impl Connections {
                         connection.await;
                     });
                 }
-                Some((_, Err(error))) => {
-                    tracing::warn!(%error, server = self.limits.name, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
+                Some((_, Err(error))) => accept_failed(self.limits.name, error).await,
                 None => return,
             }
         }

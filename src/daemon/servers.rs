@@ -25,7 +25,7 @@ use super::lifecycle::listeners::{self, Sockets, SourcePorts};
 use super::monitor::Monitor;
 use crate::activation::endpoints::EndpointSet;
 use crate::admin::server as admin;
-use crate::base::connections::{ACCEPT_BACKOFF, Server};
+use crate::base::connections::{DescriptorClass, Server, accept_failed, proxied_connections_max};
 use crate::base::telemetry;
 use crate::daemon::config::Config;
 use crate::model::Component;
@@ -97,6 +97,8 @@ pub(crate) fn start(
     let forwarder = || Arc::clone(&services.forwarder);
     telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
     let options = Options {
+        // Evict idle connections before file descriptors run out.
+        connections: proxied_connections_max().min(Options::default().connections),
         drain: config.drain_timeout,
         trusted_proxies: config.trusted_proxies.clone(),
         proxy_protocol: config.proxy_protocol,
@@ -151,7 +153,7 @@ async fn accept(
     serve: impl Fn(TcpStream, SocketAddr, OwnedSemaphorePermit),
 ) {
     loop {
-        match socket.accept().await {
+        match DescriptorClass::Client.accept(socket).await {
             Ok((stream, client)) => {
                 proxy::tcp::keep_alive(&stream);
                 // The semaphore is never closed.
@@ -159,10 +161,7 @@ async fn accept(
                     serve(stream, client, permit);
                 }
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-            }
+            Err(error) => accept_failed("TCP listener", error).await,
         }
     }
 }

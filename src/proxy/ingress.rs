@@ -28,7 +28,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::connections::{
-    self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections, Limits,
+    self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections,
+    DescriptorClass, Limits,
 };
 use crate::base::id::ComponentName;
 use crate::model::failure::Failure;
@@ -313,7 +314,8 @@ async fn run(server: Arc<Server>, listeners: Vec<(ListenerRole, TcpListener)>) {
 async fn accept(server: &Arc<Server>, port: ListenerRole, listener: TcpListener) {
     let serve = |(stream, client)| serve_tcp(Arc::clone(server), stream, client, port);
     let connections = &server.connections;
-    connections.accept(|| listener.accept(), serve).await;
+    let next = || DescriptorClass::Client.accept(&listener);
+    connections.accept(next, serve).await;
     // During an upgrade, the new daemon process inherits the listen backlog. Otherwise serve the
     // queued connections now, because closing the listener would reset them.
     if !connections.has_successor() {
@@ -349,6 +351,7 @@ fn backlog(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
     };
     let accepted = std::iter::from_fn(|| listener.accept().ok());
     let usable = |(stream, peer): (std::net::TcpStream, SocketAddr)| {
+        let stream = DescriptorClass::Client.admit(stream).ok()?;
         stream.set_nonblocking(true).ok()?;
         Some((TcpStream::from_std(stream).ok()?, peer))
     };

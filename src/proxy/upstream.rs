@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 
+use crate::base::connections::DescriptorClass;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::proxy::body::Payload;
@@ -61,17 +62,17 @@ impl UpstreamAddress {
     }
 
     async fn connect(self) -> std::io::Result<TcpStream> {
-        if self.is_main || !rustix::process::geteuid().is_root() {
-            return TcpStream::connect(self.address).await;
-        }
-        // Connect as `nobody`: a definition could target the admin API or a supervisor, which trust
-        // root-owned sockets.
         let socket = if self.address.is_ipv4() {
             TcpSocket::new_v4()
         } else {
             TcpSocket::new_v6()
         }?;
-        std::os::unix::fs::fchown(&socket, Some(NOBODY), None)?;
+        let socket = DescriptorClass::Client.admit(socket)?;
+        if !self.is_main && rustix::process::geteuid().is_root() {
+            // Connect as `nobody`: a definition could target the admin API or a supervisor, which
+            // trust root-owned sockets.
+            std::os::unix::fs::fchown(&socket, Some(NOBODY), None)?;
+        }
         socket.connect(self.address).await
     }
 }

@@ -32,6 +32,7 @@ mod ctl;
 mod daemon;
 mod dashboard;
 mod deploys;
+mod descriptors;
 mod drain;
 mod edge;
 mod event_log;

@@ -16,7 +16,7 @@ use http_body::{Body, Frame};
 use http_body_util::BodyExt as _;
 use tokio::sync::mpsc;
 
-use crate::base::connections::{ClientKey, Quota, QuotaPermit};
+use crate::base::connections::{ClientKey, DescriptorClass, Quota, QuotaPermit};
 use crate::base::disk::on_disk;
 use crate::proxy::body::BodyChunk;
 use crate::proxy::ingress::log_sink::LogSink;
@@ -134,7 +134,8 @@ impl Spool {
         let file = self.stored.as_ref().map(|one| Arc::clone(&one.file));
         let (dir, data) = (Arc::clone(&self.disk.dir), self.excess.clone());
         let write = move || {
-            let file = file.map_or_else(|| tempfile::tempfile_in(dir).map(Arc::new), Ok)?;
+            let create = || DescriptorClass::Client.admit(tempfile::tempfile_in(dir)?);
+            let file = file.map_or_else(|| create().map(Arc::new), Ok)?;
             file.write_all_at(&data, at).map(|()| file)
         };
         let Some(Ok(file)) = on_disk(write).await else {
