@@ -1,5 +1,8 @@
-//! Sans-IO observability: metrics, the event log and alerting. `daemon::monitor` collects and stores their data.
+//! Sans-IO observability: metrics, health, the event log and alerting.
+//! `daemon::monitor` collects and stores their data.
 
 pub mod alerts;
 pub mod events;
+pub mod health;
 pub mod metrics;
+pub mod outcomes;

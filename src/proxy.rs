@@ -31,6 +31,8 @@ mod long_lived;
 #[cfg(feature = "daemon")]
 pub mod origin;
 #[cfg(feature = "daemon")]
+mod outcome;
+#[cfg(feature = "daemon")]
 pub mod pool;
 #[cfg(feature = "daemon")]
 mod retry;

@@ -22,6 +22,10 @@ pub use spikes::Spike;
 pub struct MetricCounters {
     /// Requests by their [`StatusClass`].
     pub classes: [u64; 5],
+    /// The unanswered requests that were shed, abandoned or sent to a stopped component. Not
+    /// stored: it only excludes them from spike detection.
+    #[serde(skip)]
+    pub dropped: u64,
     /// Latency to the response headers, including queueing for an instance.
     pub times: Histogram,
     /// Total latency in microseconds.
@@ -61,6 +65,7 @@ impl MetricCounters {
         let add = |(sum, more): (&mut u64, &u64)| *sum = sum.saturating_add(*more);
         self.classes.iter_mut().zip(&other.classes).for_each(add);
         (self.cold_micros.iter_mut().zip(&other.cold_micros)).for_each(add);
+        add((&mut self.dropped, &other.dropped));
         add((&mut self.micros, &other.micros));
         add((&mut self.cold_starts, &other.cold_starts));
         add((&mut self.processor_micros, &other.processor_micros));

@@ -23,7 +23,6 @@ use crate::base::id::InstanceId;
 use crate::base::time::Mono;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
-use crate::observe::metrics::StatusClass;
 use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::admission::Admission;
 use crate::proxy::affinity::StickySession;
@@ -33,6 +32,7 @@ use crate::proxy::deliver::DeliveryOutcome;
 use crate::proxy::headers::{self, ForwardingInfo};
 use crate::proxy::hop::PeerStreamOpener;
 use crate::proxy::origin::{Origin, TrustedProxies};
+use crate::proxy::outcome::{self, RequestOutcome};
 use crate::proxy::pool::Pool;
 use crate::proxy::router::{RouteTarget, pattern};
 use crate::proxy::tcp::TcpConnections;
@@ -234,7 +234,12 @@ impl Forwarder {
         };
         let component = &live.0;
         if component.overrides.is_stopped {
-            return Err(Failure::Stopped(component.name.clone()));
+            let failure = Failure::Stopped(component.name.clone());
+            if !origin.is_internal() {
+                outcome::record_failure(&live.1, &failure);
+                outcome::count_failure(&live.1, &failure, Duration::ZERO);
+            }
+            return Err(failure);
         }
         // Exempt gRPC from the body size limit: streams may have any length, and gRPC servers limit
         // each message instead.
@@ -283,6 +288,8 @@ impl Forwarder {
         let (mut delivery, mut sender) = self.prepare(live, target.port, limit, &request, dispatch);
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
+        let tracked = (!origin.is_internal())
+            .then(|| RequestOutcome::begin(&*self.admission, live, Some(&request)));
         let mut outcome = delivery.run(&mut sender, dispatch, request).await;
         if let Ok(DeliveryOutcome::Responded(first)) = &mut outcome
             && is_client_request
@@ -292,7 +299,7 @@ impl Forwarder {
             // which is copied several times.
             Box::pin(self.retry_on_other_version(&mut delivery, &mut sender, first)).await;
         }
-        let result = match outcome {
+        let mut result = match outcome {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)
             }
@@ -311,21 +318,15 @@ impl Forwarder {
                 _ => failure,
             }),
         };
+        match (tracked, &mut result) {
+            (Some(tracked), Ok((response, timing))) => {
+                tracked.responded(response, timing.first_byte)
+            }
+            (Some(tracked), Err(failure)) => tracked.failed(failure),
+            (None, _) => {}
+        }
         let (mut response, timing) = result.inspect_err(|failure| {
-            // Count the failure here on the ingress node. Requests that got a response are counted
-            // on the instance's node.
-            let is_client_error = matches!(
-                failure,
-                Failure::BodyTooLarge { .. } | Failure::BrokenBody(_)
-            );
-            let class = if is_client_error {
-                StatusClass::ClientError
-            } else {
-                StatusClass::Unanswered
-            };
-            live.1
-                .meter("")
-                .count(class, limit.saturating_sub(delivery.remaining()));
+            outcome::count_failure(&live.1, failure, limit.saturating_sub(delivery.remaining()));
         })?;
         if is_client_request {
             let head = sender.retries.head();

@@ -14,6 +14,7 @@ use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::observe::metrics::{Meter, MetricCounters};
+use crate::observe::outcomes::OutcomeTracker;
 
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -363,6 +364,8 @@ pub struct EndpointSet {
     /// during its bake time.
     standby: ArcSwapOption<Endpoint>,
     meters: Mutex<Vec<Arc<Meter>>>,
+    /// Outcomes of the client requests that entered the cluster on this node.
+    pub outcomes: OutcomeTracker,
 }
 
 impl EndpointSet {
@@ -374,6 +377,7 @@ impl EndpointSet {
             waiting: AtomicU32::new(0),
             standby: ArcSwapOption::empty(),
             meters: Mutex::default(),
+            outcomes: OutcomeTracker::default(),
         }
     }
 

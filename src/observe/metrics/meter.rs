@@ -134,6 +134,11 @@ impl Meter {
         self.micros.fetch_add(micros, Relaxed);
     }
 
+    /// Records a request as [`MetricCounters::dropped`]. It has no latency.
+    pub fn count_dropped(&self) {
+        self.slow_path.lock().sums.dropped += 1;
+    }
+
     /// Records a cold start with its pull, start and readiness durations.
     pub fn count_cold_start(&self, phases: [Duration; 3]) {
         self.slow_path.lock().sums.add(&MetricCounters {
@@ -156,12 +161,14 @@ impl Meter {
             _ => u64::from(counter.swap(0, Relaxed)),
         };
         let buckets = (0..).zip(self.buckets.iter().map(take));
-        MetricCounters {
+        let mut counters = MetricCounters {
             classes: self.classes.each_ref().map(take),
             times: Histogram(buckets.filter(|(_, count)| *count > 0).collect()),
             micros: self.micros.swap(0, Relaxed),
             ..std::mem::take(&mut self.slow_path.lock().sums)
-        }
+        };
+        counters.classes[StatusClass::Unanswered as usize] += counters.dropped;
+        counters
     }
 
     /// Records that the revision receives client requests, not only runs and messages.

@@ -56,7 +56,7 @@ impl SpikeDetector {
 
     /// Adds the requests since the last call.
     pub(super) fn observe(&mut self, sums: &MetricCounters, now: Now) {
-        if sums.requests() > 0 {
+        if sums.requests() > sums.dropped {
             self.last_request = now;
             self.window
                 .get_or_insert_with(|| (now, MetricCounters::default()))
@@ -68,7 +68,10 @@ impl SpikeDetector {
         let Some((began, window)) = &self.window else {
             return;
         };
-        let (requests, errors) = (window.requests(), window.errors());
+        let (requests, errors) = (
+            window.requests() - window.dropped,
+            window.errors() - window.dropped,
+        );
         if errors > 0 {
             let since = *self.first_error.get_or_insert(now.wall);
             if self.errors.is_none()
@@ -97,8 +100,8 @@ impl SpikeDetector {
         self.first_error = None;
         self.errors.take_if(|_| !is_suspect);
         if self.errors.is_none() {
-            self.usual.answers += window.requests();
-            self.usual.failed += window.errors();
+            self.usual.answers += window.requests() - window.dropped;
+            self.usual.failed += window.errors() - window.dropped;
         }
         self.evaluate_latency(&window.times, began, now);
         if now.mono.since(self.halved.mono) >= HALF_LIFE {
@@ -172,6 +175,15 @@ mod tests {
         assert_eq!(site.has(1, &sums(0, 5, 10)), [(ProblemKind::Errors, 101)]);
         assert_eq!(site.has(3600, &sums(5, 5, 5)), [(ProblemKind::Errors, 101)]);
         assert_eq!(site.has(25, &sums(10, 5, 0)), []);
+    }
+
+    #[test]
+    fn dropped_requests_are_errors_but_not_a_spike() {
+        let (meter, mut each) = (super::super::Meter::default(), sums(4, 5, 0));
+        meter.count_dropped();
+        each.add(&meter.take());
+        assert_eq!((each.requests(), each.errors()), (5, 1));
+        assert_eq!(TestDetector::default().has(100, &each), []);
     }
 
     #[test]

@@ -26,6 +26,7 @@ use crate::proxy::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolS
 use crate::proxy::hop::call::{self, HopRequest, ResponsePayload};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream};
+use crate::proxy::outcome::RequestOutcome;
 use crate::proxy::tcp::{self, Framed};
 use crate::proxy::upstream::{UpstreamAddress, dial};
 
@@ -98,11 +99,18 @@ impl Forwarder {
         port: Option<u16>,
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
-        if component.overrides.is_stopped {
-            return Err(Failure::Stopped(component.name.clone()));
-        }
+        let tracked = RequestOutcome::begin(&*self.admission, live, None);
         let (dispatch, limit) = (DispatchState::call(component), component.request_timeout);
-        match self.deliver_connection(live, port, dispatch, limit).await? {
+        let result = if component.overrides.is_stopped {
+            Err(Failure::Stopped(component.name.clone()))
+        } else {
+            self.deliver_connection(live, port, dispatch, limit).await
+        };
+        match &result {
+            Ok(_) => tracked.connected(),
+            Err(failure) => tracked.failed(failure),
+        }
+        match result? {
             DeliveryOutcome::Responded(upstream) => Ok(self.callee(upstream)),
             DeliveryOutcome::Redirect(_) => unreachable!("no instance is outside of the cluster"),
         }

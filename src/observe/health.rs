@@ -1,0 +1,311 @@
+//! Sans-IO health evaluation: compares a component's desired and actual state, and attributes a
+//! failure to a dependency or to a change.
+
+mod outage;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
+use crate::model::event_kind::EventKind;
+use crate::observe::events::{Entry, Subject};
+
+pub use outage::OutageDetector;
+
+/// A change is suspected only if the failure began within this time after it took effect.
+const BLAME_WINDOW: Duration = Duration::from_secs(60);
+
+/// Tolerance for comparing the timestamps of different nodes.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+
+/// The reason why a component does not work as desired.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Fault {
+    /// Requests or health checks fail.
+    Failing,
+    Overloaded,
+    BelowMinimum {
+        actual: u32,
+        min: u32,
+    },
+    Stopped,
+    /// The component is referenced, but not defined.
+    Missing,
+    /// No node meets the component's requirements, for this reason.
+    Unschedulable(String),
+    /// The node to which the component is bound is down or stopped.
+    NodeDown {
+        node: String,
+        since: Wall,
+    },
+}
+
+impl Fault {
+    /// Ranks faults from symptoms (0) to those that no dependency can cause (3).
+    fn rank(&self) -> u8 {
+        match self {
+            Self::Failing => 0,
+            Self::Overloaded => 1,
+            Self::BelowMinimum { .. } => 2,
+            Self::Stopped | Self::Missing | Self::Unschedulable(_) | Self::NodeDown { .. } => 3,
+        }
+    }
+
+    /// Describes the fault in a sentence about its own component.
+    pub fn sentence(&self) -> String {
+        format!("{}.", self.clause("It", "Its"))
+    }
+
+    /// Describes the fault of `dependency` in a sentence about a component that uses it.
+    pub fn sentence_as_cause(&self, dependency: &ComponentName) -> String {
+        format!(
+            "It depends on {dependency}, {}.",
+            self.clause("which", "whose")
+        )
+    }
+
+    fn clause(&self, it: &str, its: &str) -> String {
+        match self {
+            Self::Failing => format!("{it} is failing"),
+            Self::Overloaded => format!("{it} is overloaded"),
+            Self::BelowMinimum { actual, min } => {
+                format!("{it} has {actual} of {min} required instances")
+            }
+            Self::Stopped => format!("{it} is stopped"),
+            Self::Missing => format!("{it} does not exist"),
+            Self::Unschedulable(reason) => format!("{it} cannot be scheduled: {reason}"),
+            Self::NodeDown { node, since } => {
+                let since = Timestamp::from(*since).strftime("%b %-d %H:%M UTC");
+                format!("{its} node {node} has been down since {since}")
+            }
+        }
+    }
+}
+
+/// A component's desired and actual state across the cluster.
+#[derive(Debug, Clone, Default)]
+pub struct ComponentState {
+    pub is_stopped: bool,
+    pub min: u32,
+    /// Instances that are ready or frozen.
+    pub available: u32,
+    /// Instances that are starting or terminating. Both phases have their own timeouts.
+    pub in_transition: u32,
+    /// Whether the last start on some node failed.
+    pub has_start_failure: bool,
+    /// The reason why no node can start an instance.
+    pub placement_fault: Option<Fault>,
+}
+
+impl ComponentState {
+    /// Returns `None` if the state is as desired, or is converging normally.
+    pub fn fault(self) -> Option<Fault> {
+        if self.is_stopped {
+            return Some(Fault::Stopped);
+        }
+        if self.available == 0 && self.placement_fault.is_some() {
+            return self.placement_fault;
+        }
+        let expected = if self.has_start_failure {
+            0
+        } else {
+            self.in_transition
+        };
+        (self.available + expected < self.min).then_some(Fault::BelowMinimum {
+            actual: self.available,
+            min: self.min,
+        })
+    }
+}
+
+/// Returns the direct or indirect dependency whose fault best explains the failure of `component`:
+/// the one with the highest rank and, among those, the most distant one.
+///
+/// The services of a project often all use each other. Within such a cycle, a dependency is blamed
+/// only if its fault ranks higher than the component's own.
+pub fn root_cause(
+    component: &ComponentName,
+    uses: impl Fn(&ComponentName) -> Vec<ComponentName>,
+    fault: impl Fn(&ComponentName) -> Option<Fault>,
+) -> Option<(ComponentName, Fault)> {
+    let own = fault(component).map_or(0, |fault| fault.rank());
+    if own == Fault::Missing.rank() {
+        return None;
+    }
+    dependencies(component, &uses)
+        .into_iter()
+        .filter_map(|name| fault(&name).map(|fault| (name, fault)))
+        .filter(|(name, fault)| {
+            fault.rank() > own || !dependencies(name, &uses).contains(component)
+        })
+        .max_by_key(|(_, fault)| fault.rank())
+}
+
+/// Lists the transitive dependencies in breadth-first order.
+fn dependencies(
+    component: &ComponentName,
+    uses: &impl Fn(&ComponentName) -> Vec<ComponentName>,
+) -> Vec<ComponentName> {
+    let mut seen = BTreeSet::from([component.clone()]);
+    let (mut found, mut next) = (vec![component.clone()], 0);
+    while let Some(direct) = found.get(next).map(uses) {
+        found.extend(direct.into_iter().filter(|name| seen.insert(name.clone())));
+        next += 1;
+    }
+    found.split_off(1)
+}
+
+/// Returns the index of the change that probably caused a failure of `component` at `since`.
+/// `events` are sorted by time, and `settings` names the shared settings that the component uses.
+///
+/// A change takes effect when the first instance after it starts, which can be much later for a
+/// component that is scaled to zero. `is_proven` means that rollout analysis rejected the revision.
+pub fn suspected_change(
+    events: &[&Entry],
+    component: &str,
+    settings: &[String],
+    since: Wall,
+    is_proven: bool,
+) -> Option<usize> {
+    let events =
+        &events[..events.partition_point(|event| event.at <= since.after(CLOCK_TOLERANCE))];
+    let is_own = |event: &Entry| event.component.as_deref() == Some(component);
+    let next = |index: usize, kind| {
+        events[index..]
+            .iter()
+            .find(|event| is_own(event) && event.what == kind)
+    };
+    let (index, change) = events.iter().enumerate().rfind(|(_, event)| {
+        let is_used = || {
+            event.component.is_none()
+                && matches!(&event.subject, Subject::Setting(name) if settings.contains(name))
+        };
+        let is_source = matches!(event.subject, Subject::Source(_));
+        event.what == EventKind::Put && !is_source && (is_own(event) || is_used())
+    })?;
+    let is_first_revision =
+        matches!(change.subject, Subject::Component(_)) && change.text.starts_with("created");
+    let effective = next(index, EventKind::Ready).or_else(|| next(index, EventKind::Starting));
+    let is_close = since.since(effective.unwrap_or(change).at) <= BLAME_WINDOW;
+    (is_proven || (is_close && !is_first_revision)).then_some(index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node_down() -> Fault {
+        Fault::NodeDown {
+            node: "n3".to_owned(),
+            since: Wall((14 * 60 + 5) * 60_000),
+        }
+    }
+
+    #[test]
+    fn starting_instances_count_towards_the_minimum_unless_starts_fail() {
+        let fault = |in_transition, has_start_failure| {
+            ComponentState {
+                min: 2,
+                available: 1,
+                in_transition,
+                has_start_failure,
+                ..ComponentState::default()
+            }
+            .fault()
+        };
+        let below = Some(Fault::BelowMinimum { actual: 1, min: 2 });
+        assert_eq!(fault(1, false), None);
+        assert_eq!(fault(0, false), below);
+        assert_eq!(fault(1, true), below);
+    }
+
+    #[test]
+    fn scaled_to_zero_is_healthy_only_if_an_instance_can_start() {
+        let fault = |available, placement_fault| {
+            ComponentState {
+                available,
+                placement_fault,
+                ..ComponentState::default()
+            }
+            .fault()
+        };
+        assert_eq!(fault(0, None), None);
+        assert_eq!(fault(0, Some(node_down())), Some(node_down()));
+        assert_eq!(
+            fault(1, Some(Fault::Unschedulable("cordoned".to_owned()))),
+            None
+        );
+    }
+
+    #[test]
+    fn the_root_cause_is_found_through_chains_and_cycles() {
+        let name = |text: &str| text.parse::<ComponentName>().expect("a name");
+        let cause = |of: &str, edges: &[(&str, &str)], db: Fault| {
+            let uses = |from: &ComponentName| {
+                let edges = edges.iter().filter(|edge| edge.0 == from.as_str());
+                edges.map(|edge| name(edge.1)).collect()
+            };
+            let fault = |of: &ComponentName| {
+                Some(if of.as_str() == "db" {
+                    db.clone()
+                } else {
+                    Fault::Failing
+                })
+            };
+            root_cause(&name(of), uses, fault).map(|(name, fault)| fault.sentence_as_cause(&name))
+        };
+        let cycle = [("web", "api"), ("api", "db"), ("db", "web")];
+        assert_eq!(
+            cause("web", &cycle[..2], Fault::Failing).as_deref(),
+            Some("It depends on db, which is failing.")
+        );
+        assert_eq!(
+            cause("web", &cycle, node_down()).as_deref(),
+            Some("It depends on db, whose node n3 has been down since Jan 1 14:05 UTC.")
+        );
+        assert_eq!(cause("web", &cycle, Fault::Failing), None);
+        assert_eq!(cause("db", &cycle, node_down()), None);
+    }
+
+    #[test]
+    fn a_change_is_blamed_only_for_a_failure_soon_after_it_took_effect() {
+        let own = |second: u64, kind, text| {
+            Entry::new(
+                Wall(second * 1000),
+                kind,
+                Subject::Component("web".into()),
+                Some("web"),
+                text,
+            )
+        };
+        let events = [
+            own(0, EventKind::Put, "created"),
+            own(100, EventKind::Put, "changed image"),
+            own(500, EventKind::Ready, ""),
+            Entry::new(
+                Wall(890_000),
+                EventKind::Put,
+                Subject::Setting("UNUSED".into()),
+                None,
+                "changed",
+            ),
+        ];
+        let blamed = |second: u64, is_proven| {
+            suspected_change(
+                &events.each_ref(),
+                "web",
+                &[],
+                Wall(second * 1000),
+                is_proven,
+            )
+        };
+        assert_eq!(
+            [10, 510, 900].map(|second| blamed(second, false)),
+            [None, Some(1), None]
+        );
+        assert_eq!(blamed(900, true), Some(1));
+    }
+}
