@@ -424,7 +424,8 @@ impl Activation {
                 // Log failures only up to the threshold, at which the instance is replaced.
                 if count <= of.get() {
                     let text = format!("health check failed, {count} of {of}: {reason}");
-                    out.push(Effect::Log(Some(id), None, text));
+                    let event = (count == of.get()).then_some(EventKind::Unhealthy);
+                    out.push(Effect::Log(Some(id), event, text));
                 }
             }
         }

@@ -38,7 +38,7 @@ pub(crate) const ADDRESS_KEY: &str = "address";
 /// Metadata key for the known cluster nodes.
 pub(crate) const KNOWN_NODES_KEY: &str = "known";
 
-/// Metadata key for [`Members::names`].
+/// Metadata key for [`Members::names`] and [`Members::stopped`].
 pub(crate) const NODE_NAMES_KEY: &str = "names";
 
 /// Exit reason after an operator removed this node, whether detected in the local registry or
@@ -64,6 +64,8 @@ pub(crate) struct Members {
     pub(crate) known: KnownNodes,
     /// Names of the known nodes.
     pub(crate) names: BTreeMap<NodeId, String>,
+    /// Names of the nodes that left gracefully and were not removed.
+    pub(crate) stopped: BTreeMap<NodeId, String>,
 }
 
 /// The handle through which the rest of the daemon reaches peers.
@@ -91,7 +93,11 @@ impl Cluster {
             return self.own_name.to_string();
         }
         let members = self.members.load();
-        let name = members.names.get(&node).cloned();
+        let name = members
+            .names
+            .get(&node)
+            .or_else(|| members.stopped.get(&node))
+            .cloned();
         name.unwrap_or_else(|| node.to_string())
     }
 

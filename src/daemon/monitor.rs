@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod files;
+mod health;
 mod local;
 pub(crate) mod overview;
 mod problems;
@@ -66,6 +67,7 @@ pub(crate) struct Monitor {
     recorder: Mutex<Recorder>,
     summaries: Mutex<SummaryCache>,
     local: Mutex<LocalProblems>,
+    faults: Mutex<health::Faults>,
     /// Last measured usage of the data directory's file system.
     disk: Mutex<Option<ByteUsage>>,
     files: Arc<MetricsStore>,
@@ -110,6 +112,7 @@ impl Monitor {
             recorder: Mutex::default(),
             summaries: Mutex::default(),
             local: Mutex::default(),
+            faults: Mutex::default(),
             disk: Mutex::default(),
             files: Arc::new(MetricsStore::new(config.data_dir.join("metrics"))),
             minutes,
@@ -138,7 +141,9 @@ async fn collect(monitor: Arc<Monitor>, stop: CancellationToken) {
         .await
         .is_some()
     {
+        monitor.observe_outcomes();
         monitor.measure().await;
+        monitor.update_faults();
         monitor.update_problems();
     }
     monitor.record(&[]);

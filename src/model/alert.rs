@@ -15,7 +15,7 @@ pub struct LocalProblem {
     /// The name of the component, event source or node.
     pub subject: String,
     pub since: Wall,
-    /// Human-readable details at the time of detection.
+    /// Human-readable details.
     pub text: String,
 }
 
@@ -34,15 +34,21 @@ pub enum ProblemKind {
     FailedRun,
     /// A scheduled run did not happen.
     MissingRun,
-    /// A component's error rate is far above its baseline.
+    /// Most requests to a component fail or hang, or its error rate is far above its baseline.
     Errors,
+    /// A component has fewer instances than its minimum, or cannot start on any node.
+    Unavailable,
+    /// A component sheds requests because it cannot scale further.
+    Overloaded,
+    /// Instances of a component repeatedly fail their health checks.
+    Unhealthy,
     /// A component's latency is far above its baseline.
     Slow,
     /// A queue has a growing backlog, or cannot be polled.
     Queue,
     /// Messages went to a dead-letter queue.
     DeadLetter,
-    /// A node is down.
+    /// A node is down, or was stopped and not removed.
     Node,
     /// The disk of a node is nearly full.
     Disk,

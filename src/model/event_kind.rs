@@ -26,6 +26,8 @@ pub enum EventKind {
     Stopped,
     /// An instance exited unexpectedly.
     Crashed,
+    /// An instance reached its limit of consecutive failed health checks.
+    Unhealthy,
     /// A start or an event source failed (a run of a schedule, reading a queue), or a node cannot
     /// find its cluster.
     Failed,

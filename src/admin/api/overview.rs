@@ -235,7 +235,7 @@ pub struct ProblemView {
     /// The affected component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub component: Option<String>,
-    /// One short sentence without a full stop, such as `shop answers with errors`.
+    /// One short sentence without a full stop, such as `shop is failing`.
     pub title: String,
     /// A detailed description.
     pub text: String,
@@ -243,7 +243,7 @@ pub struct ProblemView {
     /// Time of resolution; absent while the problem is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// The last change to the component in the hour before the problem began.
+    /// The change that probably caused the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<EventSummary>,
     /// Suggested commands, each with a description.

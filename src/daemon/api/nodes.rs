@@ -153,13 +153,17 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
     // Add placeholders for nodes that were known before this daemon restarted but have not been
     // seen since.
     let is_member = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
-    let known = view.known.others.iter();
+    let known = view.known.others.iter().chain(view.stopped.keys());
     for node in known.filter(|node| **node != context.node && !is_member(node)) {
-        let name = view.names.get(node).cloned();
         nodes.push(NodeView {
             id: node.to_string(),
             mode: context.catalog.node_mode(*node),
-            ..placeholder_view(name.unwrap_or_else(|| node.to_string()))
+            state: if view.stopped.contains_key(node) {
+                MemberState::Left
+            } else {
+                MemberState::Down
+            },
+            ..placeholder_view(context.cluster.name(*node))
         });
     }
     // Add placeholders for non-members that components are still bound to, as happens after a

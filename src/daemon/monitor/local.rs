@@ -1,7 +1,7 @@
-//! Detects node-local problems: error spikes, queue backlogs, low disk space and clock skew. They
-//! are published in the node status.
+//! Detects node-local problems: outages, error spikes, queue backlogs, low disk space and clock
+//! skew. They are published in the node status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,11 +18,16 @@ use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
 use crate::node::status::NodeInfo;
-use crate::observe::events::Subject;
+use crate::observe::events::{Subject, TEXT_MAX};
+use crate::observe::health::OutageDetector;
 use crate::observe::metrics::Spike;
+use crate::observe::outcomes::Unanswered;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
+
+/// Minimum interval between updates of a problem's text, each of which is sent to all nodes.
+const TEXT_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A disk is nearly full if its free space is below both 10% and this many bytes.
 const MIN_FREE_BYTES: u64 = 10 << 30;
@@ -48,6 +53,9 @@ pub(super) struct LocalProblems {
     clock_ms: Option<i64>,
     /// The problems currently published in the node status.
     reported: Vec<LocalProblem>,
+    reported_at: Mono,
+    /// Detectors of the components with recent failures.
+    outages: BTreeMap<ComponentName, OutageDetector>,
 }
 
 #[derive(Debug, Default)]
@@ -156,7 +164,28 @@ impl LocalProblems {
 }
 
 impl Monitor {
-    /// Publishes this node's problems if any has opened or resolved.
+    /// Passes the last second's request outcomes to the outage detectors.
+    pub(super) fn observe_outcomes(&self) {
+        let (now, mut all) = (self.clock.now(), Vec::new());
+        self.catalog
+            .endpoint_sets
+            .for_each(|endpoints| all.push(Arc::clone(endpoints)));
+        for endpoints in all {
+            let (name, mut outcomes) = (&endpoints.component, endpoints.outcomes.advance());
+            if outcomes.overdue != Unanswered::default() && self.is_cold_starting(name) {
+                outcomes.overdue = Unanswered::default();
+            }
+            let exists = self.catalog.read().versions(name).is_some();
+            let outages = &mut self.local.lock().outages;
+            let mut detector = outages.remove(name).unwrap_or_default();
+            detector.observe(outcomes, now);
+            if exists && !detector.is_idle() {
+                outages.insert(name.clone(), detector);
+            }
+        }
+    }
+
+    /// Publishes this node's problems if they have changed.
     pub(super) fn report_local_problems(&self) {
         let spike = |(name, spike): (&ComponentName, &Spike)| LocalProblem {
             kind: spike.kind,
@@ -168,14 +197,32 @@ impl Monitor {
         let (queues, disk) = (self.own_queues(), self.disk());
         let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disk, self.clock.now());
+        for (name, detector) in &local.outages {
+            let problems = detector.problems(self.name.as_str()).into_iter();
+            found.extend(problems.map(|(kind, since, text)| LocalProblem {
+                kind,
+                subject: name.to_string(),
+                since,
+                text,
+            }));
+        }
         found.extend(spikes);
+        // An outage replaces the error spike with which it began.
+        let mut keys = BTreeSet::new();
+        found.retain(|one| keys.insert((one.kind, one.subject.clone())));
+        let now = self.clock.mono();
+        let is_refresh_due = now.since(local.reported_at) >= TEXT_REFRESH_INTERVAL;
         found.truncate(PROBLEMS_MAX);
         let mut opened = Vec::new();
         for problem in &mut found {
+            problem
+                .text
+                .truncate(problem.text.floor_char_boundary(TEXT_MAX));
             let is_same = |known: &&LocalProblem| {
                 (known.kind, &known.subject) == (problem.kind, &problem.subject)
             };
             match local.reported.iter().find(is_same) {
+                Some(known) if is_refresh_due => problem.since = known.since,
                 Some(known) => problem.clone_from(known),
                 None => opened.push(problem.clone()),
             }
@@ -189,7 +236,7 @@ impl Monitor {
         }));
         // If the node task is too busy, the next call tries again.
         if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
-            local.reported = found;
+            (local.reported, local.reported_at) = (found, now);
             opened.iter().for_each(|problem| self.log_spike(problem));
         }
     }

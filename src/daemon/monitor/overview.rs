@@ -114,12 +114,18 @@ impl Monitor {
             .others
             .iter()
             .map(|node| (*node, (MemberState::Down, self.started)));
+        let stopped = members
+            .stopped
+            .keys()
+            .map(|node| (*node, (MemberState::Left, self.started)));
         let seen = members
             .all
             .iter()
             .map(|one| (one.peer.node, (one.state, self.wall_of(one.since, now))));
         let me = (self.cluster.me, (MemberState::Alive, self.started));
-        let mut nodes = Vec::from_iter(BTreeMap::from_iter(known.chain(seen).chain([me])));
+        let mut nodes = Vec::from_iter(BTreeMap::from_iter(
+            known.chain(stopped).chain(seen).chain([me]),
+        ));
         // Sort live nodes last, so they win if two nodes share a name.
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {

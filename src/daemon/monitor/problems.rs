@@ -1,5 +1,5 @@
-//! Detects cluster problems that need operator attention, each with its start time, the preceding
-//! change and suggested commands.
+//! Detects cluster problems that need operator attention, each with its start time, probable
+//! cause and suggested commands.
 //!
 //! Problems are derived from replicated state, so all nodes compute the same list without RPCs. The
 //! dashboard, `maelctl top`, Prometheus and alerts all use it.
@@ -9,14 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Monitor;
+use super::health::GRACE_PERIOD;
 use super::overview::event_summary;
 use crate::admin::api::{EventSummary, ProblemView};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
-use crate::gossip::State;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{Filter, Subject};
+use crate::observe::health::suspected_change;
 
 /// Time a problem stays open after a crash or rollback.
 const FAILURE_WINDOW: Duration = Duration::from_secs(300);
@@ -30,6 +31,12 @@ const RESOLVED_RETENTION: Duration = Duration::from_secs(31 * 24 * 3600);
 
 /// Grace period after startup for receiving the peers' status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Suggested only if a change is the probable cause.
+const HISTORY: [&str; 2] = [
+    "maelctl comp rollout history {}",
+    "see its revisions; `undo` goes back",
+];
 
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
@@ -47,6 +54,7 @@ impl Monitor {
         let now = Clock::wall();
         let mut found = self.reported_problems();
         found.extend(self.failed_starts());
+        found.extend(self.unavailable_components());
         found.extend(self.recent_failures(now));
         found.extend(self.schedule_problems(now));
         found.extend(self.certificate_problems(now));
@@ -58,6 +66,10 @@ impl Monitor {
             open.entry(format!("{}/{}", one.kind, one.subject))
                 .or_insert(one);
         }
+        let causes: BTreeMap<String, String> = open
+            .iter()
+            .filter_map(|(key, one)| Some((key.clone(), self.root_cause(one, &open)?)))
+            .collect();
         let mut all = Vec::clone(&self.problems.borrow());
         for known in all.iter_mut().filter(|known| known.until.is_none()) {
             match open.remove(&known.key) {
@@ -70,6 +82,11 @@ impl Monitor {
             open.into_iter()
                 .map(|(key, new)| self.problem_view(key, new)),
         );
+        for one in all.iter_mut().filter(|one| one.until.is_none()) {
+            if let Some(cause) = causes.get(&one.key) {
+                attribute(one, cause);
+            }
+        }
         all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
         let open_count = all.iter().filter(|one| one.until.is_none()).count();
         all.truncate(open_count + RESOLVED_MAX);
@@ -83,6 +100,13 @@ impl Monitor {
         if **self.problems.borrow() != all {
             self.problems.send_replace(Arc::new(all));
         }
+    }
+
+    pub(super) fn is_open(&self, kind: ProblemKind, subject: &str) -> bool {
+        let problems = self.problems.borrow();
+        problems
+            .iter()
+            .any(|one| one.until.is_none() && one.kind == kind && one.subject == subject)
     }
 
     /// Restores the problems persisted by the previous daemon.
@@ -138,9 +162,11 @@ impl Monitor {
         failures.collect()
     }
 
-    /// Recent crashes and failed revisions of components that have not been changed since.
+    /// Recent crashes, repeated health check failures and failed revisions of components that have
+    /// not been changed since.
     fn recent_failures(&self, now: Wall) -> Vec<LocalProblem> {
         let mut found: Vec<LocalProblem> = Vec::new();
+        let mut unhealthy: BTreeMap<String, Wall> = BTreeMap::new();
         for record in self.event_log.read(&since(now, FAILURE_WINDOW)) {
             let (entry, Some(component)) = (&record.entry, &record.entry.component) else {
                 continue;
@@ -152,11 +178,18 @@ impl Monitor {
             } else if entry.what == EventKind::Crashed {
                 let text = format!("An instance on node {} {}.", record.name, entry.text);
                 found.push(problem(ProblemKind::Crash, component, entry.at, text));
+            } else if entry.what == EventKind::Unhealthy {
+                // Replacing one unhealthy instance is routine.
+                if let Some(previous) = unhealthy.insert(component.clone(), entry.at) {
+                    let text = format!("On node {}: {}.", record.name, entry.text);
+                    found.push(problem(ProblemKind::Unhealthy, component, previous, text));
+                }
             } else if matches!(entry.what, EventKind::RolledBack | EventKind::RolloutFailed) {
                 let text = format!("{}.", entry.text.replacen("revision", "Revision", 1));
                 found.push(problem(ProblemKind::Rollback, component, entry.at, text));
             } else if is_of_component && matches!(entry.what, EventKind::Put | EventKind::Removed) {
                 found.retain(|one| one.subject != *component);
+                unhealthy.remove(component);
             }
         }
         found
@@ -186,47 +219,68 @@ impl Monitor {
         problems.collect()
     }
 
-    /// Reports nodes that are down. With `is_informed`, includes known nodes not seen since
-    /// startup.
+    /// Reports nodes that are down, or have been stopped for longer than a restart takes. With
+    /// `is_informed`, includes nodes not seen since startup.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
         let members = self.cluster.members.load();
-        let dead = members.known.others.iter().filter_map(|node| {
-            let since = match members.all.iter().find(|member| member.peer.node == *node) {
-                Some(member) if member.state == State::Down => self.wall_of(member.since, now),
-                None if is_informed => self.started,
-                Some(_) | None => return None,
+        let nodes = members.known.others.iter().chain(members.stopped.keys());
+        let dead = nodes.filter_map(|node| {
+            let (since, name) = (self.down_since(*node)?, self.cluster.name(*node));
+            let (is_due, text) = if members.stopped.contains_key(node) {
+                let is_due =
+                    now.since(since) >= GRACE_PERIOD || self.is_open(ProblemKind::Node, &name);
+                (
+                    is_due,
+                    "It was shut down, and has not been restarted or removed.",
+                )
+            } else {
+                (
+                    true,
+                    "Other nodes take over its instances, except those with a volume there.",
+                )
             };
-            let text =
-                "Other nodes take over its instances, except those with a volume there.".to_owned();
-            Some(problem(
-                ProblemKind::Node,
-                &self.cluster.name(*node),
-                since,
-                text,
-            ))
+            let is_seen = members.all.iter().any(|member| member.peer.node == *node);
+            (is_due && (is_seen || is_informed))
+                .then(|| problem(ProblemKind::Node, &name, since, text.to_owned()))
         });
         dead.collect()
     }
 
-    /// Returns the most recent change to the component, or to a global setting, that preceded
-    /// `time`.
-    fn change_before(&self, component: &str, time: Wall) -> Option<EventSummary> {
+    /// Returns the change that probably caused a problem that began at `time`.
+    fn change_before(
+        &self,
+        component: &str,
+        kind: ProblemKind,
+        time: Wall,
+    ) -> Option<EventSummary> {
         let records = self.event_log.read(&since(time, CHANGE_LOOKBACK));
-        let change = records.iter().rfind(|record| {
-            let entry = &record.entry;
-            let is_shared = matches!(entry.subject, Subject::Setting(_));
-            let concerns = entry
-                .component
-                .as_ref()
-                .map_or(is_shared, |name| name == component);
-            concerns
-                && entry.what == EventKind::Put
-                && entry.at <= time.after(Duration::from_secs(10))
-        });
-        change.map(|record| event_summary(record))
+        let events = Vec::from_iter(records.iter().map(|record| &record.entry));
+        let definition = self.definition(&component.parse().ok()?)?;
+        let settings = Vec::from_iter(definition.cfg.iter().map(|used| used.name.to_string()));
+        let index = suspected_change(
+            &events,
+            component,
+            &settings,
+            time,
+            kind == ProblemKind::Rollback,
+        )?;
+        Some(event_summary(records.get(index)?))
+    }
+
+    /// The component that a problem affects.
+    pub(super) fn component_of(&self, problem: &LocalProblem) -> Option<String> {
+        match templates(problem.kind).0 {
+            "component" => Some(problem.subject.clone()),
+            "source" => problem.subject.parse().ok().and_then(|name| {
+                let definitions = self.catalog.read();
+                Some(definitions.sources.get(&name)?.value.component.to_string())
+            }),
+            _ => None,
+        }
     }
 
     fn problem_view(&self, key: String, found: LocalProblem) -> ProblemView {
+        let component = self.component_of(&found);
         let LocalProblem {
             kind,
             subject,
@@ -234,24 +288,20 @@ impl Monitor {
             text,
         } = found;
         let (what, title, commands) = templates(kind);
-        let component = match what {
-            "component" => Some(subject.clone()),
-            "source" => subject.parse().ok().and_then(|name| {
-                let definitions = self.catalog.read();
-                Some(definitions.sources.get(&name)?.value.component.to_string())
-            }),
-            _ => None,
-        };
+        let before = component
+            .as_ref()
+            .and_then(|name| self.change_before(name, kind, since));
+        let commands = commands
+            .iter()
+            .filter(|command| before.is_some() || **command != HISTORY);
         let fill = |text: &str| {
             text.replace("{component}", component.as_deref().unwrap_or_default())
                 .replace("{}", &subject)
         };
         ProblemView {
             title: fill(title),
-            commands: commands.iter().map(|command| command.map(fill)).collect(),
-            before: component
-                .as_ref()
-                .and_then(|name| self.change_before(name, since)),
+            commands: commands.map(|command| command.map(fill)).collect(),
+            before,
             what: what.to_owned(),
             since: since.0,
             until: None,
@@ -261,6 +311,19 @@ impl Monitor {
             component,
             text,
         }
+    }
+}
+
+/// Puts the root cause first in a problem's text, and stops blaming a change.
+fn attribute(problem: &mut ProblemView, cause: &str) {
+    if !problem.text.starts_with(cause) {
+        problem.text = format!("{cause} {}", problem.text);
+    }
+    if problem.kind != ProblemKind::Rollback {
+        problem.before = None;
+        problem
+            .commands
+            .retain(|[_, purpose]| purpose != HISTORY[1]);
     }
 }
 
@@ -275,10 +338,8 @@ fn since(now: Wall, time: Duration) -> Filter {
 /// subject.
 fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
     const LOGS: [&str; 2] = ["maelctl logs {component}", "read what it wrote"];
-    const HISTORY: [&str; 2] = [
-        "maelctl comp rollout history {}",
-        "see its revisions; `undo` goes back",
-    ];
+    const EXPLAIN: [&str; 2] = ["maelctl explain comp {}", "see its scaling and placement"];
+    const SCALE: [&str; 2] = ["maelctl comp show {}", "see its limits"];
     const RUNS: [&str; 2] = ["maelctl cron history {}", "see its runs and their output"];
     const RUN: [&str; 2] = ["maelctl cron run {}", "run it now"];
     const QUEUES: [&str; 2] = ["maelctl queue ls", "see the queues and their dead letters"];
@@ -295,7 +356,14 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             &[LOGS, HISTORY],
         ),
         ProblemKind::Rollback => ("component", "A release of {} failed", &[LOGS, HISTORY]),
-        ProblemKind::Errors => ("component", "{} answers with errors", &[LOGS, HISTORY]),
+        ProblemKind::Errors => ("component", "{} is failing", &[LOGS, HISTORY]),
+        ProblemKind::Unavailable => ("component", "{} is missing instances", &[EXPLAIN, HISTORY]),
+        ProblemKind::Overloaded => ("component", "{} is overloaded", &[EXPLAIN, SCALE]),
+        ProblemKind::Unhealthy => (
+            "component",
+            "{} repeatedly fails its health checks",
+            &[LOGS, HISTORY],
+        ),
         ProblemKind::Slow => ("component", "{} is slow", &[LOGS, HISTORY]),
         ProblemKind::FailedRun => ("source", "The last run of {} failed", &[RUNS, RUN]),
         ProblemKind::MissingRun => ("source", "A run of {} is missing", &[RUNS, RUN]),

@@ -1,5 +1,6 @@
 //! The node task's peer communication and membership bookkeeping.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -324,7 +325,7 @@ impl NodeTask {
         let context = &mut self.context;
         let (now, membership) = (context.clock.mono(), self.node.membership());
         let known = &self.node.known().others;
-        context.names.retain(|node, _| known.contains(node));
+        context.names.retain(|node, _| !membership.is_banned(*node));
         for (node, info) in self.peers.iter().filter(|(node, _)| known.contains(node)) {
             context.names.insert(*node, info.hello.name.to_string());
         }
@@ -332,9 +333,22 @@ impl NodeTask {
         let all: Vec<Member> = membership.members().cloned().collect();
         let has_lost_peers = all.iter().any(|member| member.state == State::Down);
         let is_alone = has_lost_peers && membership.alive_count() == 0;
+        let (names, mut stopped): (BTreeMap<_, _>, _) = context
+            .names
+            .clone()
+            .into_iter()
+            .partition(|(node, _)| known.contains(node));
+        let left = all
+            .iter()
+            .filter(|member| member.state == State::Left)
+            .map(|member| member.peer.node);
+        for node in left.filter(|node| !membership.is_banned(*node)) {
+            stopped.entry(node).or_insert_with(|| node.to_string());
+        }
         let members = Members {
             known: self.node.known().clone(),
-            names: context.names.clone(),
+            names,
+            stopped,
             peers: self.peers.clone(),
             frozen: membership.is_frozen().then(|| old.frozen.unwrap_or(now)),
             alone: is_alone.then(|| old.alone.unwrap_or(now)),

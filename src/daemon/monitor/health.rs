@@ -1,0 +1,186 @@
+//! Feeds cluster state and node status into the health evaluation of [`crate::observe::health`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Monitor;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::{Now, Wall};
+use crate::model::Component;
+use crate::model::alert::{LocalProblem, ProblemKind};
+use crate::model::component::Kind;
+use crate::model::instance::InstanceState;
+use crate::observe::health::{self, ComponentState, Fault};
+use crate::placement::scheduler::needs;
+
+/// Time for which a component may be unavailable, or a node stopped, before that is a problem.
+/// Covers a daemon restart, and leaves time to notify within a minute.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// The components that differ from their desired state, each with the time since when.
+pub(super) type Faults = BTreeMap<ComponentName, (Now, Fault)>;
+
+impl Monitor {
+    /// Evaluates the components that have a minimum or an enabled event source. Nothing is expected
+    /// of the others, and their definitions stay unparsed.
+    pub(super) fn update_faults(&self) {
+        let names: BTreeSet<ComponentName> = {
+            let definitions = self.catalog.read();
+            let sources = definitions.sources.values().map(|entry| &entry.value);
+            let targets = sources
+                .filter(|source| source.enabled)
+                .map(|source| &source.component);
+            targets.chain(definitions.kept()).cloned().collect()
+        };
+        let now = self.clock.now();
+        let faults = names.into_iter().filter_map(|name| {
+            let fault = self.fault(&name).filter(|fault| *fault != Fault::Stopped)?;
+            let since = self.faults.lock().get(&name).map_or(now, |known| known.0);
+            Some((name, (since, fault)))
+        });
+        let faults = faults.collect();
+        *self.faults.lock() = faults;
+    }
+
+    /// The faults that have outlasted the grace period, or were problems before a restart.
+    pub(super) fn unavailable_components(&self) -> Vec<LocalProblem> {
+        let (faults, now) = (self.faults.lock().clone(), self.clock.mono());
+        let kind = ProblemKind::Unavailable;
+        let lasting = faults.into_iter().filter(|(name, (since, _))| {
+            now.since(since.mono) >= GRACE_PERIOD || self.is_open(kind, name.as_str())
+        });
+        let problems = lasting.map(|(name, (since, fault))| LocalProblem {
+            kind,
+            subject: name.to_string(),
+            since: since.wall,
+            text: if fault == Fault::Missing {
+                "An event source refers to this component, which does not exist.".to_owned()
+            } else {
+                fault.sentence()
+            },
+        });
+        problems.collect()
+    }
+
+    pub(super) fn definition(&self, name: &ComponentName) -> Option<Arc<Component>> {
+        Some(Arc::clone(&self.catalog.read().component(name)?.value))
+    }
+
+    /// Compares a component's desired and actual state.
+    pub(super) fn fault(&self, name: &ComponentName) -> Option<Fault> {
+        let Some(component) = self.definition(name) else {
+            return Some(Fault::Missing);
+        };
+        let state = ComponentState {
+            is_stopped: component.overrides.is_stopped,
+            min: if component.kind == Kind::Job {
+                0
+            } else {
+                component.min_instances
+            },
+            placement_fault: self.placement_fault(&component),
+            ..self.actual_state(name)
+        };
+        state.fault()
+    }
+
+    /// Whether requests are queued for a first instance, whose start has its own timeout.
+    pub(super) fn is_cold_starting(&self, name: &ComponentName) -> bool {
+        let status = self.view.status();
+        let loads = || {
+            status
+                .loads
+                .get(name)
+                .into_iter()
+                .flat_map(BTreeMap::values)
+        };
+        let mut states = loads()
+            .flat_map(|load| &load.instances)
+            .map(|one| one.state)
+            .peekable();
+        loads().all(|load| load.failure.is_none())
+            && states.peek().is_some()
+            && states.all(|state| matches!(state, InstanceState::Pulling | InstanceState::Starting))
+    }
+
+    fn actual_state(&self, name: &ComponentName) -> ComponentState {
+        let (status, mut state) = (self.view.status(), ComponentState::default());
+        for load in status
+            .loads
+            .get(name)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+        {
+            let count = |state| {
+                load.instances
+                    .iter()
+                    .filter(|one| one.state == state)
+                    .count() as u32
+            };
+            let frozen = count(InstanceState::Frozen);
+            state.available += load.ready + frozen;
+            state.in_transition += load.starting.saturating_sub(frozen)
+                + count(InstanceState::Draining)
+                + count(InstanceState::Stopping);
+            state.has_start_failure |= load.failure.is_some();
+        }
+        state
+    }
+
+    fn placement_fault(&self, component: &Component) -> Option<Fault> {
+        let (placement, needs) = (self.view.placement(), needs(component));
+        // The snapshot is empty until the first plan.
+        if placement.fits_anywhere(&needs) || placement.candidates().next().is_none() {
+            return None;
+        }
+        let node_down = component.home.as_ref().and_then(|binding| {
+            let since = self.down_since(binding.node)?;
+            Some(Fault::NodeDown {
+                node: binding.name.clone(),
+                since,
+            })
+        });
+        node_down.or_else(|| Some(Fault::Unschedulable(placement.explain_no_fit(&needs))))
+    }
+
+    /// The time since which a node has been down or stopped, or `None` if it is live.
+    pub(super) fn down_since(&self, node: NodeId) -> Option<Wall> {
+        let members = self.cluster.members.load();
+        match members.all.iter().find(|member| member.peer.node == node) {
+            Some(member) if member.state.is_live() => None,
+            Some(member) => Some(self.wall_of(member.since, self.clock.now().wall)),
+            None => (node != self.cluster.me).then_some(self.started),
+        }
+    }
+
+    /// Describes the cause of a component's problem, if it is a dependency or the component's own
+    /// node. `open` holds all open problems by key.
+    pub(super) fn root_cause(
+        &self,
+        problem: &LocalProblem,
+        open: &BTreeMap<String, LocalProblem>,
+    ) -> Option<String> {
+        let component = self.component_of(problem)?.parse().ok()?;
+        if let Some(own @ Fault::NodeDown { .. }) = self.fault(&component) {
+            return Some(own.sentence());
+        }
+        let uses = |name: &ComponentName| {
+            let definition = self.definition(name);
+            let uses = definition.iter().flat_map(|component| &component.uses);
+            uses.map(|used| used.component.clone()).collect()
+        };
+        let fault = |name: &ComponentName| {
+            let has = |kind: ProblemKind| open.contains_key(&format!("{kind}/{name}"));
+            self.fault(name)
+                .filter(|fault| !matches!(fault, Fault::BelowMinimum { actual: 1.., .. }))
+                .or_else(|| has(ProblemKind::Overloaded).then_some(Fault::Overloaded))
+                .or_else(|| {
+                    (has(ProblemKind::Errors) || has(ProblemKind::Unhealthy))
+                        .then_some(Fault::Failing)
+                })
+        };
+        let (dependency, fault) = health::root_cause(&component, uses, fault)?;
+        Some(fault.sentence_as_cause(&dependency))
+    }
+}
