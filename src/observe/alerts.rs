@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::base::rng::Rng;
 use crate::base::time::{Backoff, Mono, Now};
-use crate::model::alert::{Alert, AlertFormat};
+use crate::model::alert::{Alert, AlertFormat, ProblemKind};
 
 mod message;
 mod notification_log;
@@ -44,6 +44,10 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Multiplier for the time that a flapping problem must stay absent before it is resolved. Gives
 /// one hour by default.
 const FLAPPING_FACTOR: u32 = 12;
+
+/// Duration after which a recurring outage is notified even though the previous occurrence has not
+/// been reported as resolved.
+const LASTING_OUTAGE: Duration = Duration::from_secs(35);
 
 /// Retention of resolved problems, and the cap on `Retry-After`.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -176,6 +180,7 @@ impl Notifier {
         self.observe(open, now);
         self.change(now.mono, |this| {
             this.begin(now);
+            this.refresh(now);
             this.end(now);
         });
         let has_unsent = self.log.marks.values().any(|entry| !entry.is_told);
@@ -339,6 +344,37 @@ impl Notifier {
         for observation in self.observations.values_mut().filter(|one| !one.is_logged) {
             if acts || now.mono.since(observation.first) >= missed_after {
                 observation.is_logged = self.log.open(&observation.problem, now.wall);
+            }
+        }
+    }
+
+    /// Reopens the entries of outages that have recurred and persist, so that neither the quiet
+    /// period nor flap suppression hides them. Also updates the text of entries that await their
+    /// first delivery, because the root cause often becomes known after the symptom.
+    fn refresh(&mut self, now: Now) {
+        use ProblemKind::{Errors, Node, Overloaded, Unavailable};
+        if !self.acts(now.mono) || self.sending.is_some() {
+            return;
+        }
+        let current = self.observations.values().filter(|one| one.last == now);
+        for ObservedProblem { problem, .. } in current {
+            let Some(entry) = self
+                .log
+                .marks
+                .get_mut(&problem.key)
+                .filter(|entry| entry.is_open())
+            else {
+                continue;
+            };
+            // Nodes disagree slightly on when one occurrence began.
+            let has_recurred = problem.since.since(entry.problem.since) >= LASTING_OUTAGE;
+            let is_lasting_outage =
+                matches!(problem.kind, Errors | Node | Overloaded | Unavailable)
+                    && now.wall.since(problem.since) >= LASTING_OUTAGE;
+            if entry.is_told && has_recurred && is_lasting_outage {
+                self.log.open(problem, now.wall);
+            } else if !entry.is_told && self.sends.failures == 0 {
+                entry.problem.text = problem.bounded_text();
             }
         }
     }

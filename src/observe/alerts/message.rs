@@ -178,7 +178,7 @@ fn details(entry: &NotificationEntry) -> String {
             format_time(until)
         ),
         (None, true) => format!(
-            "{text}\nIt has begun {} times since {}. The next message comes when it has been gone for long.",
+            "{text}\nIt has begun {} times since {}. Brief recurrences are not notified.",
             entry.times,
             format_time(entry.first)
         ),

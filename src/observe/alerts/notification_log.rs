@@ -33,6 +33,14 @@ pub struct Problem {
     pub since: Wall,
 }
 
+impl Problem {
+    /// The text, sanitized and truncated for the log.
+    pub(super) fn bounded_text(&self) -> String {
+        let lines: Vec<_> = self.text.lines().map(sanitized).collect();
+        cut(&lines.join("\n"), TEXT_MAX)
+    }
+}
+
 /// Notification state of one problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotificationEntry {
@@ -116,11 +124,10 @@ impl NotificationLog {
             }
         }
         let earlier = earlier.filter(|entry| now.since(entry.first) <= HOUR);
-        let lines: Vec<_> = problem.text.lines().map(sanitized).collect();
         let entry = NotificationEntry {
             problem: Problem {
                 title: cut(&sanitized(&problem.title), TITLE_MAX),
-                text: cut(&lines.join("\n"), TEXT_MAX),
+                text: problem.bounded_text(),
                 ..problem.clone()
             },
             until: None,

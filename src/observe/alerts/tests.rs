@@ -5,10 +5,10 @@ use std::ops::Range;
 
 use super::*;
 use crate::base::time::Wall;
-use crate::model::alert::ProblemKind;
 
 struct NotifierScenario {
     format: AlertFormat,
+    kind: ProblemKind,
     /// Each problem's subject and active time range, in seconds.
     problems: Vec<(String, Range<u64>)>,
     is_disk_full: bool,
@@ -22,6 +22,7 @@ fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> NotifierScenario
         .map(|(name, open)| ((*name).to_owned(), open.clone()));
     NotifierScenario {
         format,
+        kind: ProblemKind::Crash,
         problems: problems.collect(),
         is_disk_full: false,
         busy_until: 0,
@@ -44,7 +45,7 @@ impl NotifierScenario {
                 .filter(|(_, open)| open.contains(&second));
             let open = open.map(|(name, open)| Problem {
                 key: format!("crash/{name}"),
-                kind: ProblemKind::Crash,
+                kind: self.kind,
                 subject: name.clone(),
                 component: Some(name.clone()),
                 title: format!("{name} crashes"),
@@ -118,6 +119,22 @@ fn flapping_problem_notifies_three_times_and_resolves_after_a_quiet_hour() {
         "6110 Over: a crashes",
     ];
     assert_eq!(rig(AlertFormat::Ntfy, &problems).titles(7000), expected);
+}
+
+#[test]
+fn flap_suppression_does_not_hide_a_lasting_outage() {
+    let problems = [100..110, 700..710, 1300..1310, 1900..1910, 2500..4000].map(|open| ("a", open));
+    let rig = NotifierScenario {
+        kind: ProblemKind::Errors,
+        ..rig(AlertFormat::Ntfy, &problems)
+    };
+    assert_eq!(
+        rig.titles(4000)[4..],
+        [
+            "1310 Again and again: a crashes",
+            "2545 Again and again: a crashes"
+        ]
+    );
 }
 
 #[test]
