@@ -68,6 +68,15 @@ pub(crate) struct Members {
     pub(crate) stopped: BTreeMap<NodeId, String>,
 }
 
+impl Members {
+    /// Whether this node has not joined yet, or reaches fewer than half of the nodes, itself included.
+    /// Exactly half is enough, so that the survivor of two nodes keeps receiving traffic.
+    pub(crate) fn is_isolated(&self) -> bool {
+        let live = self.all.iter().filter(|member| member.state.is_live());
+        self.known.is_joining || (live.count() + 1) * 2 < self.known.others.len() + 1
+    }
+}
+
 /// The handle through which the rest of the daemon reaches peers.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {

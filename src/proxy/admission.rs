@@ -75,6 +75,11 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Whether this node has not joined yet, or reaches fewer than half of the nodes, itself included.
+    fn is_isolated(&self) -> bool {
+        false
+    }
+
     /// Routes an event that found no free local permit. `avoid` lists the nodes already tried.
     /// `is_sent` means that admission redirected the event.
     fn destination(

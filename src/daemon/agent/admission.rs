@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, oneshot};
 
 use super::task::{INBOX_CAPACITY, Message};
@@ -17,6 +18,7 @@ use crate::activation::queue::Waiter;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
+use crate::daemon::cluster::Members;
 use crate::model::Component;
 use crate::model::failure::Failure;
 use crate::model::node_mode::NodeMode;
@@ -40,6 +42,7 @@ pub(crate) struct AdmissionHandle {
     random: AtomicU64,
     view: Arc<ClusterView>,
     catalog: Arc<Catalog>,
+    members: Arc<ArcSwap<Members>>,
 }
 
 impl AdmissionHandle {
@@ -50,6 +53,7 @@ impl AdmissionHandle {
         seed: u64,
         view: Arc<ClusterView>,
         catalog: Arc<Catalog>,
+        members: Arc<ArcSwap<Members>>,
     ) -> Self {
         let (tickets, random) = (AtomicU64::new(1), AtomicU64::new(seed));
         Self {
@@ -60,6 +64,7 @@ impl AdmissionHandle {
             random,
             view,
             catalog,
+            members,
         }
     }
 
@@ -204,6 +209,10 @@ impl Admission for AdmissionHandle {
 
     fn node(&self) -> Option<NodeId> {
         Some(self.view.me())
+    }
+
+    fn is_isolated(&self) -> bool {
+        self.members.load().is_isolated()
     }
 
     fn is_drained(&self) -> bool {

@@ -300,9 +300,11 @@ pub fn rejected(rejection: RequestRejection, format: &ErrorFormat, close: bool) 
 }
 
 /// The response to a load balancer's health check.
-pub fn health(draining: bool) -> Response<Body> {
+pub fn health(draining: bool, isolated: bool) -> Response<Body> {
     let (status, text) = if draining {
         (StatusCode::SERVICE_UNAVAILABLE, "draining\n")
+    } else if isolated {
+        (StatusCode::SERVICE_UNAVAILABLE, "isolated\n")
     } else {
         (StatusCode::OK, "ok\n")
     };

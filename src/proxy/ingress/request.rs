@@ -134,8 +134,12 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if path == HEALTH && is_read {
         let is_draining = server.connections.closing().is_cancelled();
+        let admission = server.forwarder.admission();
+        let mut parameters = request.uri().query().unwrap_or_default().split('&');
+        let checks_cluster = parameters.any(|one| one.split('=').next() == Some("cluster"));
         return Some(error_response::health(
-            is_draining || server.forwarder.admission().is_drained(),
+            is_draining || admission.is_drained(),
+            checks_cluster && admission.is_isolated(),
         ));
     }
     let tls = server.options.tls.as_ref()?;
