@@ -15,6 +15,7 @@ pub mod netns;
 pub mod queue;
 pub mod reference;
 pub mod successor;
+pub mod webhook;
 pub mod workstation;
 
 pub use cluster::{daemon, relay, sample};
