@@ -46,6 +46,7 @@ mod logs;
 mod mesh;
 mod monitor;
 mod netns;
+mod outages;
 mod placement;
 mod projects;
 mod proxy;

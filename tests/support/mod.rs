@@ -12,6 +12,7 @@ pub mod image;
 pub mod machines;
 pub mod maelctl;
 pub mod netns;
+pub mod prober;
 pub mod queue;
 pub mod reference;
 pub mod successor;

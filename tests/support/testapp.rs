@@ -9,6 +9,7 @@
 //!   so far
 //! - `/file/<version>`: a file that never changes, if `VERSION` is that version
 //! - `/release`: answers with the status in `STATUS`, or never if that is 0
+//! - `/probe`: responds with `probe ok`, or fails as the file in `FAULT_FILE` says (see `probe`)
 //! - `/echo`: sends the body back as it arrives
 //! - `/spawn-child`: starts a sleeping child in its own process group and answers with its pid
 //! - `/events?ms=`: two server-sent events with that pause between them
@@ -177,12 +178,40 @@ fn serve(stream: TcpStream) -> io::Result<()> {
     while let Some(request) = read_head(&mut reader)? {
         REQUESTS.fetch_add(1, Ordering::Relaxed);
         let keep = !request.header("connection").eq_ignore_ascii_case("close");
-        handle_request(&request, &mut reader, &mut writer)?;
+        if request.path == "/probe" {
+            probe(&mut writer)?;
+        } else {
+            handle_request(&request, &mut reader, &mut writer)?;
+        }
         if !keep {
             break;
         }
     }
     Ok(())
+}
+
+/// Serves `/probe`. The fault is read from a file, so that it needs no release and survives restarts.
+fn probe(writer: &mut impl Write) -> io::Result<()> {
+    let fault = std::fs::read_to_string(std::env::var("FAULT_FILE").unwrap_or_default());
+    let head = |status: u16| format!("HTTP/1.1 {status} Status\r\ncontent-length: 8\r\n\r\n");
+    let sleep = |seconds| std::thread::sleep(Duration::from_secs(seconds));
+    let mut status = 200;
+    match fault.unwrap_or_default().as_str() {
+        "error" => status = 500,
+        "flaky" if !REQUESTS.load(Ordering::Relaxed).is_multiple_of(3) => status = 500,
+        "slow" => sleep(1),
+        "hang" => sleep(1000),
+        "exit" => exit(1),
+        "close" => return Err(io::ErrorKind::ConnectionAborted.into()),
+        "garbage" => return writer.write_all(b"not HTTP\r\n\r\n"),
+        fault @ ("truncate" | "stall") => {
+            writer.write_all((head(200) + "pro").as_bytes())?;
+            sleep(if fault == "stall" { 1000 } else { 1 });
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        _ => {}
+    }
+    writer.write_all((head(status) + "probe ok").as_bytes())
 }
 
 /// The head of a request.

@@ -1,8 +1,11 @@
 //! A webhook receiver that records alert notifications.
 
+#![allow(dead_code, reason = "each test uses its part")]
+
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -11,13 +14,21 @@ pub type RecordedRequests = Arc<Mutex<Vec<(String, Value)>>>;
 
 /// Starts a receiver that responds with this status, and returns its URL.
 pub fn receiver(status: u16) -> (String, RecordedRequests) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    receiver_on(Ipv4Addr::LOCALHOST, status)
+}
+
+/// Like [`receiver`], for nodes in other network namespaces.
+pub fn receiver_on(host: Ipv4Addr, status: u16) -> (String, RecordedRequests) {
+    let listener = TcpListener::bind((host, 0)).expect("a port");
     let url = format!("http://{}/hush", listener.local_addr().expect("an address"));
     let requests = RecordedRequests::default();
     let kept = Arc::clone(&requests);
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            kept.lock().expect("a lock").extend(read(&stream));
+            let Some(request) = read(&stream) else {
+                continue;
+            };
+            kept.lock().expect("a lock").push(request);
             let _ = write!(
                 stream,
                 "HTTP/1.1 {status} X\r\ncontent-length: 5\r\n\r\n/hush"
@@ -27,7 +38,20 @@ pub fn receiver(status: u16) -> (String, RecordedRequests) {
     (url, requests)
 }
 
+/// The alerts of all notifications so far, oldest first.
+pub fn alerts(requests: &RecordedRequests) -> Vec<Value> {
+    let requests = requests.lock().expect("a lock");
+    let batches = requests
+        .iter()
+        .filter_map(|(_, body)| body["alerts"].as_array());
+    batches.flatten().cloned().collect()
+}
+
 fn read(stream: &TcpStream) -> Option<(String, Value)> {
+    // A paused sender must not block the others.
+    stream
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .ok()?;
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
