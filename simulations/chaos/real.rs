@@ -28,12 +28,15 @@ mod history;
 mod inspect;
 #[path = "../../tests/support/load.rs"]
 mod load;
+mod monitoring;
 mod nemesis;
 #[path = "../../tests/support/netns.rs"]
 mod netns;
 mod network;
 mod nodes;
 mod plan;
+#[path = "../../tests/support/prober.rs"]
+mod prober;
 #[path = "../../tests/support/queue.rs"]
 mod queue;
 mod queues;
@@ -44,6 +47,8 @@ mod testbed;
 mod timeline;
 mod volume;
 mod watch;
+#[path = "../../tests/support/webhook.rs"]
+mod webhook;
 mod workload;
 mod writers;
 
@@ -193,6 +198,14 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
             scope.spawn(move || writers::write(testbed, writer, seed, || is_stopped(stop_writers)));
         }
         scope.spawn(|| volume::move_repeatedly(&testbed, || is_stopped(&stop_writers)));
+        let notifications = monitoring::deploy(&testbed)?;
+        {
+            let (testbed, should_stop) = (&testbed, &should_stop);
+            let period = Duration::from_secs_f64(options.minutes * 60.0);
+            scope.spawn(move || {
+                monitoring::run(testbed, &notifications, period, || is_stopped(should_stop))
+            });
+        }
         let entrances = load.entrances();
         let watcher = {
             let (testbed, waiting, stop_watcher) = (&testbed, &waiting, &stop_watcher);
@@ -322,12 +335,13 @@ fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
         ..
     } = history;
     println!(
-        "seed {seed}: {} faults, {} requests, {} writes, {} fires, {} messages: {} violations",
+        "seed {seed}: {} faults, {} requests, {} writes, {} fires, {} messages, {} outages checked: {} violations",
         faults.len(),
         requests.len(),
         writes.len(),
         fires.len(),
         messages.len(),
+        check::outages(history).len(),
         violations.len()
     );
     violations

@@ -3,6 +3,7 @@
 //! Independent of fault injection and rendering; the report and timeline consume the results.
 
 mod cluster;
+mod monitoring;
 mod registry;
 mod requests;
 mod sources;
@@ -13,6 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use super::history::{ClientOutcome, Fault, History};
+pub use monitoring::outages;
 
 /// Recovery deadline after a fault. An unresponsive host is detected within 2 s, a partition fails
 /// over within 3.5 s (`simulations/assignments.rs`), and an instance takes about a second to start
@@ -134,6 +136,10 @@ pub const PROPERTIES: &[Property] = &[
     Property {
         name: "as many instances run in the end as are wanted",
         evaluate: cluster::instance_count_converges,
+    },
+    Property {
+        name: "an outage of 60 s opens a problem and delivers an alert",
+        evaluate: monitoring::outages_are_reported,
     },
     Property {
         name: "the harness noticed nothing else",

@@ -45,6 +45,33 @@ pub struct History {
     /// Expected range of the final cluster-wide instance count.
     #[serde(default)]
     pub wanted: Option<(u32, u32)>,
+    /// Requests to the components that are broken on purpose. Only the monitoring check uses them.
+    #[serde(default)]
+    pub probes: Vec<Probe>,
+    /// For each component, the times at which a node listed an open problem that names it.
+    #[serde(default)]
+    pub problems: BTreeMap<String, Vec<u64>>,
+    /// Alerts about components that the webhook received, oldest first.
+    #[serde(default)]
+    pub alerts: Vec<Alert>,
+}
+
+/// A request of a black-box prober.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    pub at_ms: u64,
+    pub component: String,
+    pub is_success: bool,
+}
+
+/// A delivered alert.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alert {
+    pub at_ms: u64,
+    pub component: String,
+    /// The kind of problem. Each kind fires and resolves separately.
+    pub kind: String,
+    pub is_firing: bool,
 }
 
 /// An injected fault.

@@ -32,8 +32,18 @@ pub const SINGLE: &str = "single";
 pub const VOLUME_WRITER: &str = "keeper";
 pub const VOLUME: &str = "kept";
 
+/// Components that are broken on purpose to check monitoring, each with its `testapp` fault.
+pub const VICTIMS: [(&str, &str); 3] = [
+    ("hanging", "hang"),
+    ("failing", "error"),
+    ("closing", "close"),
+];
+
 /// The smallest and largest number of instances of each component.
-pub const SCALE: [(&str, u32, u32); 8] = [
+pub const SCALE: [(&str, u32, u32); 11] = [
+    (VICTIMS[0].0, 1, 1),
+    (VICTIMS[1].0, 1, 1),
+    (VICTIMS[2].0, 1, 1),
     (CALLER, 2, 2),
     (CALLEE, 0, 2),
     (WEB, 2, 6),
@@ -101,6 +111,21 @@ impl RecordDir {
     pub fn callee(&self) -> Value {
         let mut document = self.process(CALLEE, "c1");
         (document["protocol"], document["idle"]) = (json!("http"), json!({"stop": "300ms"}));
+        document
+    }
+
+    /// The file that breaks one of the [`VICTIMS`].
+    pub fn fault_file(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("fault-{name}"))
+    }
+
+    /// One of the [`VICTIMS`], with the default request timeout and concurrency.
+    pub fn victim(&self, name: &str) -> Value {
+        let mut document = json!({
+            "command": [testapp()], "constraints": ["runtime=process"], "memory": "16MiB",
+            "env": {"VERSION": "v1", "LEDGER": self.notes(), "FAULT_FILE": self.fault_file(name)},
+        });
+        scale(&mut document, name);
         document
     }
 

@@ -3,7 +3,7 @@
 use super::super::fixtures::{
     delete, ends, fault, fire, message, ok, quiet, request, sample, silence, write,
 };
-use super::super::history::{ClientOutcome, CronFiring, History, Message, Write};
+use super::super::history::{Alert, ClientOutcome, CronFiring, History, Message, Probe, Write};
 use super::{PROPERTIES, check};
 
 /// Returns the deduplicated names of the properties that `history` violates.
@@ -18,6 +18,51 @@ fn violated(history: &History) -> Vec<&'static str> {
 
 fn assert_no_violations(history: &History) {
     assert_eq!(check(history), []);
+}
+
+/// A history in which two thirds of the probes of `api` fail for `seconds`, starting at 20 s.
+fn outage(seconds: u64) -> History {
+    let probes = (0..200).map(|second| Probe {
+        at_ms: second * 1000,
+        component: "api".to_owned(),
+        is_success: second % 3 == 0 || !(20..20 + seconds).contains(&second),
+    });
+    History {
+        probes: probes.collect(),
+        ..quiet()
+    }
+}
+
+#[test]
+fn an_outage_needs_a_timely_problem_and_a_firing_alert_for_its_component() {
+    assert_no_violations(&outage(50));
+    assert_eq!(
+        violated(&outage(60)),
+        ["an outage of 60 s opens a problem and delivers an alert"]
+    );
+    let passes = |problem_ms: u64, alerts: &[(u64, &str, bool)]| {
+        let mut history = outage(150);
+        history.problems.insert("api".to_owned(), vec![problem_ms]);
+        history
+            .alerts
+            .extend(alerts.iter().map(|&(at_ms, component, is_firing)| Alert {
+                at_ms,
+                component: component.to_owned(),
+                kind: "errors".to_owned(),
+                is_firing,
+            }));
+        check(&history).is_empty()
+    };
+    assert!(passes(40_000, &[(50_000, "api", true)]));
+    assert!(passes(40_000, &[(1_000, "api", true)]));
+    assert!(!passes(
+        40_000,
+        &[(1_000, "api", true), (2_000, "api", false)]
+    ));
+    assert!(!passes(40_000, &[(50_000, "other", true)]));
+    assert!(!passes(40_000, &[(150_000, "api", true)]));
+    assert!(!passes(1_000, &[(50_000, "api", true)]));
+    assert!(!passes(150_000, &[(50_000, "api", true)]));
 }
 
 #[test]
