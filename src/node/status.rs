@@ -16,7 +16,7 @@ use crate::crdt::{Key, Kind, Row};
 use crate::deploy::{self, BakeAnalysis, InstanceReport};
 use crate::gossip::{Member, State};
 use crate::model::Component;
-use crate::model::alert::LocalProblem;
+use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::bake::{BakeReport, BakeStage};
 use crate::model::component::{Kind as ComponentKind, Workload};
 use crate::model::constraint::{NODE_ID_LABEL, NODE_LABEL};
@@ -91,6 +91,18 @@ pub struct NodeInfo {
     /// Problems that only this node can detect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LocalProblem>,
+}
+
+impl NodeInfo {
+    /// Whether the node drains because its disk is full. `configured` is the mode that an operator set.
+    pub fn has_disk_pressure(&self, configured: NodeMode) -> bool {
+        self.mode == NodeMode::Draining
+            && configured != NodeMode::Draining
+            && self
+                .problems
+                .iter()
+                .any(|problem| problem.kind == ProblemKind::Disk)
+    }
 }
 
 /// The run of a global job on one node.

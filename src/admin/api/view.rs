@@ -381,6 +381,9 @@ pub struct NodeView {
     /// Whether the runtime is unresponsive, in which case the node gets no new instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runtime_lost: bool,
+    /// Whether the node is draining automatically because its data directory is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_pressure: bool,
     /// Labels that placement constraints can match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

@@ -341,6 +341,7 @@ fn placeholder_view(name: String) -> NodeView {
         bound: Vec::new(),
         leaving: None,
         runtime_lost: false,
+        disk_pressure: false,
         labels: Default::default(),
         api: None,
         secret: None,

@@ -93,6 +93,9 @@ impl Rpc for DescribeNode {
             mode: services.catalog.node_mode(services.me.node),
             bound,
             leaving,
+            disk_pressure: info.as_ref().is_some_and(|info| {
+                info.has_disk_pressure(services.catalog.node_mode(services.me.node))
+            }),
             runtime_lost: info.as_ref().is_some_and(|info| info.is_runtime_lost),
             labels: info.map(|info| info.labels).unwrap_or_default(),
             api: node.api.clone(),

@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         })
         .column("NAME", name)
         .column("STATE", reached)
-        .column("MODE", |node| node.mode)
+        .column("MODE", mode)
         .column("ADDRESS", |node| &node.peer)
         .column("INSTANCES", |node| known(node, &node.instances))
         .column("LOAD", load)
@@ -90,6 +90,15 @@ pub(super) fn state(node: &NodeView) -> String {
         format!("{}, {} does not answer", node.state, node.runtime)
     } else {
         node.state.to_string()
+    }
+}
+
+/// Formats the effective mode, which includes an automatic drain.
+pub(super) fn mode(node: &NodeView) -> String {
+    if node.disk_pressure {
+        "draining (disk pressure)".to_owned()
+    } else {
+        node.mode.to_string()
     }
 }
 

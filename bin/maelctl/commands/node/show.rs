@@ -27,7 +27,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             "state",
             format!("{} for {}", node.state, age(node.since_ms)),
         )
-        .field("mode", node.mode)
+        .field("mode", ls::mode(&node))
         .field("labels", super::label::all(&node))
         .field("peer address", &node.peer);
     if !node.answered {
