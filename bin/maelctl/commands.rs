@@ -33,6 +33,7 @@ mod queue;
 mod restart;
 mod run;
 mod scale;
+mod status;
 mod stop;
 mod token;
 mod top;
@@ -100,6 +101,9 @@ pub(crate) enum Command {
     /// Open the dashboard in a browser
     #[command(alias = "dashboard")]
     Ui(ui::Args),
+    /// Check whether the cluster is healthy, and list its problems
+    #[command(before_help = status::EXAMPLES, after_help = status::AFTER_HELP)]
+    Status,
     /// Show live cluster status in the terminal
     Top(top::Args),
     /// List instances
@@ -177,6 +181,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Cluster(command) => cluster::run(command, context).await,
         Command::Explain(command) => explain::run(command, context).await,
         Command::Ui(args) => ui::run(args, context).await,
+        Command::Status => status::run(context).await,
         Command::Top(args) => top::run(&args, context).await,
         Command::Ps(args) => ps::run(&args, context).await,
         Command::Restart(args) => restart::run(&args, context).await,

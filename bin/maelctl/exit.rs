@@ -25,11 +25,13 @@ pub(crate) enum Exit {
     Timeout = 7,
     Unreachable = 8,
     Partial = 9,
+    Unhealthy = 10,
+    HealthUnknown = 11,
 }
 
 impl Exit {
     /// All codes with their meaning, for `maelctl help exit-codes`.
-    pub(crate) const ALL: [(Self, &str); 10] = [
+    pub(crate) const ALL: [(Self, &str); 12] = [
         (
             Self::Ok,
             "The command succeeded, even if the result is empty",
@@ -60,6 +62,11 @@ impl Exit {
         (
             Self::Partial,
             "The command partially succeeded: some items failed, or a node did not respond",
+        ),
+        (Self::Unhealthy, "`maelctl status` found problems"),
+        (
+            Self::HealthUnknown,
+            "`maelctl status` could not determine whether the cluster is healthy",
         ),
     ];
 }

@@ -31,9 +31,9 @@ pub(crate) use invoke::{
 };
 pub use invoke::{CallView, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
 pub use overview::{
-    ByteUsage, ComponentSummary, EventSummary, HistoryPoint, HistoryQuery, InstanceSummary,
-    MetricsHistory, NodeSummary, Overview, ProblemView, QueueSummary, RecentRates, RequestRates,
-    RunSummary, ScheduleSummary,
+    ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,
+    InstanceSummary, MetricsHistory, NodeSummary, Overview, ProblemView, QueueSummary, RecentRates,
+    RequestRates, RunSummary, ScheduleSummary, Verdict,
 };
 pub use project::{
     BlobList, ComponentSpec, PlannedAction, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,

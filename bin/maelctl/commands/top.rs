@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::terminal::{self, RawMode};
 
-mod screen;
+pub(super) mod screen;
 
 use screen::Screen;
 
@@ -28,7 +28,7 @@ Examples:
 const AFTER_HELP: &str = "\
     Request and error rates are averaged over the last 10 seconds. Press q to quit. With `-o \
     name`, the command prints one line for each unresolved problem, such as a crashing component, \
-    and prints nothing if the cluster is healthy.";
+    and prints nothing if there is none. In scripts, use `maelctl status`.";
 
 /// Refresh interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     result
 }
 
-fn columns(context: &Context) -> usize {
+pub(super) fn columns(context: &Context) -> usize {
     if context.terminal {
         terminal::size().columns.into()
     } else {

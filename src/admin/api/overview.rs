@@ -23,6 +23,7 @@ pub struct Overview {
     pub at: u64,
     /// The name of the responding node.
     pub node: String,
+    pub health: HealthView,
     /// Node summaries, keyed by node name.
     pub nodes: BTreeMap<String, NodeSummary>,
     /// Component summaries, keyed by component name.
@@ -40,6 +41,41 @@ pub struct Overview {
     pub problems: BTreeMap<String, ProblemView>,
     /// The latest entries of the event log. Keys sort by time.
     pub events: BTreeMap<String, EventSummary>,
+}
+
+/// Whether the cluster works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = HealthVerdict)]
+pub enum Verdict {
+    Healthy,
+    /// At least one problem is open.
+    Problems,
+    /// No problem is open, but information is missing.
+    #[default]
+    Unknown,
+}
+
+/// The health verdict that the dashboard, `maelctl top` and `maelctl status` show.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+pub struct HealthView {
+    pub verdict: Verdict,
+    /// The verdict in one sentence.
+    pub summary: String,
+}
+
+impl HealthView {
+    /// Derives the verdict from the number of open problems, and from the reason why that number
+    /// may be incomplete.
+    pub fn new(problems: usize, unknown: Option<String>) -> Self {
+        let (verdict, summary) = match (problems, unknown) {
+            (0, None) => (Verdict::Healthy, "All green.".to_owned()),
+            (0, Some(reason)) => (Verdict::Unknown, format!("Unknown: {reason}.")),
+            (1, _) => (Verdict::Problems, "1 problem.".to_owned()),
+            (count, _) => (Verdict::Problems, format!("{count} problems.")),
+        };
+        Self { verdict, summary }
+    }
 }
 
 /// A node in the overview. Metrics are absent if it did not respond.
@@ -96,6 +132,9 @@ pub struct ComponentSummary {
     pub max: u32,
     /// Whether an operator has stopped the component.
     pub stopped: bool,
+    /// Whether the component has no available instance, although it needs one or no node could start one.
+    #[serde(default)]
+    pub unavailable: bool,
 }
 
 /// An instance in the overview.

@@ -71,7 +71,7 @@ function draw() {
 
 /** The title and the icon of the tab tell of problems, also while it is hidden. */
 function showStateInTab() {
-  const count = cluster.isSilent ? '?' : cluster.problems.length;
+  const count = cluster.isSilent || cluster.overview?.health.verdict === 'unknown' ? '?' : cluster.problems.length;
   const title = `${count ? `(${count}) ` : ''}${lastTitle} – Maelstrom`;
   if (document.title === title) return;
   document.title = title;
@@ -90,7 +90,7 @@ function header(route) {
     : problems
         .map((problem) => problem.title)
         .slice(0, 3)
-        .join('. ') || 'All green';
+        .join('. ') || overview?.health.summary;
   return [
     h('button.skip', { onclick: () => element('main').focus() }, 'Skip to the content'),
     h('a.brand', { href: '#/' }, icon('logo'), 'Maelstrom'),

@@ -40,7 +40,7 @@ function setFilter(text) {
 }
 
 export function map() {
-  const nodes = named(cluster.overview.nodes).filter((node) => node.state !== 'left');
+  const nodes = named(cluster.overview.nodes);
   const all = components();
   if (!order) sortBy(all.length > ALPHABETICAL_COMPONENTS ? 'Req/s' : 'Component');
   const value = (component) => order.values.get(component.name) ?? 0;
@@ -176,6 +176,7 @@ const dotGap = (perSecond) => perSecond && Math.max(10, 160 / 2 ** Math.round(Ma
 export function whyNoInstance(component, schedules = []) {
   const next = Math.min(...schedules.map((schedule) => schedule.next ?? Infinity));
   if (component.stopped) return 'stopped';
+  if (component.unavailable) return 'unavailable';
   if (component.kind === 'worker') return 'not running';
   if (next < Infinity) return `next run ${when(next)}`;
   return component.source?.[0] === 'sqs' ? 'asleep: a message wakes it' : 'asleep: a request wakes it';

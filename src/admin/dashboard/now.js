@@ -28,8 +28,10 @@ export const nowView = {
   title: () => 'Now',
   command: () => 'maelctl top',
   draw() {
-    const { components, nodes } = cluster.overview;
-    if (Object.keys(components).length === 0) return [cluster.problems.length > 0 && answer(), firstSteps()];
+    const { components, health, nodes } = cluster.overview;
+    if (Object.keys(components).length === 0) {
+      return health.verdict === 'unknown' ? answer() : [health.verdict === 'problems' && answer(), firstSteps()];
+    }
     const isWide = Object.keys(nodes).length > NARROW_MAP_NODES;
     return [
       answer(),
@@ -40,8 +42,8 @@ export const nowView = {
 };
 
 function answer() {
-  const { problems, isSilent } = cluster;
-  if (problems.length === 0) return h('div.answer', !isSilent && h('h1', 'All green.'), checks());
+  const { overview, problems, isSilent } = cluster;
+  if (problems.length === 0) return h('div.answer', !isSilent && h('h1', overview.health.summary), checks());
   const item = (problem) =>
     h(
       'li',
@@ -68,7 +70,7 @@ function checks() {
     const sign = isUnknown ? icon('unknown') : isBad ? icon('bad', 'Problem:') : icon('good', 'Good:');
     return h('li', h('a', { href }, sign, text));
   };
-  const nodes = Object.values(overview.nodes).filter((node) => node.state !== 'left');
+  const nodes = Object.values(overview.nodes);
   const answering = nodes.filter((node) => node.answered).length;
   const isIncomplete = answering < nodes.length;
   const rates = Object.values(overview.rates);
@@ -77,15 +79,17 @@ function checks() {
   const failed = schedules.filter((schedule) => schedule.problem).length;
   const queues = Object.values(overview.queues);
   const members = counted(nodes.length, 'node answers', 'nodes answer');
-  const failures = total.errors ? `${percent(errorShare(total))} fail` : has('slow') ? 'some are slow' : 'none fails';
+  const symptom = has('errors') ? 'some failed' : has('slow') ? 'some are slow' : 'none fails';
+  const failures = total.errors ? `${percent(errorShare(total))} fail` : symptom;
+  const idle = has('errors') ? 'no responses now' : 'no requests now';
   const runs = has('missing-run') ? 'a run is missing' : `${failed || 'none'} failed last time`;
   return h(
     'ul.checks',
     check(has('node', 'clock'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
     check(
-      has('errors', 'slow'),
+      has('errors', 'slow', 'overloaded'),
       '#/',
-      total.requests ? `${rate(total.requests)} requests a second, ${failures}` : 'no requests now',
+      total.requests ? `${rate(total.requests)} requests a second, ${failures}` : idle,
     ),
     schedules.length > 0 &&
       check(has('failed-run', 'missing-run'), '#/schedules', `${counted(schedules.length, 'schedule')}, ${runs}`),

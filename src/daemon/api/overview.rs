@@ -8,8 +8,9 @@ use axum::response::Response;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, watch};
 
-use super::{ApiContext, Context};
-use crate::admin::api::{Overview, RecentRates};
+use super::access::Caller;
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{ApiError, Overview, RecentRates};
 use crate::admin::server::{Json, Query, StreamPermit};
 use crate::base::telemetry;
 use crate::base::time::millis;
@@ -22,10 +23,14 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns an overview of the cluster, with rates averaged over the last ten seconds.
 #[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
-pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> Json<Overview> {
+pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> ApiResult<Overview> {
+    let caller = Caller::current()?;
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = context.cluster.gather_all(&request).await;
-    Json(context.monitor.overview(&samples.responses))
+    let is_visible = |name: &str| caller.has(name);
+    Ok(Json(
+        context.monitor.overview(&samples.responses, is_visible),
+    ))
 }
 
 /// Returns request metrics of all components for the last five minutes.
@@ -47,14 +52,17 @@ pub(super) async fn get_live(
     State(context): Context,
     permit: StreamPermit,
     _: Query<()>,
-) -> Response {
+) -> Result<Response, ApiError> {
+    let caller = Caller::current()?;
     // Backpressure: a slow client gets fewer, larger patches.
     let (sender, receiver) = mpsc::channel(1);
-    telemetry::spawn("live overview", async move { send(&context, sender).await });
-    permit.events(receiver)
+    telemetry::spawn("live overview", async move {
+        send(&context, &caller, sender).await
+    });
+    Ok(permit.events(receiver))
 }
 
-async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
+async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>) {
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = watch::Sender::new(Arc::new(context.cluster.gather_all(&request).await));
     // Sample separately, so an unresponsive node delays metrics but not the report that it is down.
@@ -68,8 +76,10 @@ async fn send(context: &ApiContext, client: mpsc::Sender<Value>) {
         let mut known = Value::Null;
         while let Ok(place) = client.reserve().await {
             let latest = Arc::clone(&samples.borrow());
-            let now = serde_json::to_value(context.monitor.overview(&latest.responses))
-                .unwrap_or_default();
+            let overview = context
+                .monitor
+                .overview(&latest.responses, |name| caller.has(name));
+            let now = serde_json::to_value(overview).unwrap_or_default();
             place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
             known = now;
             tokio::time::sleep(UPDATE_INTERVAL).await;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{Monitor, NodeSample};
 use crate::admin::api::{
-    ComponentSummary, EventSummary, InstanceSummary, NodeSummary, Overview, ProblemView,
-    RequestRates,
+    ComponentSummary, EventSummary, HealthView, InstanceSummary, NodeSummary, Overview,
+    ProblemView, RequestRates,
 };
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
@@ -15,10 +15,14 @@ use crate::gossip::State as MemberState;
 use crate::model::instance::InstanceState;
 use crate::model::source::Trigger;
 use crate::observe::events::{EventRecord, Filter};
+use crate::observe::health::Fault;
 use crate::observe::metrics::{MetricCounters, MetricsWindow};
 
 /// Number of recent events in the overview.
 const RECENT_EVENTS_MAX: usize = 200;
+
+/// Time for the scheduler to react to a change, during which a fault does not affect the verdict.
+const SCHEDULING_DELAY: Duration = Duration::from_secs(3);
 
 pub(crate) fn recent_rates(
     samples: &BTreeMap<NodeId, NodeSample>,
@@ -47,7 +51,13 @@ pub(super) fn event_summary(record: &EventRecord) -> EventSummary {
 }
 
 impl Monitor {
-    pub(crate) fn overview(&self, samples: &BTreeMap<NodeId, NodeSample>) -> Overview {
+    /// Builds the overview of the components whose names pass `is_visible`. Problems and events
+    /// without a component are checked as the empty name.
+    pub(crate) fn overview(
+        &self,
+        samples: &BTreeMap<NodeId, NodeSample>,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Overview {
         self.update_problems();
         let now = Clock::wall();
         let problem = |one: &ProblemView| match one.until {
@@ -82,7 +92,45 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
+        restrict(&mut overview, &is_visible);
+        for (name, summary) in &mut overview.components {
+            let fault = name.parse().ok().and_then(|name| self.fault(&name));
+            summary.unavailable = !matches!(
+                fault,
+                None | Some(Fault::Stopped | Fault::BelowMinimum { actual: 1.., .. })
+            );
+        }
+        let open = overview.problems.values().filter(|one| one.until.is_none());
+        overview.health = HealthView::new(open.count(), self.uncertainty(&overview, is_visible));
         overview
+    }
+
+    /// The reason why an absence of problems would not prove that the cluster is healthy.
+    fn uncertainty(
+        &self,
+        overview: &Overview,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        let (me, now) = (&overview.node, self.clock.now());
+        if self.cluster.members.load().known.is_joining {
+            return Some(format!("node {me} has not joined a cluster yet"));
+        }
+        let silent = overview
+            .nodes
+            .iter()
+            .filter(|(_, node)| !node.answered && node.state != MemberState::Left);
+        let silent = Vec::from_iter(silent.map(|(name, _)| name.as_str()));
+        if !silent.is_empty() {
+            return Some(format!("no response from node {}", silent.join(", ")));
+        }
+        if overview.nodes.len() > 1 && self.view.current_since(now).is_none() {
+            return Some(format!("node {me} is synchronizing with its peers"));
+        }
+        let faults = self.faults.lock();
+        let (name, _) = faults.iter().find(|(name, (since, _))| {
+            is_visible(name.as_str()) && now.mono.since(since.mono) >= SCHEDULING_DELAY
+        })?;
+        Some(format!("{name} is waiting for an instance"))
     }
 
     fn node_name(&self, node: NodeId) -> String {
@@ -213,10 +261,30 @@ impl Monitor {
                     .map(|trigger| [trigger.name().to_owned(), address(trigger)]),
                 max: component.max_instances.get(),
                 stopped: component.overrides.is_stopped,
+                unavailable: false,
             };
             overview.components.insert(name.to_string(), summary);
         }
     }
+}
+
+fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
+    let concerns = |component: Option<&str>| is_visible(component.unwrap_or_default());
+    overview.components.retain(|name, _| is_visible(name));
+    overview.rates.retain(|name, _| is_visible(name));
+    overview
+        .instances
+        .retain(|_, one| is_visible(&one.component));
+    overview
+        .schedules
+        .retain(|_, one| is_visible(&one.component));
+    overview.queues.retain(|_, one| is_visible(&one.component));
+    overview
+        .problems
+        .retain(|_, one| concerns(one.component.as_deref()));
+    overview
+        .events
+        .retain(|_, one| concerns(one.component.as_deref()));
 }
 
 /// A short label for a trigger: its address, schedule or queue.

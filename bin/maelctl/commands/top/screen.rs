@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use maelstrom::admin::api::{ByteUsage, NodeState, Overview, ProblemView, RequestRates};
+use maelstrom::admin::api::{ByteUsage, NodeState, Overview, ProblemView, RequestRates, Verdict};
 use maelstrom::base::time::Wall;
 use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
@@ -13,24 +13,25 @@ use crate::output::{Style, Table, age, bytes, optional};
 
 const BOLD: &str = "1";
 const RED: &str = "1;31";
+const YELLOW: &str = "1;33";
 const GREEN: &str = "1;32";
 
 /// Maximum width of wrapped text, for readability.
 const TEXT_WIDTH: usize = 110;
 
 #[derive(Debug)]
-pub(super) struct Screen<'a> {
+pub(crate) struct Screen<'a> {
     overview: &'a Overview,
     style: Style,
     columns: usize,
     /// Open problems, newest first.
-    pub(super) problems: Vec<&'a ProblemView>,
+    pub(crate) problems: Vec<&'a ProblemView>,
     /// Reason the overview is stale, if it is.
     pub(super) stale_reason: Option<&'a str>,
 }
 
 impl<'a> Screen<'a> {
-    pub(super) fn new(overview: &'a Overview, style: Style, columns: usize) -> Self {
+    pub(crate) fn new(overview: &'a Overview, style: Style, columns: usize) -> Self {
         let problems = overview.problems.values();
         let mut problems: Vec<_> = problems.filter(|it| it.until.is_none()).collect();
         problems.sort_by_key(|problem| Reverse(problem.since));
@@ -80,18 +81,26 @@ impl<'a> Screen<'a> {
             .collect()
     }
 
+    /// Renders only the verdict and the open problems.
+    pub(crate) fn status(&self) -> Vec<String> {
+        let problems = self.problems.iter().map(|it| self.problem_lines(it));
+        Vec::from_iter([self.summary()].into_iter().chain(problems)).join(&String::new())
+    }
+
     fn summary(&self) -> Vec<String> {
-        let Overview { nodes, rates, .. } = self.overview;
+        let Overview {
+            health,
+            nodes,
+            rates,
+            ..
+        } = self.overview;
         let at = Wall(self.overview.at / 1000 * 1000);
-        let headline = match (self.stale_reason, self.problems.len()) {
+        let headline = match (self.stale_reason, health.verdict) {
             (Some(why), _) => self.painted(RED, &format!("Unknown: {why}. This is from {at}.")),
-            (None, 0) => self.painted(GREEN, "All green."),
-            (None, count) => self.painted(RED, &format!("{}.", pluralize(count, "problem"))),
+            (None, Verdict::Healthy) => self.painted(GREEN, &health.summary),
+            (None, Verdict::Unknown) => self.painted(YELLOW, &health.summary),
+            (None, Verdict::Problems) => self.painted(RED, &health.summary),
         };
-        let members = nodes
-            .values()
-            .filter(|node| node.state != NodeState::Left)
-            .count();
         let responding = nodes.values().filter(|node| node.answered).count();
         let total = RequestRates {
             requests: rates.values().fold(0.0, |sum, it| sum + it.requests),
@@ -100,7 +109,7 @@ impl<'a> Screen<'a> {
         };
         let totals = format!(
             "{responding} of {} up, {}, {}, {:.1} req/s, {} errors",
-            pluralize(members, "node"),
+            pluralize(nodes.len(), "node"),
             pluralize(self.overview.components.len(), "component"),
             pluralize(self.overview.instances.len(), "instance"),
             total.requests,
@@ -172,6 +181,7 @@ impl<'a> Screen<'a> {
         let table = Table::new(&components, self.style, |it| it.0)
             .column("COMPONENT", |it| it.0)
             .column("STATE", |(name, component)| match states(name) {
+                [] if component.unavailable => "unavailable".to_owned(),
                 _ if is_failing(name) => "failing".to_owned(),
                 _ if component.stopped => "stopped".to_owned(),
                 all if all.contains(&InstanceState::Ready) => "ready".to_owned(),
@@ -291,6 +301,7 @@ fn truncate_line(line: &str, columns: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom::admin::api::HealthView;
     use serde_json::json;
 
     use super::*;
@@ -309,6 +320,7 @@ mod tests {
         let names = (0..50).map(|number| format!("c{number:02}"));
         Overview {
             at: 240_000,
+            health: HealthView::new(1, None),
             components: names.zip(std::iter::repeat(component)).collect(),
             problems: [("errors/c49".to_owned(), problem)].into(),
             ..Overview::default()
@@ -344,7 +356,10 @@ mod tests {
 
     #[test]
     fn stale_overview_is_never_green() {
-        let overview = Overview::default();
+        let overview = Overview {
+            health: HealthView::new(0, None),
+            ..Overview::default()
+        };
         let mut screen = Screen::new(&overview, style(false), 80);
         assert_eq!(screen.lines(24)[0], "All green.");
         screen.stale_reason = Some("no answer");

@@ -1,0 +1,46 @@
+//! `maelctl status`: the cluster's health verdict, with an exit code for scripts.
+
+use maelstrom::admin::api::{HealthView, ProblemView, Verdict};
+use serde::Serialize;
+
+use super::top::{columns, screen::Screen};
+use crate::cli::Format;
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  maelctl status
+  maelctl status -o json | jq -r .verdict
+";
+
+pub(super) const AFTER_HELP: &str = "\
+    The dashboard and `maelctl top` show the same verdict. The exit code is 0 if the cluster is \
+    healthy, 10 if it has problems, and 11 if its health is unknown, for example because a node did \
+    not respond. A token that is restricted with `--only` sees only the problems of its own \
+    components.";
+
+#[derive(Serialize)]
+struct Status<'a> {
+    #[serde(flatten)]
+    health: &'a HealthView,
+    problems: &'a [&'a ProblemView],
+}
+
+pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
+    let overview = context.client.overview().await?;
+    let screen = Screen::new(&overview, context.style, columns(context));
+    let (health, problems) = (&overview.health, &screen.problems);
+    if context.format == Format::Name {
+        problems
+            .iter()
+            .try_for_each(|problem| context.print(&problem.key))?;
+    } else {
+        context.show(&Status { health, problems }, "", screen.status().join("\n"))?;
+    }
+    match health.verdict {
+        Verdict::Healthy => Ok(()),
+        Verdict::Problems => Err(Failure::silent(Exit::Unhealthy)),
+        Verdict::Unknown => Err(Failure::silent(Exit::HealthUnknown)),
+    }
+}
