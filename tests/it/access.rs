@@ -420,3 +420,21 @@ fn node_labels_and_name_set_by_cli_persist_and_affect_placement() {
         json!({"zone": "b"})
     );
 }
+
+#[test]
+fn a_scoped_token_gets_the_verdict_of_its_own_components() {
+    let node = Daemon::start("process");
+    node.put("components", "bank", r#"{"command": "false", "min": 1}"#);
+    let [bank, shop] = ["bank", "shop"].map(|name| token(&node, name, "view", &[name]));
+    let overview = |token: &str| call(&node, token, "GET overview", &Value::Null).1;
+
+    node.until("the owner sees the problem", || {
+        overview(&bank).contains("crash/bank")
+    });
+
+    let other = overview(&shop);
+    assert!(
+        other.contains("All green") && !other.contains("bank"),
+        "{other}"
+    );
+}

@@ -164,3 +164,11 @@ fn a_node_with_the_join_token_of_a_lost_cluster_says_how_to_create_a_new_one() {
     });
     std::fs::remove_dir_all(node.kill_9()).expect("removed");
 }
+
+#[test]
+fn health_is_unknown_during_an_incomplete_bootstrap() {
+    let node = BootstrapFixture::new("incomplete").spawn(0);
+    node.until("it responds", || node.is_responsive());
+    let (code, text) = code_and_text(&node, &["status"]);
+    assert!(code == 11 && text.contains("has not joined"), "{text}");
+}

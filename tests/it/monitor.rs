@@ -336,6 +336,70 @@ fn history_counts_requests_once_reports_dead_nodes_and_survives_restart() {
 }
 
 #[test]
+fn a_stopped_node_is_the_root_cause_of_a_hang_until_it_is_removed() {
+    let mut cluster = start(
+        "root-cause",
+        2,
+        json!({"constraints": ["node=n0"], "uses": ["db"]}),
+    );
+    let db = json!({"command": [testapp()], "min": 1, "constraints": ["node=n1"]});
+    cluster.nodes[0].put("components", "db", &db.to_string());
+    cluster.until("the cluster is healthy", || {
+        cluster.nodes[0].states() == ["ready"; 2] && maelctl(&cluster.nodes[0], &["status"]).0 == 0
+    });
+
+    cluster.nodes.remove(1).stop();
+    let node = &cluster.nodes[0];
+    let hanging = [(); 3].map(|()| {
+        let mut client = TcpStream::connect(node.http).expect("connected");
+        let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
+        client.write_all(head).expect("sent");
+        client
+    });
+
+    node.until("all three problems are open", || {
+        let problems = problems(node);
+        ["errors/api", "unavailable/db", "node/n1"]
+            .iter()
+            .all(|key| problems[*key].is_object())
+    });
+    let (code, text) = maelctl(node, &["status"]);
+    assert_eq!(code, 10, "{text}");
+    assert!(
+        text.contains("It depends on db, whose node n1 has been down since")
+            && !text.contains("undo"),
+        "{text}"
+    );
+
+    drop(hanging);
+    let node = Daemon::start_in(cluster.nodes.remove(0).stop(), "process", &["--name", "n0"]);
+    assert_eq!(
+        node.get_json("/v1/overview")["nodes"]["n1"]["state"],
+        "left"
+    );
+    assert_eq!(node.api("DELETE", "/v1/nodes/n1", "").0, 200);
+    node.until("the node is no problem", || {
+        problems(&node)["node/n1"].is_null()
+    });
+}
+
+#[test]
+fn the_cluster_health_check_fails_only_in_a_minority() {
+    let mut cluster = Cluster::start("minority", 3);
+    let check = |cluster: &Cluster, query: &str| {
+        let path = format!("/.well-known/maelstrom/health{query}");
+        cluster.nodes[0].ask("localhost", &path).0
+    };
+    let _dead = cluster.kill_9(2);
+    cluster.until("two of three nodes pass", || {
+        cluster::count(&cluster.nodes[0], "down") == 1 && check(&cluster, "?cluster") == 200
+    });
+    let _dead = cluster.kill_9(1);
+    cluster.until("one of three fails", || check(&cluster, "?cluster") == 503);
+    assert_eq!(check(&cluster, ""), 200);
+}
+
+#[test]
 fn trace_context_is_propagated_or_generated() {
     let cluster = start("trace", 1, json!({}));
     let seen = |sent: &str| {

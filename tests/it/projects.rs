@@ -537,6 +537,9 @@ fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
     disks.fill(&cluster, full);
 
     cluster.until("the worker has moved", || !hosts(healthy).contains(&host));
+    cluster.until("the drain is listed", || {
+        healthy.get_json(&format!("/v1/nodes/n{full}"))["disk_pressure"] == true
+    });
     write_site(&laptop, 204, &["worker"]);
     laptop.expect(0, healthy, "apply");
     for node in &cluster.nodes {
