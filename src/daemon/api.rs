@@ -125,8 +125,8 @@ type Context = State<Arc<ApiContext>>;
 /// The result type of most handlers.
 type ApiResult<T> = Result<Json<T>, ApiError>;
 
-/// Number of log lines or events buffered for a slow client: at most 4 MiB, at 16 KiB per line.
-const STREAM_QUEUE_CAPACITY: usize = 256;
+/// Number of log lines or events buffered for a slow client: at most 16 MiB of log text.
+const STREAM_QUEUE_CAPACITY: usize = 16;
 
 /// The base OpenAPI document. Paths are added when handlers are registered.
 #[derive(OpenApi)]

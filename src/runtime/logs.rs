@@ -30,9 +30,8 @@ use search::Follower;
 pub use search::{FollowEvent, LogFilter, LogSubscription, LogTimeRange, Search, SearchResult};
 use segments::Segments;
 
-/// The longest line in bytes; a longer one is stored as several. Docker's own log splits at 16 KiB
-/// too, so both runtimes show the same lines.
-pub const LINE_MAX: usize = 16 * 1024;
+/// The longest line in bytes; a longer one is stored as several.
+pub const LINE_MAX: usize = 1 << 20;
 
 /// Time allowed for capture tasks to flush pending output.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(20);

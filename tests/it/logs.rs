@@ -1,12 +1,15 @@
 //! Historical log and event search across components and nodes, after restarts and on a full disk.
 //! Uses real daemons.
 
+use std::fs::{self, File};
+
 use serde_json::{Value, json};
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::daemon::Daemon;
 use crate::support::disk::SmallDisk;
-use crate::support::maelctl::maelctl;
+use crate::support::maelctl::{address, command, maelctl};
+use crate::support::sample::testapp;
 
 fn lines(node: &Daemon, path: &str) -> Vec<Value> {
     let (status, body) = node.api("GET", path, "");
@@ -17,6 +20,39 @@ fn lines(node: &Daemon, path: &str) -> Vec<Value> {
 
 fn output(node: &Daemon, args: &[&str]) -> String {
     maelctl(node, args).1
+}
+
+#[test]
+fn a_long_line_on_another_node_is_followed_and_found_whole() {
+    let cluster = Cluster::start("long-line", 2);
+    let node = &cluster.nodes[0];
+    let document = json!({"command": [testapp()], "min": 1, "constraints": ["node=n1"]});
+    node.put("components", "api", &document.to_string());
+    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
+    node.put("sources", "api", &source.to_string());
+    cluster.routed_everywhere("api");
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("followed");
+    let mut follower = command(&address(node), &["logs", "api", "--follow"])
+        .stdout(File::create(&file).expect("a file"))
+        .spawn()
+        .expect("maelctl starts");
+    let followed = || fs::read_to_string(&file).expect("readable");
+    cluster.until("the follower is connected", || {
+        followed().contains("testapp listens")
+    });
+    assert_eq!(
+        node.ask("api.localhost", "/log?text=x&repeat=1000000").0,
+        200
+    );
+    let line = format!("out {} 0\n", "x".repeat(1_000_000));
+    cluster.until("the line is followed", || followed().contains(&line));
+    follower.kill().expect("killed");
+    follower.wait().expect("reaped");
+    cluster.until("the line is found", || {
+        output(node, &["logs", "api", "--grep", "out x"]).contains(&line)
+    });
 }
 
 #[test]

@@ -88,6 +88,7 @@ macro_rules! contract_tests {
             an_instance_gets_its_identity_in_its_environment,
             an_instance_has_a_port_of_its_own,
             both_streams_are_logged_and_kept_after_the_end,
+            a_line_of_one_mebibyte_is_logged_whole_and_once,
             a_follower_sees_lines_as_they_come,
             a_frozen_instance_does_not_answer_and_resumes_where_it_was,
             freezing_and_thawing_twice_is_no_error,
@@ -189,6 +190,25 @@ pub async fn both_streams_are_logged_and_kept_after_the_end(fixture: impl Runtim
             .count(),
         100
     );
+}
+
+pub async fn a_line_of_one_mebibyte_is_logged_whole_and_once(fixture: impl RuntimeFixture) {
+    let mut node = RuntimeHarness::new(fixture).await;
+    let (spec, started) = node.start("long", &[]).await;
+    let repeat = (1 << 20) - "out  0".len();
+    get(started.address, &format!("/log?text=x&repeat={repeat}")).await;
+    node.end(&spec.id).await;
+    let lengths = || {
+        let lines = node.logs.last_lines(&spec.id, 1000);
+        Vec::from_iter(
+            lines
+                .iter()
+                .filter(|line| line.contains("xx"))
+                .map(String::len),
+        )
+    };
+    eventually("both lines are stored", || async { lengths().len() >= 2 }).await;
+    assert_eq!(lengths(), [1 << 20; 2]);
 }
 
 pub async fn a_follower_sees_lines_as_they_come(fixture: impl RuntimeFixture) {

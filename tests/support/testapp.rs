@@ -15,7 +15,7 @@
 //! - `/events?ms=`: two server-sent events with that pause between them
 //! - `/record?path=&ms=`: appends the arrival time (milliseconds since 1970) and the lines of the
 //!   head to a file, separated by tabs, then waits
-//! - `/log?lines=&text=`: writes to both output streams
+//! - `/log?lines=&text=&repeat=`: writes to both output streams, with `text` repeated in each line
 //! - `/job?log=&ms=&fail=`: handles an SQS message or a batch in Lambda's format. Writes `begin`
 //!   and `end` to the file, takes up to `ms`, and fails the first attempt in `fail` percent of the
 //!   cases. Words in the text change this: `poison` always fails, `busy` is answered with 429 the
@@ -381,6 +381,7 @@ fn handle_request(
         }
         "/log" => {
             let text = request.query.get("text").map_or("line", String::as_str);
+            let text = text.repeat(request.number("repeat", 1) as usize);
             for n in 0..request.number("lines", 1) {
                 println!("out {text} {n}");
                 eprintln!("err {text} {n}");

@@ -439,6 +439,12 @@ pub struct LogLine {
     pub missing: bool,
 }
 
+impl LogLine {
+    /// Maximum length of the JSON encoding in bytes: 1 MiB of text, expanded up to sevenfold by
+    /// escaping control characters, plus the other fields.
+    pub const ENCODED_MAX: usize = 8 << 20;
+}
+
 /// An entry of the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EventView {

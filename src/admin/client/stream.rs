@@ -11,10 +11,6 @@ use crate::admin::api::{EventView, LogLine};
 use crate::admin::client::{ClientError, Target};
 use crate::model::failure::with_causes;
 
-/// Maximum line length in bytes: 16 KiB of text at worst-case (6x) JSON escaping, plus the other
-/// fields.
-const LINE_MAX: usize = 128 * 1024;
-
 /// A streaming response body. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct BodyStream {
@@ -59,6 +55,8 @@ impl BodyStream {
 pub struct LineStream<T> {
     body: BodyStream,
     rest: BytesMut,
+    /// Length of the prefix of `rest` that is known to contain no line feed.
+    scanned: usize,
     of: PhantomData<fn() -> T>,
 }
 
@@ -73,6 +71,7 @@ impl<T: DeserializeOwned> LineStream<T> {
         Self {
             body,
             rest: BytesMut::new(),
+            scanned: 0,
             of: PhantomData,
         }
     }
@@ -83,8 +82,8 @@ impl<T: DeserializeOwned> LineStream<T> {
     /// The connection broke or a line is malformed.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         loop {
-            if let Some(end) = self.rest.iter().position(|&b| b == b'\n') {
-                let line = self.rest.split_to(end);
+            if let Some(end) = self.rest[self.scanned..].iter().position(|&b| b == b'\n') {
+                let line = self.rest.split_to(std::mem::take(&mut self.scanned) + end);
                 self.rest.advance(1);
                 let line = serde_json::from_slice(&line);
                 return line.map(Some).map_err(|error| {
@@ -92,7 +91,8 @@ impl<T: DeserializeOwned> LineStream<T> {
                         .protocol(format!("cannot read a line of the answer: {error}"))
                 });
             }
-            if self.rest.len() > LINE_MAX {
+            self.scanned = self.rest.len();
+            if self.rest.len() > LogLine::ENCODED_MAX {
                 return Err(self.body.protocol("a line of the answer is too long"));
             }
             match self.body.next().await? {

@@ -178,6 +178,14 @@ export async function fetchJson(path, query = {}, signal = null) {
   return (await request(path, query, signal)).json();
 }
 
+/** A log line can have 1 MiB, and rendering hundreds of those would freeze the page. */
+const TEXT_MAX = 16_384;
+
+function truncated(line) {
+  if (line.text.length <= TEXT_MAX) return line;
+  return { ...line, text: `${line.text.slice(0, TEXT_MAX)}… (truncated; maelctl logs prints the whole line)` };
+}
+
 /** Reads log lines or events, and returns the last `query.tail` of them, each with `at` in milliseconds. */
 export async function fetchLines(path, query, signal, show = () => {}) {
   const reader = (await request(path, query, signal)).body.pipeThrough(new TextDecoderStream()).getReader();
@@ -189,7 +197,7 @@ export async function fetchLines(path, query, signal, show = () => {}) {
     const texts = (rest + part.value).split('\n');
     rest = texts.pop();
     count += texts.length;
-    const fresh = texts.slice(-query.tail).map((text) => JSON.parse(text));
+    const fresh = texts.slice(-query.tail).map((text) => truncated(JSON.parse(text)));
     const numbered = (line, index) => ({ ...line, at: Date.parse(line.at), number: count - fresh.length + index });
     lines = lines.concat(fresh.map(numbered)).slice(-query.tail);
     show(lines);

@@ -261,14 +261,6 @@ struct ClusterLogFollower {
     last: BTreeMap<NodeId, Wall>,
 }
 
-/// The outcome of a closed peer stream: whether it was established, and its last timestamp.
-struct PeerLogStreamOutcome {
-    node: NodeId,
-    name: String,
-    was_connected: bool,
-    last: Option<Wall>,
-}
-
 /// A line's timestamp, or `None` for a notice about the response itself.
 fn written_at(line: &LogLine) -> Option<Wall> {
     Wall::parse(&line.at).filter(|_| !line.component.is_empty())
@@ -293,22 +285,22 @@ impl ClusterLogFollower {
         }
         let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (kind, local_node) = (self.request.selection.kind, self.node.clone());
+        let mut local = std::pin::pin!(async {
+            while let Some(line) = logs::next(&mut follow, kind, &local_node).await {
+                if sender.send(line).await.is_err() {
+                    return;
+                }
+            }
+        });
+        // Never send outside the `select!`: unpolled peer futures could hold all channel capacity.
         loop {
-            let line = tokio::select! {
+            tokio::select! {
                 () = sender.closed() => return,
-                line = logs::next(&mut follow, self.request.selection.kind, &self.node) => match line {
-                    Some(line) => line,
-                    None => return,
-                },
-                Some(ended) = peer_tasks.next(), if !peer_tasks.is_empty() => {
-                    let PeerLogStreamOutcome { node, name, was_connected, last } = ended;
+                () = &mut local => return,
+                Some((node, last)) = peer_tasks.next(), if !peer_tasks.is_empty() => {
                     self.active.remove(&node);
                     self.last.extend(last.map(|last| (node, last)));
-                    if !was_connected {
-                        continue;
-                    }
-                    let text = format!("node {name} sends no more lines; they continue when it is back");
-                    logs::missing(&name, text)
                 }
                 _ = poll_timer.tick() => {
                     for (peer, name) in named_peers(&self.cluster) {
@@ -316,24 +308,20 @@ impl ClusterLogFollower {
                             peer_tasks.push(self.follow_peer(peer, name, None, &sender));
                         }
                     }
-                    continue;
                 }
-            };
-            if sender.send(line).await.is_err() {
-                return;
             }
         }
     }
 
     /// Forwards a peer's lines until its stream ends. A new stream resumes after the last line seen
-    /// from that peer.
+    /// from that peer. Resolves to the peer's ID and the timestamp of its last line.
     fn follow_peer(
         &self,
         peer: Peer,
         name: String,
         lines: Option<PeerLogStream>,
         sender: &mpsc::Sender<LogLine>,
-    ) -> impl Future<Output = PeerLogStreamOutcome> + Send + use<> {
+    ) -> impl Future<Output = (NodeId, Option<Wall>)> + Send + use<> {
         let (transport, sender) = (self.cluster.transport.clone(), sender.clone());
         let mut last = self.last.get(&peer.node).copied();
         let mut request = self.request.clone();
@@ -345,14 +333,7 @@ impl ClusterLogFollower {
                 Some(lines) => (Vec::new(), lines),
                 None => match PeerLogStream::open(&transport, peer, &request).await {
                     Ok(response) => response,
-                    Err(_) => {
-                        return PeerLogStreamOutcome {
-                            node,
-                            name,
-                            was_connected: false,
-                            last,
-                        };
-                    }
+                    Err(_) => return (node, last),
                 },
             };
             let mut tail = tail.into_iter();
@@ -362,21 +343,14 @@ impl ClusterLogFollower {
                     None => lines.next().await,
                 };
                 let Some(line) = line else {
-                    return PeerLogStreamOutcome {
-                        node,
-                        name,
-                        was_connected: true,
-                        last,
-                    };
+                    let text =
+                        format!("node {name} sends no more lines; they continue when it is back");
+                    _ = sender.send(logs::missing(&name, text)).await;
+                    return (node, last);
                 };
                 last = written_at(&line).max(last);
                 if sender.send(line).await.is_err() {
-                    return PeerLogStreamOutcome {
-                        node,
-                        name,
-                        was_connected: true,
-                        last,
-                    };
+                    return (node, last);
                 }
             }
         }

@@ -23,11 +23,12 @@ use crate::gossip::Peer;
 use crate::model::terminal::sanitized;
 use crate::proxy::PeerStream;
 use crate::runtime::logs::{
-    FollowEvent, Line, LogFilter, LogKind, LogStore, LogSubscription, Search, SearchResult, Stream,
+    FollowEvent, LINE_MAX, Line, LogFilter, LogKind, LogStore, LogSubscription, Search,
+    SearchResult, Stream,
 };
 use crate::transport::{DataReader, Transport};
 
-/// Per-line read timeout for a peer's tail. Allows for a few round trips and a busy disk.
+/// Read timeout for a peer's tail. Allows for a few round trips and a busy disk.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Search time limit per node. A plain-text search scans a gigabyte in seconds.
@@ -53,15 +54,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 /// each of two nodes.
 const TAILS_MAX: usize = 64 << 20;
 
-/// Minimum byte budget per node: a few thousand lines, even with a hundred nodes.
-const TAIL_MIN: usize = 1 << 20;
+/// Minimum byte budget per node: fits the longest line, even with a hundred nodes.
+const TAIL_MIN: usize = LINE_MAX + LINE_MAX / 4;
 
 /// Write buffer size in bytes.
 const WRITE_BUFFER_SIZE: usize = 16 * 1024;
-
-/// Maximum encoded line length in bytes. Fits 16 KiB of text, expanded up to sixfold by JSON
-/// escaping, plus metadata.
-const LINE_MAX: usize = 128 * 1024;
 
 /// Selects log lines of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -341,7 +338,10 @@ impl PeerLogStream {
             let PeerStream { mut send, receive } = stream_request.send(transport, peer).await?;
             send.shutdown().await?;
             let mut peer = Self {
-                lines: FramedRead::new(receive, LinesCodec::new_with_max_length(LINE_MAX)),
+                lines: FramedRead::new(
+                    receive,
+                    LinesCodec::new_with_max_length(LogLine::ENCODED_MAX),
+                ),
             };
             let tail = peer.tail(request).await?;
             Ok((tail, peer))
@@ -354,7 +354,12 @@ impl PeerLogStream {
     async fn tail(&mut self, request: &LogRequest) -> Result<Vec<LogLine>, TailError> {
         let (mut tail, mut bytes) = (Vec::new(), 0);
         loop {
+            let buffered = self.lines.read_buffer().len();
             let line = tokio::time::timeout(READ_TIMEOUT, self.lines.next()).await;
+            if line.is_err() && self.lines.read_buffer().len() > buffered {
+                // A long line is still arriving.
+                continue;
+            }
             let line = match line.map_err(|_| TailError::TimedOut)? {
                 None => return Err(TailError::Disconnected),
                 Some(line) => line?,
@@ -368,7 +373,7 @@ impl PeerLogStream {
             bytes += line.len() as u64;
             // Allow twice the byte limit, to cover metadata and JSON escaping.
             let limit = request.selection.bytes.unwrap_or(TAILS_MAX as u64);
-            if bytes > limit.saturating_mul(2).max(LINE_MAX as u64 * 2) {
+            if bytes > limit.saturating_mul(2).max(LogLine::ENCODED_MAX as u64 * 2) {
                 return Err(TailError::TooLarge);
             }
             tail.push(serde_json::from_str(&line)?);

@@ -16,9 +16,12 @@ use super::retry::RetryBackoff;
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::base::time::{Backoff, Wall};
-use crate::runtime::logs::{Line, Stream};
+use crate::runtime::logs::{LINE_MAX, Line, Stream};
 
-/// Maximum lines per log store write. Bounds memory (16 KiB per line); batches never wait to fill.
+/// Docker splits longer lines into fragments of this many bytes.
+const FRAGMENT_BYTES: usize = 16 * 1024;
+
+/// Maximum lines or fragments per log store write. Bounds memory; batches never wait to fill.
 const BATCH_LINES_MAX: usize = 64;
 
 /// Stored lines scanned for the resume position. More lines than this within one millisecond would
@@ -70,6 +73,18 @@ impl LogCursors {
     fn latest(&self) -> Wall {
         self.0[0].at.max(self.0[1].at)
     }
+
+    /// The time from which to reread. Includes a line that was incomplete when the stream broke.
+    fn resume_from(&self) -> Wall {
+        let incomplete = self
+            .0
+            .iter()
+            .filter(|cursor| cursor.seen == 0 && cursor.at > Wall(0));
+        incomplete
+            .map(|cursor| cursor.at)
+            .min()
+            .unwrap_or_else(|| self.latest())
+    }
 }
 
 fn index(stream: Stream) -> usize {
@@ -77,11 +92,37 @@ fn index(stream: Stream) -> usize {
 }
 
 impl LogCursor {
-    fn advance(&mut self, at: Wall) {
+    /// Records that a line has begun but is not stored yet.
+    fn begin(&mut self, at: Wall) {
         if at > self.at {
-            *self = Self { at, seen: 1 };
-        } else if at == self.at {
-            self.seen += 1;
+            *self = Self { at, seen: 0 };
+        }
+    }
+
+    fn advance(&mut self, at: Wall) {
+        self.begin(at);
+        self.seen += usize::from(at == self.at);
+    }
+}
+
+/// A line's timestamp, stream and bytes.
+type Record = (Wall, Stream, Vec<u8>);
+
+/// Reassembles Docker's fragments into lines of up to [`LINE_MAX`] bytes, per stream.
+#[derive(Debug, Default)]
+struct Reassembler([Option<Record>; 2]);
+
+impl Reassembler {
+    fn push(&mut self, at: Wall, stream: Stream, bytes: &[u8], complete: &mut Vec<Record>) {
+        let partial = &mut self.0[index(stream)];
+        let terminated = bytes.strip_suffix(b"\n");
+        let text = terminated.unwrap_or(bytes);
+        complete.extend(partial.take_if(|(_, _, line)| line.len() + text.len() > LINE_MAX));
+        let (_, _, line) = partial.get_or_insert_with(|| (at, stream, Vec::new()));
+        line.extend_from_slice(text);
+        // The `local` log driver of Docker 20.10 omits the line feed after the last fragment.
+        if terminated.is_some() || text.len() < FRAGMENT_BYTES {
+            complete.extend(partial.take());
         }
     }
 }
@@ -183,7 +224,7 @@ async fn read(
     follow: bool,
     position: &mut LogCursors,
 ) -> ReadOutcome {
-    let since = Duration::from_millis(position.latest().0).saturating_sub(REORDER_WINDOW);
+    let since = Duration::from_millis(position.resume_from().0).saturating_sub(REORDER_WINDOW);
     let since = i32::try_from(since.as_secs()).unwrap_or(i32::MAX);
     let options = LogsOptionsBuilder::new()
         .follow(follow)
@@ -201,10 +242,12 @@ async fn read(
         until: *position,
         passed: [0; 2],
     };
-    while let Some(chunk) = chunks.next().await {
-        let mut lines = Vec::with_capacity(chunk.len());
-        let mut end = None;
-        for output in chunk {
+    let mut reassembler = Reassembler::default();
+    loop {
+        let chunk = chunks.next().await;
+        let mut end = chunk.is_none().then_some(ReadOutcome::Closed);
+        let mut records = Vec::new();
+        for output in chunk.into_iter().flatten() {
             let output = match output {
                 Ok(output) => output,
                 Err(error) => {
@@ -220,7 +263,15 @@ async fn read(
                     break;
                 }
             };
-            let (at, stream, text) = parse(&output, position.latest());
+            let (at, stream, bytes) = parse(&output, position.latest());
+            reassembler.push(at, stream, bytes, &mut records);
+        }
+        // Only the final pass stores incomplete lines. Otherwise the next pass rereads them.
+        if end.is_some() && !follow {
+            records.extend(reassembler.0.iter_mut().filter_map(Option::take));
+        }
+        let mut lines = Vec::with_capacity(records.len());
+        for (at, stream, bytes) in records {
             if skip.is_known(stream, at) {
                 continue;
             }
@@ -229,21 +280,25 @@ async fn read(
                 at,
                 instance: id.clone(),
                 stream,
-                text: text.into_owned(),
+                text: String::from_utf8_lossy(&bytes).into_owned(),
             });
         }
-        let (logs, component) = (Arc::clone(&shared.logs), component.clone());
-        // Waiting for the write loses no output: Docker buffers unread lines during a disk stall.
-        on_disk(move || logs.append(&component, lines)).await;
+        for (at, stream, _) in reassembler.0.iter().flatten() {
+            position.0[index(*stream)].begin(*at);
+        }
+        if !lines.is_empty() {
+            let (logs, component) = (Arc::clone(&shared.logs), component.clone());
+            // Waiting loses no output: Docker buffers unread lines during a disk stall.
+            on_disk(move || logs.append(&component, lines)).await;
+        }
         if let Some(end) = end {
             return end;
         }
     }
-    ReadOutcome::Closed
 }
 
 /// Parses a line's timestamp prefix, falling back to `last` because some drivers store none.
-fn parse(output: &LogOutput, last: Wall) -> (Wall, Stream, std::borrow::Cow<'_, str>) {
+fn parse(output: &LogOutput, last: Wall) -> (Wall, Stream, &[u8]) {
     let (stream, bytes) = match output {
         LogOutput::StdErr { message } => (Stream::Stderr, message),
         LogOutput::StdOut { message }
@@ -254,9 +309,9 @@ fn parse(output: &LogOutput, last: Wall) -> (Wall, Stream, std::borrow::Cow<'_, 
         && let Ok(time) = std::str::from_utf8(&bytes[..space])
         && let Some(at) = Wall::parse(time)
     {
-        return (at, stream, String::from_utf8_lossy(&bytes[space + 1..]));
+        return (at, stream, &bytes[space + 1..]);
     }
-    (last, stream, String::from_utf8_lossy(bytes))
+    (last, stream, bytes)
 }
 
 #[cfg(test)]
@@ -269,8 +324,12 @@ mod tests {
         let output = LogOutput::StdErr { message };
         let (at, stream, text) = parse(&output, Wall(0));
         assert_eq!(
-            (at, stream, &*text),
-            (Wall(1_795_460_647_681), Stream::Stderr, "hello  world\n")
+            (at, stream, text),
+            (
+                Wall(1_795_460_647_681),
+                Stream::Stderr,
+                &b"hello  world\n"[..]
+            )
         );
     }
 
@@ -281,8 +340,34 @@ mod tests {
         };
         assert_eq!(
             parse(&output, Wall(9)),
-            (Wall(9), Stream::Stdout, "no time here".into())
+            (Wall(9), Stream::Stdout, &b"no time here"[..])
         );
+    }
+
+    #[test]
+    fn fragments_are_reassembled_per_stream_up_to_the_limit() {
+        let lengths = |fragments, last: &[u8]| {
+            let (mut reassembler, mut lines) = (Reassembler::default(), Vec::new());
+            for _ in 0..fragments {
+                reassembler.push(Wall(1), Stream::Stdout, &[b'x'; FRAGMENT_BYTES], &mut lines);
+            }
+            reassembler.push(Wall(2), Stream::Stderr, b"error\n", &mut lines);
+            reassembler.push(Wall(1), Stream::Stdout, last, &mut lines);
+            Vec::from_iter(lines.iter().map(|(_, _, line)| line.len()))
+        };
+        assert_eq!(lengths(2, b"end\n"), [5, 2 * FRAGMENT_BYTES + 3]);
+        assert_eq!(lengths(2, b"end"), [5, 2 * FRAGMENT_BYTES + 3]);
+        assert_eq!(lengths(64, b"\n"), [5, LINE_MAX]);
+        assert_eq!(lengths(65, b""), [LINE_MAX, 5, FRAGMENT_BYTES]);
+    }
+
+    #[test]
+    fn reading_resumes_at_an_incomplete_line() {
+        let mut position = LogCursors::of([(Stream::Stderr, Wall(9000))].into_iter());
+        position.0[0].begin(Wall(5));
+        assert_eq!(position.resume_from(), Wall(5));
+        position.0[0].advance(Wall(5));
+        assert_eq!(position.resume_from(), Wall(9000));
     }
 
     #[test]

@@ -1,23 +1,30 @@
 //! Searches local logs, newest first, and follows new lines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use memchr::memmem::Finder;
+use parking_lot::Mutex;
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::broadcast;
+use tokio::sync::mpsc;
 
 use super::segments::{self, RawLine};
-use super::{Line, LogKind, LogName, LogStore, Stream};
+use super::{LINE_MAX, Line, LogKind, LogName, LogStore, Stream};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Wall;
 
 /// Maximum number of lines that a log follower may lag behind: about 100 KiB at 100 bytes per line.
 /// A terminal over SSH prints about 10,000 lines per second, so this covers a 100 ms stall.
 pub(super) const FOLLOW_LAG: usize = 1024;
+
+/// Maximum bytes of text that a log follower may lag behind.
+pub(super) const FOLLOW_LAG_BYTES: usize = 8 * LINE_MAX;
+
+/// Bytes of non-matching text after which a follower yields to other tasks.
+const YIELD_BYTES: usize = 64 * 1024;
 
 /// Bytes added to each line's text length when enforcing the result size limit.
 const LINE_OVERHEAD_BYTES: u64 = 200;
@@ -91,7 +98,8 @@ pub enum FollowEvent {
 /// A subscription to new lines. The buffer is bounded, so a lagging reader gets [`FollowEvent::Gap`].
 #[derive(Debug)]
 pub struct LogSubscription {
-    lines: broadcast::Receiver<(u64, Arc<Line>)>,
+    backlog: Arc<Mutex<Backlog>>,
+    wakeups: mpsc::Receiver<()>,
     search: Search,
     seen: BTreeMap<ComponentName, u64>,
     /// The previous line, if it matched.
@@ -102,7 +110,33 @@ pub struct LogSubscription {
 #[derive(Debug)]
 pub(super) struct Follower {
     selection: LogFilter,
-    lines: broadcast::Sender<(u64, Arc<Line>)>,
+    backlog: Arc<Mutex<Backlog>>,
+    wakeups: mpsc::Sender<()>,
+}
+
+/// A follower's unread lines with their write numbers. Drops the oldest lines when full.
+#[derive(Debug, Default)]
+struct Backlog {
+    lines: VecDeque<(u64, Arc<Line>)>,
+    bytes: usize,
+    dropped: u64,
+}
+
+impl Backlog {
+    fn push(&mut self, write: u64, line: Arc<Line>) {
+        self.bytes += line.text.len();
+        self.lines.push_back((write, line));
+        while self.lines.len() > FOLLOW_LAG || self.bytes > FOLLOW_LAG_BYTES {
+            self.pop();
+            self.dropped += 1;
+        }
+    }
+
+    fn pop(&mut self) -> Option<(u64, Arc<Line>)> {
+        let (write, line) = self.lines.pop_front()?;
+        self.bytes -= line.text.len();
+        Some((write, line))
+    }
 }
 
 impl Follower {
@@ -113,23 +147,31 @@ impl Follower {
                 .iter()
                 .filter(|line| self.selection.matches_line(&raw(line)))
             {
-                _ = self.lines.send((write, Arc::new(line.clone())));
+                let line = Arc::new(line.clone());
+                self.backlog.lock().push(write, line);
+                // A full channel means that a wakeup is already pending.
+                _ = self.wakeups.try_send(());
             }
         }
-        self.lines.receiver_count() > 0
+        !self.wakeups.is_closed()
     }
 }
 
 impl LogSubscription {
     /// Waits for the next line. `None` once the log store is dropped. Cancel safe.
     pub async fn next(&mut self) -> Option<FollowEvent> {
+        let mut scanned = 0;
         loop {
-            let (write, line) = match self.lines.recv().await {
-                Ok(next) => next,
-                Err(broadcast::error::RecvError::Lagged(count)) => {
-                    return Some(FollowEvent::Gap(count));
+            let next = {
+                let mut backlog = self.backlog.lock();
+                if backlog.dropped > 0 {
+                    return Some(FollowEvent::Gap(std::mem::take(&mut backlog.dropped)));
                 }
-                Err(broadcast::error::RecvError::Closed) => return None,
+                backlog.pop()
+            };
+            let Some((write, line)) = next else {
+                self.wakeups.recv().await?;
+                continue;
             };
             let seen = self.seen.get(&line.instance.component());
             let previous = self.previous.take();
@@ -140,6 +182,11 @@ impl LogSubscription {
             {
                 self.previous = Some(Arc::clone(&line));
                 return Some(FollowEvent::Line(line));
+            }
+            scanned += line.text.len() + 1;
+            if scanned >= YIELD_BYTES {
+                scanned = 0;
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -358,12 +405,14 @@ impl LogStore {
         search: &Search,
         should_continue: impl FnMut() -> bool,
     ) -> (SearchResult, LogSubscription) {
-        let (sender, lines) = broadcast::channel(FOLLOW_LAG);
+        let (sender, wakeups) = mpsc::channel(1);
+        let backlog = Arc::default();
         let mut followers = self.shared.followers.lock();
-        followers.retain(|follower| follower.lines.receiver_count() > 0);
+        followers.retain(|follower| !follower.wakeups.is_closed());
         followers.push(Follower {
             selection: search.selection.clone(),
-            lines: sender,
+            backlog: Arc::clone(&backlog),
+            wakeups: sender,
         });
         drop(followers);
         let mut found = self.search(search, should_continue);
@@ -371,7 +420,8 @@ impl LogStore {
         (
             found,
             LogSubscription {
-                lines,
+                backlog,
+                wakeups,
                 search,
                 seen,
                 previous: None,

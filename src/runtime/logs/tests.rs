@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 
-use super::search::FOLLOW_LAG;
+use super::search::{FOLLOW_LAG, FOLLOW_LAG_BYTES};
 use super::*;
 
 #[test]
@@ -248,6 +248,23 @@ async fn a_follower_gets_old_and_new_lines_and_sees_a_gap() {
 }
 
 #[tokio::test]
+async fn a_followers_backlog_is_bounded_in_bytes() {
+    let (dir, component) = bench();
+    let logs = LogStore::open(dir.path()).expect("a log store");
+    let (_, mut follow) = logs.follow(&component, 0, None);
+    let long = Line {
+        text: "x".repeat(LINE_MAX),
+        ..line(1, 0, "")
+    };
+    logs.append(
+        &component,
+        vec![long.clone(); FOLLOW_LAG_BYTES / LINE_MAX + 2],
+    );
+    assert!(follow.next().await == Some(FollowEvent::Gap(2)));
+    assert!(follow.next().await == Some(FollowEvent::Line(Arc::new(long))));
+}
+
+#[tokio::test]
 async fn a_follower_of_one_instance_gets_no_lines_of_others() {
     let (dir, component) = bench();
     let logs = LogStore::open(dir.path()).expect("a log book");
@@ -312,11 +329,11 @@ fn find(logs: &LogStore, selection: LogFilter) -> SearchResult {
     logs.search(&Search::new(selection).expect("a search"), || true)
 }
 
-/// Writes maximum-length lines that zstd can only compress by half.
+/// Writes 16 KiB lines that zstd can only compress by half.
 fn flood(logs: &LogStore, component: &ComponentName, times: std::ops::Range<u64>) {
     for n in times {
         let mut rng = crate::base::rng::Rng::from_seed(n);
-        let parts = (0..LINE_MAX / 16).map(|_| format!("{:016x}", rng.next_u64()));
+        let parts = (0..1024).map(|_| format!("{:016x}", rng.next_u64()));
         let text = parts.collect::<Vec<_>>().concat();
         logs.append(
             component,

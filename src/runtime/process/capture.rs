@@ -16,7 +16,7 @@ use super::record::InstanceDir;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::runtime::logs::{LINE_MAX, Line, LogStore, Stream};
 
-/// Bytes read at once: less than a millisecond of work.
+/// Bytes read at once, unless a line is longer: less than a millisecond of work.
 const CHUNK: usize = 64 * 1024;
 
 /// Bytes read per stream before yielding to the caller: about 5 ms of work.
@@ -43,6 +43,8 @@ struct OutputFile {
     file: File,
     /// The offset of the first byte that is not in the log yet.
     position: u64,
+    /// Length of the unterminated line at `position`, which is not read again until it grows.
+    partial: u64,
     /// The offset up to which the file is a hole.
     freed: u64,
 }
@@ -119,7 +121,7 @@ impl OutputCapture {
     pub(super) fn is_behind(&self) -> bool {
         let is_behind = |output: &OutputFile| {
             let metadata = output.file.metadata();
-            metadata.is_ok_and(|metadata| metadata.len() > output.position)
+            metadata.is_ok_and(|metadata| metadata.len() > output.position + output.partial)
         };
         self.outputs.iter().any(is_behind)
     }
@@ -172,6 +174,7 @@ impl OutputFile {
             stream,
             file,
             position,
+            partial: 0,
             freed: position / BLOCK * BLOCK,
         })
     }
@@ -186,13 +189,22 @@ impl OutputFile {
         self.skip_backlog(sink)?;
         let mut chunk = vec![0; CHUNK];
         let mut total = 0;
+        self.partial = 0;
         loop {
             let count = self.file.read_at(&mut chunk, self.position)?;
-            let used = lines_in(&chunk[..count], last, |texts| sink(self.stream, texts));
+            let is_at_end = count < chunk.len();
+            let used = lines_in(&chunk[..count], last && is_at_end, |texts| {
+                sink(self.stream, texts)
+            });
+            if used == 0 && !is_at_end {
+                chunk = vec![0; LINE_MAX + 1];
+                continue;
+            }
             self.position += used as u64;
             total += used;
             self.free();
-            if used == 0 || (count < CHUNK && !last) {
+            if used == 0 || (is_at_end && !last) {
+                self.partial = (count - used) as u64;
                 return Ok(false);
             }
             if total >= DRAIN_MAX {
@@ -248,12 +260,15 @@ impl OutputFile {
 }
 
 /// Passes complete lines to `sink` and returns the number of bytes consumed. An incomplete line is
-/// left unread unless it reaches `LINE_MAX` or `last` is set.
+/// left unread unless it exceeds `LINE_MAX` or `last` is set.
 fn lines_in(bytes: &[u8], last: bool, sink: impl FnOnce(Vec<String>)) -> usize {
-    let end = match bytes.iter().rposition(|byte| *byte == b'\n') {
+    let end = match memchr::memrchr(b'\n', bytes) {
         Some(at) => at + 1,
-        None if last => bytes.len().min(LINE_MAX),
-        None if bytes.len() >= LINE_MAX => LINE_MAX,
+        // Do not split before a UTF-8 continuation byte.
+        None if bytes.len() > LINE_MAX => (LINE_MAX - 3..=LINE_MAX)
+            .rfind(|at| bytes[*at] & 0xc0 != 0x80)
+            .unwrap_or(LINE_MAX),
+        None if last => bytes.len(),
         None => return 0,
     };
     let whole = bytes[..end].strip_suffix(b"\n").unwrap_or(&bytes[..end]);
@@ -331,6 +346,20 @@ mod tests {
             .find(|line| line.stream == Stream::System)
             .expect("a gap is told");
         assert!(gap.text.contains("were skipped"), "{gap:?}");
+    }
+
+    #[test]
+    fn a_long_line_written_in_parts_stays_whole() {
+        let mut bench = Fixture::new();
+        let half = "é".repeat(LINE_MAX / 4);
+        for _ in 0..2 {
+            bench.write(half.as_bytes());
+            assert!(bench.capture.is_behind());
+            assert!(bench.drain(false).is_empty() && !bench.capture.is_behind());
+        }
+        bench.write(format!("\n{half}").as_bytes());
+        assert!(bench.drain(false) == [half.repeat(2)]);
+        assert!(bench.drain(true) == [half.repeat(2), half]);
     }
 
     #[test]
