@@ -34,6 +34,7 @@ mod freezer;
 pub mod listening;
 pub mod logs;
 pub mod mesh_names;
+mod oom;
 pub mod probe;
 pub mod process;
 mod supervisor;
@@ -288,6 +289,8 @@ pub enum RuntimeEvent {
     /// An instance exited, whether or not it was asked to stop. Reported exactly once per started
     /// or adopted instance.
     Exited(InstanceId, InstanceExit),
+    /// The kernel OOM-killed at least one process of an instance that is still running.
+    ChildOomKilled(InstanceId),
     /// The runtime cannot be reached. Its instances may still be running.
     Disconnected(String),
     /// The runtime is reachable again. Call [`Runtime::adopt`] to list the running instances.

@@ -48,6 +48,8 @@ pub enum ProblemKind {
     Queue,
     /// Messages went to a dead-letter queue.
     DeadLetter,
+    /// A child process was OOM-killed, and its instance kept running.
+    OomKill,
     /// A node is down, or was stopped and not removed.
     Node,
     /// The disk of a node is nearly full.

@@ -28,6 +28,8 @@ pub enum EventKind {
     Crashed,
     /// An instance reached its limit of consecutive failed health checks.
     Unhealthy,
+    /// A child process was OOM-killed, and its instance kept running.
+    OomKilled,
     /// A start or an event source failed (a run of a schedule, reading a queue), or a node cannot
     /// find its cluster.
     Failed,

@@ -15,6 +15,7 @@ pub(super) mod tree;
 mod user;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -36,6 +37,7 @@ use super::exec::Pipes;
 use super::files::{FileAccess, InstanceFiles, SettingsFiles};
 use super::freezer;
 use super::logs::LogStore;
+use super::oom;
 use super::{
     AdoptedInstance, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, IsolationConfig,
     Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening,
@@ -61,6 +63,9 @@ use tree::ProcessTree;
 
 /// Output poll interval while an instance is writing, short enough for near-real-time following.
 const POLL_BUSY: Duration = Duration::from_millis(10);
+
+/// Poll interval for an instance's OOM kill counter.
+const OOM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Output poll interval for idle instances.
 const POLL_QUIET: Duration = Duration::from_millis(200);
@@ -519,6 +524,7 @@ impl Inner {
             on_disk(move || capture.lock().drain(last))
         };
         let mut interval = POLL_BUSY;
+        let mut oom_watch = Box::pin(self.watch_oom_kills(&running, new));
         loop {
             let copied = async {
                 tokio::select! {
@@ -532,6 +538,7 @@ impl Inner {
                 biased;
                 () = self.detached.cancelled() => return,
                 _ = handle.readable() => break,
+                never = &mut oom_watch => match never {},
                 has_more = copied => has_more,
             };
             interval = if has_more {
@@ -540,6 +547,7 @@ impl Inner {
                 POLL_QUIET.min(interval * 2)
             };
         }
+        drop(oom_watch);
         let this = Arc::clone(&self);
         let ended = Arc::clone(&running);
         let exit = tokio::task::spawn_blocking(move || this.end(&ended, &handle)).await;
@@ -556,6 +564,21 @@ impl Inner {
         // Fails if the receiver was dropped during shutdown.
         let exit = RuntimeEvent::Exited(id, exit.unwrap_or_default());
         let _ = self.events.send(exit).await;
+    }
+
+    /// Reports OOM kills of child processes. Must be dropped when the leader exits.
+    async fn watch_oom_kills(&self, running: &RunningProcess, new: bool) -> Infallible {
+        let mut reported = if new { 0 } else { running.group.oom_kills() };
+        loop {
+            tokio::time::sleep(OOM_POLL_INTERVAL).await;
+            let kills = running.group.oom_kills();
+            if kills > reported {
+                reported = kills;
+                tokio::time::sleep(oom::SURVIVAL_TIME).await;
+                let event = RuntimeEvent::ChildOomKilled(running.record.id.clone());
+                _ = self.events.send(event).await;
+            }
+        }
     }
 
     /// Cleans up after the leader has exited. Blocks for a few milliseconds.
@@ -577,7 +600,7 @@ impl Inner {
                 .or_else(|| status.terminating_signal().map(|signal| 128 + signal))
         });
         let code = code.or_else(|| running.instance_dir.exit_code());
-        let out_of_memory = running.group.was_out_of_memory();
+        let out_of_memory = running.group.oom_kills() > 0;
         running.group.remove();
         self.files.remove(id);
         let kills = tree::out_of_memory_kills();

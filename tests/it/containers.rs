@@ -81,6 +81,34 @@ impl Drop for ContainerCleanup<'_> {
 
 #[test]
 #[ignore = "requires Docker"]
+fn an_oom_killed_child_process_is_an_event_a_log_line_and_a_problem() {
+    let image = TestImage::get();
+    let cluster = Cluster::start_of("child-oom", 1, "docker");
+    let node = &cluster.nodes[0];
+    let document = json!({
+        "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "max": 1,
+        "memory": {"reserve": "16MiB", "limit": "32MiB"}, "stop": {"grace": "1s"},
+    });
+    node.put("components", "forks", &document.to_string());
+    let source = json!({"component": "forks", "http": {"host": "forks.localhost"}});
+    node.put("sources", "forks", &source.to_string());
+    cluster.routed_everywhere("forks");
+    let (_, status) = node.ask("forks.localhost", "/alloc-child");
+    assert!(status.contains("SIGKILL"), "{status}");
+    node.until("the problem opens", || {
+        node.get_json("/v1/overview")["problems"]["oom-kill/forks"].is_object()
+    });
+    let (_, events) = node.api("GET", "/v1/events?component=forks", "");
+    assert!(
+        events.contains("oom-killed") && !events.contains("crashed"),
+        "{events}"
+    );
+    let (_, log) = node.api("GET", "/v1/logs/forks", "");
+    assert!(log.contains("a child process ran out of memory"), "{log}");
+}
+
+#[test]
+#[ignore = "requires Docker"]
 fn a_component_stays_on_the_node_that_has_its_volume() {
     let image = TestImage::get();
     let mut cluster = Cluster::start_of("volume", 2, "docker");

@@ -823,7 +823,9 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
         {
             RuntimeEvent::Reconnected => back += 1,
             RuntimeEvent::Exited(id, end) if id == ends.id && exit.is_none() => exit = Some(end),
-            event @ (RuntimeEvent::Exited(..) | RuntimeEvent::Disconnected(_)) => {
+            event @ (RuntimeEvent::Exited(..)
+            | RuntimeEvent::ChildOomKilled(_)
+            | RuntimeEvent::Disconnected(_)) => {
                 panic!("{event:?}")
             }
         }

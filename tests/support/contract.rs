@@ -707,6 +707,7 @@ impl<B: RuntimeFixture> RuntimeHarness<B> {
         match event {
             RuntimeEvent::Exited(ended, exit) if ended == *id => exit,
             RuntimeEvent::Exited(..)
+            | RuntimeEvent::ChildOomKilled(_)
             | RuntimeEvent::Disconnected(_)
             | RuntimeEvent::Reconnected => {
                 panic!("unexpected: {event:?}")

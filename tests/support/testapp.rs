@@ -12,6 +12,7 @@
 //! - `/probe`: responds with `probe ok`, or fails as the file in `FAULT_FILE` says (see `probe`)
 //! - `/echo`: sends the body back as it arrives
 //! - `/spawn-child`: starts a sleeping child in its own process group and answers with its pid
+//! - `/alloc-child`: runs a child that allocates 256 MiB and responds with its exit status
 //! - `/events?ms=`: two server-sent events with that pause between them
 //! - `/record?path=&ms=`: appends the arrival time (milliseconds since 1970) and the lines of the
 //!   head to a file, separated by tabs, then waits
@@ -74,6 +75,10 @@ fn main() {
                 Ok(_) => println!("connected"),
                 Err(error) => println!("not connected: {error}"),
             }
+            exit(0);
+        }
+        Some("alloc") => {
+            std::hint::black_box(vec![1_u8; 256 << 20]);
             exit(0);
         }
         _ => {}
@@ -372,6 +377,10 @@ fn handle_request(
             let memory = vec![1_u8; bytes].leak();
             format!("{} bytes\n", memory.len())
         }
+        "/alloc-child" => Command::new(std::env::current_exe()?)
+            .arg("alloc")
+            .status()?
+            .to_string(),
         "/spawn-child" => {
             let child = Command::new(std::env::current_exe()?)
                 .arg("sleep")

@@ -87,7 +87,16 @@ export function pastProblem(problem) {
   );
 }
 
-const BAD_EVENTS = new Set(['crashed', 'unhealthy', 'failed', 'rollout-failed', 'rolled-back', 'down', 'exposed']);
+const BAD_EVENTS = new Set([
+  'crashed',
+  'oom-killed',
+  'unhealthy',
+  'failed',
+  'rollout-failed',
+  'rolled-back',
+  'down',
+  'exposed',
+]);
 
 /** Whom an event concerns. Instances have names that nobody knows. */
 const eventSubject = (event) => (event.what === 'instance' && event.component) || event.subject;

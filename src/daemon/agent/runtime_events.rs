@@ -1,5 +1,6 @@
 //! Opens the runtime and forwards its instance events to the node task.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,12 +10,14 @@ use super::instance_worker::WorkerContext;
 use super::sessions;
 use super::task::{Message, NodeInfoUpdate};
 use crate::activation::ActivationInput;
+use crate::base::clock::Clock;
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::daemon::DaemonError;
 use crate::daemon::config::{Config, RuntimeChoice};
 use crate::daemon::lifecycle::standalone;
+use crate::model::event_kind::EventKind;
 use crate::proxy::components::ComponentLookup as _;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::logs::{LogStore, Retention};
@@ -26,6 +29,10 @@ const ADOPT_RETRY: Duration = Duration::from_secs(2);
 
 /// Capacity of the runtime event channel. Each event becomes one message to the node task.
 const EVENT_CHANNEL_CAPACITY: usize = 1024;
+
+/// Minimum interval between an instance's OOM kill events, so that a process that is killed in a
+/// loop cannot flood the event log.
+const OOM_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An opened runtime and the instances left by the previous daemon.
 pub(crate) struct OpenRuntime {
@@ -132,6 +139,8 @@ pub(crate) async fn follow_runtime(
     mut events: mpsc::Receiver<RuntimeEvent>,
     worker_context: Arc<WorkerContext>,
 ) {
+    let clock = Clock::new();
+    let mut oom_events: BTreeMap<InstanceId, Mono> = BTreeMap::new();
     while let Some(event) = events.recv().await {
         match event {
             RuntimeEvent::Exited(id, exit) => {
@@ -150,6 +159,19 @@ pub(crate) async fn follow_runtime(
                         },
                     )
                     .await;
+            }
+            RuntimeEvent::ChildOomKilled(id) => {
+                let text = "a child process ran out of memory and was killed (raise memory.limit)";
+                worker_context.logs.system(Clock::wall(), &id, text);
+                let now = clock.mono();
+                oom_events.retain(|_, at| now.since(*at) < OOM_EVENT_INTERVAL);
+                oom_events.entry(id).or_insert_with_key(|id| {
+                    tracing::warn!(instance = %id, "a child process was OOM-killed");
+                    worker_context
+                        .event_log
+                        .record_instance_event(EventKind::OomKilled, id, text);
+                    now
+                });
             }
             RuntimeEvent::Disconnected(reason) => {
                 tracing::warn!(

@@ -184,6 +184,13 @@ impl Monitor {
                     let text = format!("On node {}: {}.", record.name, entry.text);
                     found.push(problem(ProblemKind::Unhealthy, component, previous, text));
                 }
+            } else if entry.what == EventKind::OomKilled {
+                let (_, instance) = entry.subject.parts();
+                let text = format!(
+                    "In instance {instance} on node {}, {}.",
+                    record.name, entry.text
+                );
+                found.push(problem(ProblemKind::OomKill, component, entry.at, text));
             } else if matches!(entry.what, EventKind::RolledBack | EventKind::RolloutFailed) {
                 let text = format!("{}.", entry.text.replacen("revision", "Revision", 1));
                 found.push(problem(ProblemKind::Rollback, component, entry.at, text));
@@ -369,6 +376,14 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         ProblemKind::MissingRun => ("source", "A run of {} is missing", &[RUNS, RUN]),
         ProblemKind::Queue => ("source", "Messages of {} pile up", &[QUEUES, LOGS]),
         ProblemKind::DeadLetter => ("source", "{} has dead letters", &[QUEUES, LOGS]),
+        ProblemKind::OomKill => (
+            "component",
+            "A process of {} was OOM-killed",
+            &[
+                ["maelctl comp show {}", "compare its memory usage and limit"],
+                LOGS,
+            ],
+        ),
         ProblemKind::Certificate => (
             "certificate",
             "The certificate of {} needs attention",

@@ -17,7 +17,7 @@ use super::retry::RetryBackoff;
 use super::termination::{remove_with_retries, report};
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
-use crate::runtime::{InstanceOwner, RuntimeEvent};
+use crate::runtime::{InstanceOwner, RuntimeEvent, oom};
 
 /// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
 /// costs about 1 ms per ten containers.
@@ -160,7 +160,7 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
         return;
     }
     match event.action.as_deref() {
-        Some("oom") => instance.set_out_of_memory(),
+        Some("oom") => oom_killed(shared, instance),
         Some("die") => ended(
             shared,
             instance,
@@ -180,6 +180,31 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     if instance.set_ended(code) {
         report(shared, instance);
     }
+}
+
+/// Reports an OOM kill if the container survives it. Otherwise the exit status carries it.
+fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
+    instance.set_out_of_memory();
+    if instance.is_oom_pending.swap(true, Ordering::AcqRel) {
+        return;
+    }
+    let shared = Arc::clone(shared);
+    crate::base::telemetry::spawn("docker-oom", async move {
+        tokio::time::sleep(oom::SURVIVAL_TIME).await;
+        instance.is_oom_pending.store(false, Ordering::Release);
+        let Some(container) = instance.container() else {
+            return;
+        };
+        // Ask Docker, because the `die` event of a busy engine can be seconds late.
+        let found = shared.client.inspect(container).await.ok();
+        let has_exited = found.and_then(|found| found.state?.running) == Some(false);
+        // When a parent cgroup reaches its limit, cgroup v1 notifies every container below it.
+        let is_unaffected = oom::v1_container_kills(instance.pid(), container) == Some(0);
+        if !has_exited && !instance.is_ended() && !is_unaffected {
+            let event = RuntimeEvent::ChildOomKilled(instance.id.clone());
+            _ = shared.events.send(event).await;
+        }
+    });
 }
 
 /// Thaws an instance that was signaled externally (`docker stop`, `docker rm -f`, or Docker's own

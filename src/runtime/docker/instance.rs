@@ -2,6 +2,7 @@
 //! calls.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub(super) struct Instance {
     pub(super) architectures: OnceLock<(String, String)>,
     /// In-container path of the exec supervisor, set by the first session.
     pub(super) supervisor: tokio::sync::OnceCell<String>,
+    /// Whether a task is waiting to see if the container survives an OOM kill.
+    pub(super) is_oom_pending: AtomicBool,
     state: Mutex<LifecycleState>,
     /// Canceled once the process has exited.
     pub(super) ended: CancellationToken,
@@ -72,6 +75,7 @@ impl Instance {
             check: OnceLock::new(),
             architectures: OnceLock::new(),
             supervisor: tokio::sync::OnceCell::new(),
+            is_oom_pending: AtomicBool::new(false),
             state: Mutex::default(),
             ended: CancellationToken::new(),
             captured: CancellationToken::new(),

@@ -14,6 +14,7 @@ use procfs::{FromRead as _, ProcessCGroups};
 use super::tree;
 use crate::base::id::{InstanceId, NodeId};
 use crate::runtime::freezer::{Freezer, write};
+use crate::runtime::oom;
 
 /// CPU quota period in microseconds (the kernel default).
 const CPU_PERIOD: u64 = 100_000;
@@ -202,19 +203,17 @@ impl Cgroup {
         Some(Freezer::of(dir, matches!(kind, HierarchyKind::V2 { .. })))
     }
 
-    /// Whether a process was OOM-killed for exceeding the memory limit.
-    pub(super) fn was_out_of_memory(&self) -> bool {
-        self.dirs.iter().any(|(kind, dir)| {
+    /// The number of members that were OOM-killed.
+    pub(super) fn oom_kills(&self) -> u64 {
+        let counts = self.dirs.iter().filter_map(|(kind, dir)| {
             let file = if *kind == HierarchyKind::V1Memory {
                 "memory.oom_control"
             } else {
                 "memory.events"
             };
-            let text = fs::read_to_string(dir.join(file)).unwrap_or_default();
-            text.lines()
-                .filter_map(|line| line.strip_prefix("oom_kill "))
-                .any(|count| count.trim() != "0")
-        })
+            oom::kills(&dir.join(file))
+        });
+        counts.sum()
     }
 
     /// Removes the groups, which must be empty. Blocks.

@@ -1,0 +1,30 @@
+//! Reads the OOM kill counter of a cgroup.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+/// How long an instance must survive an OOM kill for the victim to count as a child process.
+pub(super) const SURVIVAL_TIME: Duration = Duration::from_secs(2);
+
+/// Reads the counter from `memory.events` (cgroup v2) or `memory.oom_control` (cgroup v1).
+pub(super) fn kills(file: &Path) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    text.lines()
+        .find_map(|line| line.strip_prefix("oom_kill "))?
+        .parse()
+        .ok()
+}
+
+/// Reads the counter of a container under cgroup v1. `None` under cgroup v2, or if `pid` is not in
+/// that container from this process's point of view.
+pub(super) fn v1_container_kills(pid: i64, container: &str) -> Option<u64> {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    let mut groups = groups.lines().filter(|line| line.contains(container));
+    let (_, group) = groups.find_map(|line| line.split_once(":memory:/"))?;
+    kills(
+        &Path::new("/sys/fs/cgroup/memory")
+            .join(group)
+            .join("memory.oom_control"),
+    )
+}
