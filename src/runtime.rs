@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -350,6 +351,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// CPU architecture required of images, such as `amd64`. Empty if unknown.
     fn architecture(&self) -> &'static str {
         ""
+    }
+
+    /// Directories on this host, outside the data directory, that hold images and volumes.
+    fn storage_dirs(&self) -> Vec<PathBuf> {
+        Vec::new()
     }
 
     /// Returns the manager of the files generated for each instance, including those for service

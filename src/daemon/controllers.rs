@@ -51,7 +51,9 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
     runner.spawn(alerts::AlertController::new(services, monitor.problems()));
     runner.spawn(rotation::KeyringController::new(services, config));
     runner.spawn(rotation::RotationController::new(services));
-    runner.spawn(disk_pressure::DiskPressureController::new(services, config));
+    runner.spawn(disk_pressure::DiskPressureController::new(
+        services, monitor,
+    ));
     runner.spawn(global_jobs::GlobalJobController::new(services, config));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));

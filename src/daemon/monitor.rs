@@ -4,6 +4,7 @@
 //! their history.
 
 pub(crate) mod audit;
+pub(crate) mod disks;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod files;
@@ -39,6 +40,7 @@ use crate::observe::metrics::blocks::{MetricsBlock, MetricsRange, StepMetrics};
 use crate::observe::metrics::{MetricCounters, MetricsWindow, Recorder};
 use crate::registry::catalog::Catalog;
 use crate::source::sqs::status::QueueStatuses;
+use disks::Disks;
 use event_log::EventLog;
 use files::MetricsStore;
 use local::LocalProblems;
@@ -46,8 +48,8 @@ use summaries::SummaryCache;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval for measuring disk usage and persisting changed problems.
-const DISK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for persisting changed problems.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of per-minute blocks buffered while the disk hangs. Further blocks are dropped.
 const PENDING_BLOCKS_MAX: usize = 16;
@@ -68,8 +70,7 @@ pub(crate) struct Monitor {
     summaries: Mutex<SummaryCache>,
     local: Mutex<LocalProblems>,
     faults: Mutex<health::Faults>,
-    /// Last measured usage of the data directory's file system.
-    disk: Mutex<Option<ByteUsage>>,
+    pub(crate) disks: watch::Receiver<Disks>,
     files: Arc<MetricsStore>,
     minutes: mpsc::Sender<MetricsBlock>,
     cores: u32,
@@ -82,7 +83,7 @@ pub(crate) struct NodeSample {
     load: Option<f64>,
     cores: u32,
     memory: Option<ByteUsage>,
-    disk: Option<ByteUsage>,
+    disks: Disks,
     recent: Vec<(ComponentName, MetricCounters)>,
     /// Memory in bytes and permit utilization, keyed by instance id.
     instances: BTreeMap<String, (u64, f64)>,
@@ -113,7 +114,7 @@ impl Monitor {
             summaries: Mutex::default(),
             local: Mutex::default(),
             faults: Mutex::default(),
-            disk: Mutex::default(),
+            disks: Disks::watch(&config.data_dir, services.runtime.storage_dirs()),
             files: Arc::new(MetricsStore::new(config.data_dir.join("metrics"))),
             minutes,
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
@@ -130,8 +131,8 @@ impl Monitor {
         self.problems.subscribe()
     }
 
-    pub(crate) fn disk(&self) -> Option<ByteUsage> {
-        *self.disk.lock()
+    pub(crate) fn disks(&self) -> Disks {
+        *self.disks.borrow()
     }
 }
 
@@ -157,19 +158,18 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>)
     let saved = on_disk(move || reader.problems()).await.unwrap_or_default();
     monitor.restore_problems(saved);
     let mut problem_updates = monitor.problems.subscribe();
-    let mut tick = tokio::time::interval(DISK_INTERVAL);
+    let mut tick = tokio::time::interval(SAVE_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let files = files();
         let stored = tokio::select! {
             Some(minute) = minutes.recv() => on_disk(move || files.append(&minute)).await,
             _ = tick.tick() => {
-                let is_new = problem_updates.has_changed().unwrap_or(false);
-                let problems = is_new.then(|| Arc::clone(&problem_updates.borrow_and_update()));
-                let work = move || (files.usage(), problems.map_or(Ok(()), |all| files.save_problems(&all)));
-                let (usage, saved) = on_disk(work).await.unzip();
-                *monitor.disk.lock() = usage.flatten();
-                saved
+                if !problem_updates.has_changed().unwrap_or(false) {
+                    continue;
+                }
+                let problems = Arc::clone(&problem_updates.borrow_and_update());
+                on_disk(move || files.save_problems(&problems)).await
             }
         };
         if let Some(Err(error)) = stored {
@@ -255,7 +255,7 @@ impl Monitor {
                 used: memory.total.saturating_sub(memory.available),
                 total: memory.total,
             }),
-            disk: self.disk(),
+            disks: self.disks(),
             recent,
             instances: instances.collect(),
             queues: self.own_queues(),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -84,6 +84,8 @@ struct Shared {
     parent: parent::ParentCgroup,
     /// Total memory limit for all containers, in bytes.
     memory: std::sync::OnceLock<u64>,
+    /// The engine's data root, if the engine runs on this host.
+    data_root: Option<PathBuf>,
     /// The engine's default log driver.
     log_driver: String,
     /// CPU architecture of the Docker host (OCI name). Empty if unknown.
@@ -119,6 +121,10 @@ impl DockerRuntime {
             .await;
         let info = info.map_err(|error| error.at(Phase::Start))?;
         let shared = Arc::new(Shared {
+            data_root: info
+                .docker_root_dir
+                .filter(|_| client.is_local())
+                .map(PathBuf::from),
             client: Arc::new(client),
             owner,
             logs,
@@ -171,6 +177,13 @@ impl Runtime for DockerRuntime {
 
     fn architecture(&self) -> &'static str {
         self.0.processor
+    }
+
+    fn storage_dirs(&self) -> Vec<PathBuf> {
+        // The volumes directory is often a mount point of its own.
+        let root = self.0.data_root.iter();
+        root.flat_map(|root| [root.clone(), root.join("volumes")])
+            .collect()
     }
 
     fn files(&self) -> Option<&InstanceFiles> {

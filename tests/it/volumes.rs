@@ -76,6 +76,27 @@ fn check(node: &Daemon, args: &[&str], code: i32, part: &str) {
 
 #[test]
 #[ignore = "requires root and dockerd"]
+fn a_full_docker_disk_is_a_problem_until_space_is_freed() {
+    let machines = DockerHosts::start("docker-disk", 1);
+    let disk = SmallDisk::mount(&machines.engines[0].volumes(), "4m");
+    let cluster = machines.cluster();
+    let node = &cluster.nodes[0];
+    let is_reported = || {
+        let problem = &node.get_json("/v1/overview")["problems"]["disk/n0"];
+        problem["text"]
+            .as_str()
+            .is_some_and(|text| text.contains("Docker"))
+    };
+    let ballast = disk.fill();
+    cluster.until("the problem opens", is_reported);
+    let (_, table) = code_and_text(node, &["node", "ls"]);
+    assert!(table.contains("docker:100%"), "{table}");
+    std::fs::remove_file(ballast).expect("removed");
+    cluster.until("the problem is resolved", || !is_reported());
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
 fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothing() {
     let machines = DockerHosts::start("move", 2);
     let mut cluster = machines.cluster();

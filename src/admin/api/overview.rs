@@ -100,6 +100,9 @@ pub struct NodeSummary {
     /// Disk usage of the file system holding the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<ByteUsage>,
+    /// Disk usage of Docker's data root, if that is on a separate local file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_disk: Option<ByteUsage>,
     /// Round-trip time from the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<f64>,
@@ -113,6 +116,12 @@ pub struct NodeSummary {
 pub struct ByteUsage {
     pub used: u64,
     pub total: u64,
+}
+
+impl ByteUsage {
+    pub fn free(self) -> u64 {
+        self.total.saturating_sub(self.used)
+    }
 }
 
 /// A component in the overview.

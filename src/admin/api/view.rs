@@ -352,6 +352,9 @@ pub struct NodeView {
     /// Disk usage of the file system holding the data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<ByteUsage>,
+    /// Disk usage of Docker's data root, if that is on a separate local file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_disk: Option<ByteUsage>,
     /// The UDP address for peer traffic.
     pub peer: String,
     /// Whether this is the responding node.

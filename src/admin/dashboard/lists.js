@@ -127,9 +127,10 @@ export const nodesView = {
 };
 
 function nodeCells(node, instances) {
-  const { name, state, mode, memory, disk, load, cores, rtt_ms, clock_ms } = node;
+  const { name, state, mode, memory, disk, docker_disk, load, cores, rtt_ms, clock_ms } = node;
   const has = (kind) => problemsOf([kind], name).length > 0;
   const usage = ({ used, total }, isBad) => [meter(used / total, isBad), `${percent(used / total)} of ${bytes(total)}`];
+  const diskUsage = (disk) => usage(disk, has('disk') && disk.used > 0.9 * disk.total);
   const sign = { alive: 'good', left: 'unknown' }[state] ?? 'bad';
   const components = [...new Set(instances.map((instance) => instance.component))].sort();
   return [
@@ -140,7 +141,11 @@ function nodeCells(node, instances) {
       !node.answered && state !== 'left' && h('p.soft', 'its numbers are missing'),
     ],
     memory && usage(memory),
-    disk && [usage(disk, has('disk')), problemLines(problemsOf(['disk'], name))],
+    [
+      disk && diskUsage(disk),
+      docker_disk && h('p', diskUsage(docker_disk), h('span.soft', ' (Docker)')),
+      problemLines(problemsOf(['disk'], name)),
+    ],
     load !== undefined && [load.toFixed(2), cores && h('p.soft', counted(cores, 'core'))],
     rtt_ms ? duration(rtt_ms) : '',
     clock_ms

@@ -330,6 +330,7 @@ fn placeholder_view(name: String) -> NodeView {
         load: None,
         memory: None,
         disk: None,
+        docker_disk: None,
         peer: String::new(),
         own: false,
         since_ms: 0,

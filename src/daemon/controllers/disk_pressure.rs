@@ -4,22 +4,18 @@
 //! rollout that includes it. Instances that cannot run elsewhere keep running.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{BoxError, Controller, SingletonKey};
-use crate::base::disk::on_disk;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::Message;
-use crate::daemon::config::Config;
+use crate::daemon::monitor::Monitor;
+use crate::daemon::monitor::disks::Disks;
 use crate::model::alert::ProblemKind;
 use crate::model::node_mode::NodeMode;
 use crate::node::ClusterView;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Free bytes below which the drain begins.
 const LOW_WATERMARK: u64 = 1 << 20;
@@ -28,16 +24,16 @@ const LOW_WATERMARK: u64 = 1 << 20;
 const HIGH_WATERMARK: u64 = 16 << 20;
 
 pub(super) struct DiskPressureController {
-    data_dir: PathBuf,
+    disks: watch::Receiver<Disks>,
     view: Arc<ClusterView>,
     messages: mpsc::Sender<Message>,
     is_draining: bool,
 }
 
 impl DiskPressureController {
-    pub(super) fn new(services: &Services, config: &Config) -> Self {
+    pub(super) fn new(services: &Services, monitor: &Monitor) -> Self {
         Self {
-            data_dir: config.data_dir.clone(),
+            disks: monitor.disks.clone(),
             view: Arc::clone(&services.view),
             messages: services.messages.clone(),
             is_draining: false,
@@ -68,11 +64,7 @@ impl Controller for DiskPressureController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let data_dir = self.data_dir.clone();
-        let Some(disk) = on_disk(move || rustix::fs::statvfs(data_dir))
-            .await
-            .transpose()?
-        else {
+        let Some(disk) = self.disks.borrow().data else {
             return Ok(());
         };
         let watermark = if self.is_draining {
@@ -80,9 +72,7 @@ impl Controller for DiskPressureController {
         } else {
             LOW_WATERMARK
         };
-        // File systems without a size limit, such as ramfs, report zero blocks.
-        let is_full = disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < watermark;
-        let should_drain = is_full && self.has_healthy_peer();
+        let should_drain = disk.free() < watermark && self.has_healthy_peer();
         if should_drain != self.is_draining {
             self.is_draining = should_drain;
             if should_drain {
@@ -97,6 +87,8 @@ impl Controller for DiskPressureController {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if self.disks.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
     }
 }

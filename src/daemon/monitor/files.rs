@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-use crate::admin::api::{ByteUsage, ProblemView};
+use crate::admin::api::ProblemView;
 use crate::base::atomic_file::{self, Durability};
 use crate::base::time::Wall;
 use crate::observe::metrics::blocks::{FORMAT, HOUR_MS, MetricsBlock, MetricsRange, StepMetrics};
@@ -181,17 +181,6 @@ impl MetricsStore {
         fs::create_dir_all(&self.dir)?;
         let bytes = serde_json::to_vec(problems)?;
         atomic_file::write(&self.dir.join(PROBLEMS_FILE), &bytes, Durability::Buffered)
-    }
-
-    /// File system usage as `df` reports it, excluding root-reserved blocks.
-    pub(super) fn usage(&self) -> Option<ByteUsage> {
-        let disk = rustix::fs::statvfs(self.dir.parent()?).ok()?;
-        let used = disk
-            .f_blocks
-            .saturating_sub(disk.f_bfree)
-            .saturating_mul(disk.f_frsize);
-        let total = used.saturating_add(disk.f_bavail.saturating_mul(disk.f_frsize));
-        Some(ByteUsage { used, total })
     }
 }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Monitor;
-use crate::admin::api::{ByteUsage, QueueSummary};
+use super::disks::Disks;
+use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
@@ -16,7 +17,6 @@ use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::daemon::rpc::monitor::GetTime;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
-use crate::model::units::round_bytes;
 use crate::node::status::NodeInfo;
 use crate::observe::events::{Subject, TEXT_MAX};
 use crate::observe::health::OutageDetector;
@@ -28,9 +28,6 @@ const PROBLEMS_MAX: usize = 64;
 
 /// Minimum interval between updates of a problem's text, each of which is sent to all nodes.
 const TEXT_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A disk is nearly full if its free space is below both 10% and this many bytes.
-const MIN_FREE_BYTES: u64 = 10 << 30;
 
 /// A queue is backing up if it has at least this many messages and has not shrunk for
 /// [`BACKLOG_WINDOW`].
@@ -115,7 +112,7 @@ impl LocalProblems {
         &mut self,
         node: &str,
         queues: Vec<(String, QueueSummary)>,
-        disk: Option<ByteUsage>,
+        disks: Disks,
         now: Now,
     ) -> Vec<LocalProblem> {
         let problem = |kind, subject: &str, text| LocalProblem {
@@ -138,15 +135,8 @@ impl LocalProblems {
             found.extend(problems.map(|(kind, text)| problem(kind, &key.0, text)));
             self.queues.insert(key, watch);
         }
-        if let Some(ByteUsage { used, total }) = disk
-            && total - used < MIN_FREE_BYTES.min(total / 10)
-        {
-            let (free, total) = (round_bytes(total - used), round_bytes(total));
-            found.push(problem(
-                ProblemKind::Disk,
-                node,
-                format!("Its data directory has {free} of {total} left."),
-            ));
+        if let Some(text) = disks.warning() {
+            found.push(problem(ProblemKind::Disk, node, text));
         }
         if let Some(offset) = self.clock_ms {
             let (seconds, way) = (
@@ -194,9 +184,9 @@ impl Monitor {
             text: spike.text.clone(),
         };
         let spikes: Vec<LocalProblem> = self.recorder.lock().spikes().map(spike).collect();
-        let (queues, disk) = (self.own_queues(), self.disk());
+        let (queues, disks) = (self.own_queues(), self.disks());
         let mut local = self.local.lock();
-        let mut found = local.find(self.name.as_str(), queues, disk, self.clock.now());
+        let mut found = local.find(self.name.as_str(), queues, disks, self.clock.now());
         for (name, detector) in &local.outages {
             let problems = detector.problems(self.name.as_str()).into_iter();
             found.extend(problems.map(|(kind, since, text)| LocalProblem {
@@ -308,6 +298,7 @@ pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::api::ByteUsage;
 
     #[test]
     fn backlog_problem_opens_when_not_shrinking_and_resolves_when_nearly_empty() {
@@ -340,8 +331,12 @@ mod tests {
                 used: used << 30,
                 total: total << 30,
             };
+            let disks = Disks {
+                data: Some(disk),
+                docker: None,
+            };
             !LocalProblems::default()
-                .find("n1", Vec::new(), Some(disk), Now::default())
+                .find("n1", Vec::new(), disks, Now::default())
                 .is_empty()
         };
         assert_eq!(

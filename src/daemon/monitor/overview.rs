@@ -188,7 +188,8 @@ impl Monitor {
                 load: sample.and_then(|sample| sample.load),
                 cores: sample.map(|sample| sample.cores),
                 memory: sample.and_then(|sample| sample.memory),
-                disk: sample.and_then(|sample| sample.disk),
+                disk: sample.and_then(|sample| sample.disks.data),
+                docker_disk: sample.and_then(|sample| sample.disks.docker),
                 rtt_ms: rtt.map(|rtt| (rtt.as_secs_f64() * 1e4).round() / 10.0),
                 clock_ms: members.peers.get(&node).map(|info| info.clock_offset_ms),
             };

@@ -268,7 +268,7 @@ impl Monitor {
             "Build information in the `node` and `version` labels, with a constant value of 1.",
         )
         .sample(labels, 1);
-        if let Some(disk) = self.disk() {
+        if let Some(disk) = self.disks().data {
             text.metric(
                 "maelstrom_disk_used_bytes",
                 "Used space on the filesystem that holds the data directory.",

@@ -7,7 +7,7 @@ use maelstrom::admin::api::{NodeState, NodeView};
 
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::output::{age, bytes, optional};
+use crate::output::{age, bytes, disks, optional};
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.nodes().await?;
@@ -56,10 +56,9 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("LOAD", load)
         .column("MEMORY", memory)
         .column("DISK", |node| {
-            optional(
-                node.disk
-                    .map(|disk| format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)))),
-            )
+            disks(node.disk, node.docker_disk, |disk| {
+                format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)))
+            })
         })
         .column("RTT", rtt)
         .column("LAG", lag)

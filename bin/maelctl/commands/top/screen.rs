@@ -9,7 +9,7 @@ use maelstrom::model::instance::InstanceState;
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::terminal::sanitized;
 
-use crate::output::{Style, Table, age, bytes, optional};
+use crate::output::{Style, Table, age, bytes, disks, optional};
 
 const BOLD: &str = "1";
 const RED: &str = "1;31";
@@ -156,7 +156,7 @@ impl<'a> Screen<'a> {
             })
             .column("LOAD", |it| optional(it.1.load.map(|n| format!("{n:.2}"))))
             .column("MEMORY", |it| optional(it.1.memory.map(usage)))
-            .column("DISK", |it| optional(it.1.disk.map(usage)));
+            .column("DISK", |it| disks(it.1.disk, it.1.docker_disk, usage));
         self.table(&table)
     }
 
