@@ -18,7 +18,7 @@ pub use permits::{Endpoint, EndpointSet, StartTimings};
 /// Lazily created endpoint sets, one per component, shared by the activation and the router.
 ///
 /// A set outlives its component, because in-flight requests may use it and the component may be
-/// recreated. This costs about 200 bytes per component name for the life of the process.
+/// recreated. This costs about 300 bytes per component name for the life of the process.
 #[derive(Debug, Default)]
 pub struct EndpointSets(Mutex<BTreeMap<ComponentName, Arc<EndpointSet>>>);
 

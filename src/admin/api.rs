@@ -13,6 +13,7 @@ mod definition;
 mod error;
 mod invoke;
 mod overview;
+mod paths;
 mod project;
 mod query;
 mod queue;
@@ -35,6 +36,7 @@ pub use overview::{
     InstanceSummary, MetricsHistory, NodeSummary, Overview, ProblemView, QueueSummary, RecentRates,
     RequestRates, RunSummary, ScheduleSummary, Verdict,
 };
+pub use paths::{PathMetrics, TopPaths};
 pub use project::{
     BlobList, ComponentSpec, PlannedAction, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
     ReleaseQuery, ReleaseState, ReleaseView,

@@ -45,6 +45,7 @@ mod invoke;
 mod logs;
 mod nodes;
 mod overview;
+mod paths;
 mod placement;
 mod pollers;
 mod port_forward;
@@ -217,6 +218,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(overview::get_rates))
         .routes(routes!(overview::get_live))
         .routes(routes!(history::get_history))
+        .routes(routes!(paths::get_paths))
         .routes(routes!(tokens::list_tokens))
         .routes(routes!(tokens::create_token, tokens::revoke_token))
         .routes(routes!(rotation::get_rotation, rotation::rotate))

@@ -103,6 +103,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<instances::StopInstance>(services)
         .route::<monitor::GetHistory>(monitor)
         .route::<monitor::GetPastEvents>(&services.event_log)
+        .route::<monitor::GetPaths>(&services.catalog)
         .route::<monitor::GetSample>(monitor)
         .route::<monitor::GetTime>(&Arc::new(()))
         .route::<nodes::DescribeNode>(&Arc::new(node))

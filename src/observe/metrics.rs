@@ -6,6 +6,7 @@
 pub mod blocks;
 mod histogram;
 mod meter;
+pub mod paths;
 mod recorder;
 mod spikes;
 

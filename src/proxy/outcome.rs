@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::CONTENT_LENGTH;
-use http::{Request, Response};
+use http::uri::PathAndQuery;
+use http::{Method, Request, Response};
 use http_body::Body as _;
 
 use crate::activation::endpoints::EndpointSet;
@@ -33,6 +34,8 @@ pub(super) struct RequestOutcome<'a> {
     began: Mono,
     /// `None` for a TCP connection.
     url: Option<UrlBucket>,
+    /// The key for path metrics. Shares the buffer of the request head.
+    target: Option<(Method, PathAndQuery)>,
     expectation: Expectation,
     wait: Option<Wait>,
 }
@@ -64,6 +67,12 @@ impl<'a> RequestOutcome<'a> {
             endpoints,
             began: admission.now(),
             url,
+            target: request.and_then(|request| {
+                Some((
+                    request.method().clone(),
+                    request.uri().path_and_query()?.clone(),
+                ))
+            }),
             expectation,
             wait: Some(endpoints.outcomes.begin_wait(expectation)),
         }
@@ -76,6 +85,15 @@ impl<'a> RequestOutcome<'a> {
             .is_some()
     }
 
+    fn record_path(&self, is_error: bool) {
+        if let Some((method, target)) = &self.target {
+            let latency = self.admission.now().since(self.began);
+            self.endpoints
+                .paths
+                .record(method.as_str(), target.path(), latency, is_error);
+        }
+    }
+
     pub(super) fn connected(mut self) {
         self.end_wait();
         self.endpoints.outcomes.record_success();
@@ -83,6 +101,7 @@ impl<'a> RequestOutcome<'a> {
 
     pub(super) fn failed(mut self, failure: &Failure) {
         self.end_wait();
+        self.record_path(!is_client_error(failure));
         record_failure(self.endpoints, failure);
     }
 
@@ -91,6 +110,7 @@ impl<'a> RequestOutcome<'a> {
     pub(super) fn responded(mut self, response: &mut Response<Body>, first_byte: Duration) {
         self.end_wait();
         let (outcomes, status) = (&self.endpoints.outcomes, response.status());
+        self.record_path(status.is_server_error());
         if status.is_server_error() {
             return outcomes.record_failure(|| format!("HTTP {status}"));
         }
@@ -117,6 +137,7 @@ impl Drop for RequestOutcome<'_> {
     fn drop(&mut self) {
         if self.end_wait() && self.admission.now().since(self.began) >= CLIENT_TIMEOUT_MIN {
             self.endpoints.outcomes.record_abandoned(self.expectation);
+            self.record_path(true);
             if self.url.is_some() {
                 self.endpoints.meter("").count_dropped();
             }

@@ -191,6 +191,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
             "component bank",
         ),
         ("GET components/bank", Value::Null, "component bank"),
+        ("GET components/bank/paths", Value::Null, "component bank"),
         ("GET logs?components=shop,bank", Value::Null, "logs of bank"),
         ("GET logs", Value::Null, "logs of"),
         ("POST exec/shop-root", Value::Null, "the user root"),

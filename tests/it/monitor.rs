@@ -259,6 +259,31 @@ fn preexisting_errors_cause_no_rollback() {
     node.until("the standby is gone", || node.states() == ["ready"]);
 }
 
+#[test]
+fn shed_and_abandoned_requests_count_for_their_paths() {
+    let cluster = start(
+        "paths-shed",
+        1,
+        json!({"max": 1, "concurrency": 1, "queue": 0}),
+    );
+    let node = &cluster.nodes[0];
+    until_replaced(node, 1);
+    let mut hung = TcpStream::connect(node.http).expect("connected");
+    hung.write_all(b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n")
+        .expect("sent");
+    node.until("the only permit is taken", || {
+        node.get_json("/v1/rates")["rates"]["api"]["in_flight"] == 1
+    });
+    assert_eq!(send_request(node, "GET", "/count", 1), 503);
+    // An earlier disconnect would be a cancellation.
+    std::thread::sleep(std::time::Duration::from_millis(200));
+    drop(hung);
+    node.until("both paths have an error", || {
+        let failing = node.get_json("/v1/components/api/paths")["failing"].to_string();
+        failing.contains("GET /sleep") && failing.contains("GET /count")
+    });
+}
+
 /// Returns request counts of `api` by status class from a node's history, and the missing nodes.
 fn history(node: &Daemon) -> (Vec<u64>, Value) {
     let history = node.get_json("/v1/history?component=api");

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
+use crate::observe::metrics::paths::PathMeter;
 use crate::observe::metrics::{Meter, MetricCounters};
 use crate::observe::outcomes::OutcomeTracker;
 
@@ -366,6 +367,8 @@ pub struct EndpointSet {
     meters: Mutex<Vec<Arc<Meter>>>,
     /// Outcomes of the client requests that entered the cluster on this node.
     pub outcomes: OutcomeTracker,
+    /// Per-path metrics of the requests that entered the cluster at this node.
+    pub paths: PathMeter,
 }
 
 impl EndpointSet {
@@ -378,6 +381,7 @@ impl EndpointSet {
             standby: ArcSwapOption::empty(),
             meters: Mutex::default(),
             outcomes: OutcomeTracker::default(),
+            paths: PathMeter::default(),
         }
     }
 

@@ -154,13 +154,15 @@ impl LocalProblems {
 }
 
 impl Monitor {
-    /// Passes the last second's request outcomes to the outage detectors.
+    /// Passes the last second's request outcomes to the outage detectors, and advances the window of
+    /// the path metrics.
     pub(super) fn observe_outcomes(&self) {
         let (now, mut all) = (self.clock.now(), Vec::new());
         self.catalog
             .endpoint_sets
             .for_each(|endpoints| all.push(Arc::clone(endpoints)));
         for endpoints in all {
+            endpoints.paths.tick(now.mono);
             let (name, mut outcomes) = (&endpoints.component, endpoints.outcomes.advance());
             if outcomes.overdue != Unanswered::default() && self.is_cold_starting(name) {
                 outcomes.overdue = Unanswered::default();

@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcResult};
 use crate::base::clock::Clock;
-use crate::base::id::NodeId;
+use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Wall;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::daemon::monitor::{Monitor, NodeSample};
 use crate::observe::events::EventBlock;
 use crate::observe::metrics::MetricsWindow;
 use crate::observe::metrics::blocks::{MetricsRange, StepMetrics};
+use crate::observe::metrics::paths::PathSummary;
+use crate::registry::catalog::Catalog;
 
 /// Returns the node's recent metrics.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,6 +44,20 @@ impl Rpc for GetHistory {
 
     async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {
         Ok(monitor.own_history(self.0).await)
+    }
+}
+
+/// Returns the node's per-path metrics of a component.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetPaths(pub(crate) ComponentName);
+
+impl Rpc for GetPaths {
+    const METHOD: &'static str = "get_paths";
+    type Response = PathSummary;
+    type State = Catalog;
+
+    async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        Ok(catalog.endpoint_sets.get(&self.0).paths.summary())
     }
 }
 

@@ -262,7 +262,7 @@ impl Meter {
     }
 }
 
-fn micros(time: Duration) -> u64 {
+pub(super) fn micros(time: Duration) -> u64 {
     let seconds = time.as_secs().saturating_mul(1_000_000);
     seconds.saturating_add(u64::from(time.subsec_micros()))
 }

@@ -57,6 +57,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("PUT PATCH DELETE", "components/{name}", Deploy, Component),
     ("POST", "components/{name}/connect", Deploy, Component),
     ("POST", "components/{name}/forget-files", Deploy, Component),
+    ("GET", "components/{name}/paths", View, Component),
     ("GET", "components/{name}/plan", View, Component),
     ("GET", "components/{name}/revisions", View, Component),
     ("GET", "components/{name}/rollout", View, Component),
