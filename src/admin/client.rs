@@ -407,6 +407,19 @@ impl Client {
         self.get(&["rates"], &()).await
     }
 
+    /// Returns a time series of metrics.
+    pub async fn history(
+        &self,
+        query: &api::HistoryQuery,
+    ) -> Result<api::MetricsHistory, ClientError> {
+        self.get(&["history"], query).await
+    }
+
+    /// Returns a component's slowest and most failing paths.
+    pub async fn paths(&self, name: &str) -> Result<api::TopPaths, ClientError> {
+        self.get(&["components", name, "paths"], &()).await
+    }
+
     /// Fetches a node by name or ID.
     pub async fn node(&self, name: &str) -> Result<NodeView, ClientError> {
         self.get(&["nodes", name], &()).await

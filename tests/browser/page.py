@@ -95,7 +95,7 @@ class Play:
 
     async def visit(self, name, per_second):
         """Sends POSTs to node1. A GET that a new revision fails would be answered by the old one."""
-        url, headers = f'http://127.0.0.1:{self.cluster.first + 3}/', {'Host': f'{name}.example.com'}
+        url, headers = f'http://127.0.0.1:{self.cluster.first + 3}/orders/7', {'Host': f'{name}.example.com'}
         while per_second:
             try:
                 async with self.http.post(url, headers=headers) as answer:
@@ -175,6 +175,8 @@ class Play:
         await self.shows('.difference:text("env.BROKEN added")')
         await self.shows('.log li')
         await self.shows('.timeline .bars.bad[d^=M]')
+        await self.shows('.strip:has-text("CPU") .most:has-text("cores")')
+        await self.shows('[aria-label="Most failing paths"] .path:text-is("POST /orders/:id")')
         await self.picture('component', height=1000)
 
     async def checkout_has_worked(self):

@@ -425,6 +425,49 @@ fn the_cluster_health_check_fails_only_in_a_minority() {
 }
 
 #[test]
+fn top_paths_are_normalized_merged_across_nodes_and_shown_with_resource_usage() {
+    let cluster = start("paths", 2, json!({}));
+    until_replaced(&cluster.nodes[0], 1);
+    for (node, status) in cluster.nodes.iter().zip([500, 503]) {
+        let path = format!("/status/{status}?token=hunter");
+        assert_eq!(send_request(node, "POST", &path, 1), status);
+        assert_eq!(send_request(node, "GET", "/sleep?ms=300", 1), 200);
+    }
+    let node = &cluster.nodes[0];
+    let mut top = Value::Null;
+    cluster.until("both nodes respond", || {
+        top = node.get_json("/v1/components/api/paths");
+        top["missing"] == json!([])
+    });
+    let rows = |list: &str| top[list].as_array().expect("a list").iter();
+    let counts = |row: &Value| json!([row["path"], row["requests"], row["errors"]]);
+    assert_eq!(
+        Vec::from_iter(rows("failing").map(counts)),
+        [json!(["POST /status/:id", 2, 2])]
+    );
+    let sleep = rows("slowest")
+        .find(|row| row["path"] == "GET /sleep")
+        .expect("listed");
+    assert!(
+        sleep["requests"] == 2 && sleep["p50_ms"].as_f64() >= Some(250.0),
+        "{top}"
+    );
+    assert!(
+        rows("slowest")
+            .rev()
+            .is_sorted_by_key(|row| row["p95_ms"].as_f64()),
+        "{top}"
+    );
+    cluster.until("`comp show` has the paths and a memory chart", || {
+        let (_, shown) = maelctl(node, &["comp", "show", "api"]);
+        let is_chart = |line: &str| line.starts_with("memory usage") && line.contains('█');
+        shown.contains("POST /status/:id")
+            && shown.contains("cpu usage")
+            && shown.lines().any(is_chart)
+    });
+}
+
+#[test]
 fn trace_context_is_propagated_or_generated() {
     let cluster = start("trace", 1, json!({}));
     let seen = |sent: &str| {

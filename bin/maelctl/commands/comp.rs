@@ -10,6 +10,7 @@ pub(super) use rollout::wait;
 
 mod flags;
 mod ls;
+mod metrics;
 mod put;
 mod rm;
 mod rollout;

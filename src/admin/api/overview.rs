@@ -316,6 +316,8 @@ pub struct EventSummary {
 pub struct MetricsHistory {
     /// Interval between data points in milliseconds, which may exceed the requested step.
     pub step_ms: u64,
+    /// End of the last interval in the range.
+    pub until: u64,
     /// Data points, oldest first. Intervals in which nothing ran are omitted.
     pub points: Vec<HistoryPoint>,
     /// Names of the nodes that did not respond, whose metrics are excluded.

@@ -19,10 +19,11 @@ import {
   titleBar,
 } from './parts.js';
 import { filledSteps, fittingRange, place, RANGES, timeline } from './timeline.js';
-import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when } from './words.js';
+import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when, whole } from './words.js';
 
 /** How many events, log lines, releases and runs are shown. */
 const LIST_LENGTH = 8;
+const PATHS_LENGTH = 5;
 
 export const componentView = {
   title: ({ name }) => name,
@@ -54,6 +55,7 @@ export const componentView = {
       problems.filter((problem) => !problem.until).map((problem) => problemCard(problem, 'h2')),
       past.length > 0 && h('ul.entries.past', past.slice(0, 3).map(pastProblem)),
       numbers(route, span, revisions.value ?? [], problems),
+      !at && paths(name),
       h(
         'div.halves',
         h(
@@ -148,6 +150,31 @@ function numbers({ name, at }, span, revisions, problems) {
     error && h('p.note.bad', `The numbers could not be loaded: ${error}`),
     history?.missing.length > 0 &&
       h('p.note.bad', `No answer from ${history.missing.join(', ')}: what was measured there is missing.`),
+  ];
+}
+
+/** The slowest and the most failing paths. Hidden for a component without recent HTTP requests. */
+function paths(name) {
+  const url = `components/${encodeURIComponent(name)}/paths`;
+  const { value, error } = resource(url, 5000, (signal) => fetchJson(url, {}, signal));
+  if (error) return h('p.note.bad', `The path metrics could not be loaded: ${error}`);
+  if (!value?.slowest.length) return null;
+  const columns = ['Path', '>Requests', '>Errors', '>p50', '>p95'];
+  const cells = ({ path, requests, errors, p50_ms, p95_ms }) => [
+    h('code.path', path),
+    whole(requests),
+    h('span', { class: errors > 0 && 'bad' }, whole(errors)),
+    duration(p50_ms),
+    duration(p95_ms),
+  ];
+  const list = (title, paths) => {
+    const show = (paths) => table(title, columns, paths.slice(0, PATHS_LENGTH).map(cells));
+    const content = loaded({ value: paths }, 'No failed request was recorded.', show);
+    return h('div', section(`${title}, last ${duration(value.span_ms)}`, null, content));
+  };
+  return [
+    h('div.halves.paths', list('Slowest paths', value.slowest), list('Most failing paths', value.failing)),
+    value.missing.length > 0 && h('p.note.bad', `Path metrics are missing from ${value.missing.join(', ')}.`),
   ];
 }
 

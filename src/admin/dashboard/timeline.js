@@ -7,6 +7,7 @@ import { h } from './dom.js';
 import {
   bytes,
   clock,
+  cores,
   DAY,
   day,
   duration,
@@ -142,12 +143,8 @@ function strips(steps, span) {
     ['Latency p50 / p95', 'tall', latencyChart(steps, span), latency],
     ['Cold starts', 'low', scaled(bars, (step) => step.cold_starts, whole, 2), coldStarts],
     ['Instances', 'low', scaled(area, (step) => step.instances, whole, 2, 'quiet'), (step) => whole(step.instances)],
-    [
-      'Memory, processors',
-      'low',
-      scaled(area, (step) => step.memory, bytes, 1, 'quiet'),
-      (step) => `${bytes(step.memory)}, ${step.cpu.toFixed(2)}`,
-    ],
+    ['CPU', 'low', scaled(area, (step) => step.cpu, cores, 0.01, 'quiet'), (step) => cores(step.cpu)],
+    ['Memory', 'low', scaled(area, (step) => step.memory, bytes, 1, 'quiet'), (step) => bytes(step.memory)],
   ];
 }
 

@@ -67,6 +67,8 @@ export function bytes(count) {
   return `${amount.toFixed(amount < 10 && power ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
 }
 
+export const cores = (count) => `${count.toFixed(count > 0 && count < 0.1 ? 3 : 2)} cores`;
+
 /** `1 node`, `3 nodes` */
 export const counted = (count, one, many = `${one}s`) => `${whole(count)} ${count === 1 ? one : many}`;
 

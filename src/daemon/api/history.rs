@@ -18,6 +18,10 @@ use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange, StepMetr
 /// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;
 
+/// CPU time is sampled with each health check, by default at this interval. Dividing a sample by a
+/// shorter time would show a spike at the start of each step.
+const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Returns a time series of requests, errors and latency for one component or for the whole
 /// cluster.
 #[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = MetricsHistory)))]
@@ -44,6 +48,7 @@ pub(super) async fn get_history(
     };
     Ok(Json(MetricsHistory {
         step_ms: range.step_ms,
+        until: range.until.0,
         points: steps.into_iter().map(point).collect(),
         missing: context.cluster.names(&history.missing),
     }))
@@ -94,7 +99,9 @@ fn point(at: Wall, StepMetrics { revisions, sums }: StepMetrics, length: Duratio
             .cold_micros
             .map(|micros| micros / sums.cold_starts.max(1) / 1000),
         instances: sums.peak.instances,
-        cpu: short(sums.processor_micros as f64 / 1e6 / length.as_secs_f64()),
+        cpu: short(
+            sums.processor_micros as f64 / 1e6 / length.max(CPU_SAMPLE_INTERVAL).as_secs_f64(),
+        ),
         memory: sums.peak.memory,
     }
 }

@@ -3,6 +3,7 @@
 use maelstrom::admin::api::{ComponentView, RecentRates, RequestRates};
 use serde_json::Value;
 
+use super::metrics::latency;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::optional;
@@ -82,11 +83,7 @@ impl RecentMetrics {
     }
 
     fn p95(&self, component: &ComponentView) -> String {
-        self.cell(component, |rates, _| match rates.p95_ms {
-            ms @ ..10.0 => format!("{ms:.1}ms"),
-            ms @ ..1000.0 => format!("{ms:.0}ms"),
-            ms => format!("{:.1}s", ms / 1000.0),
-        })
+        self.cell(component, |rates, _| latency(rates.p95_ms))
     }
 
     /// Summarizes request count, error count and p95 latency in one line.

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::cli;
 use crate::commands::comp::ls;
+use crate::commands::comp::metrics::ComponentMetrics;
 use crate::commands::events;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -51,7 +52,10 @@ fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let component = context.client.component(&args.name).await?;
-    let recent = ls::RecentMetrics::fetch(context).await;
+    let (recent, metrics) = tokio::join!(
+        ls::RecentMetrics::fetch(context),
+        ComponentMetrics::fetch(&component.name, context)
+    );
     let updated = context.ago(&component.updated_at);
     let mut details = DetailView::default();
     details
@@ -61,7 +65,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("state", ls::state(&component))
         .field("instances", ls::instances(&component))
         .field("waiting", component.waiting)
-        .field("requests", recent.sentence(&component))
+        .field("requests", recent.sentence(&component));
+    metrics.describe(&mut details, context.style);
+    details
         .field("sources", component.sources.join(", "))
         .field(
             "home",
