@@ -16,6 +16,9 @@ use super::telemetry::{LogSource, Telemetry};
 /// Maximum log tail returned to callers, in bytes, as on AWS.
 const TAIL_MAX: usize = 4096;
 
+/// The longest line that the node's log store keeps whole, in bytes.
+const LINE_MAX: usize = 1 << 20;
+
 /// The instance's log and its telemetry subscribers.
 #[derive(Debug)]
 pub(super) struct FunctionLog {
@@ -61,6 +64,8 @@ pub(super) struct ProcessLog {
     after_return: [Cell<bool>; 2],
     /// Per stream, whether the last line is unterminated.
     is_open: [Cell<bool>; 2],
+    /// Per stream, the start of a line that spans several reads.
+    partial: [RefCell<Vec<u8>>; 2],
 }
 
 impl ProcessLog {
@@ -71,6 +76,7 @@ impl ProcessLog {
             log,
             after_return: Default::default(),
             is_open: Default::default(),
+            partial: Default::default(),
         }
     }
 
@@ -105,6 +111,11 @@ impl ProcessLog {
         if let Some(last) = text.last() {
             self.is_open[index(stream)].set(*last != b'\n');
         }
+        let partial = &mut self.partial[index(stream)].borrow_mut();
+        let text = whole_lines(partial, text, bytes.len() == CHUNK);
+        if text.is_empty() {
+            return;
+        }
         self.log.write(&text);
         self.log.telemetry.lines(self.source, &text);
     }
@@ -112,6 +123,25 @@ impl ProcessLog {
 
 fn index(stream: Stream) -> usize {
     usize::from(stream == Stream::Stderr)
+}
+
+/// Returns the text that can be written. A line that a full read cut off is held in `partial` until
+/// it ends, because output of the other stream would otherwise land inside it.
+fn whole_lines(partial: &mut Vec<u8>, text: Vec<u8>, is_full_read: bool) -> Vec<u8> {
+    if partial.is_empty() && !is_full_read {
+        return text;
+    }
+    let end = match text.iter().rposition(|byte| *byte == b'\n') {
+        Some(at) => partial.len() + at + 1,
+        None if partial.len() >= LINE_MAX => partial.len(),
+        None => {
+            partial.extend(text);
+            return Vec::new();
+        }
+    };
+    partial.extend(text);
+    let rest = partial.split_off(end);
+    std::mem::replace(partial, rest)
 }
 
 /// Normalizes CR and CRLF to LF. Python's client separates stack trace lines with CR.
@@ -174,6 +204,18 @@ mod tests {
         let text = normalize_newlines(b"Error\r  File\r\nnext\r", &after_return);
         assert_eq!(text, b"Error\n  File\nnext\n");
         assert_eq!(normalize_newlines(b"\n\nend", &after_return), b"\nend");
+    }
+
+    #[test]
+    fn a_line_that_spans_reads_is_written_at_once() {
+        let mut partial = Vec::new();
+        let mut write = |text: &[u8], is_full| whole_lines(&mut partial, text.to_vec(), is_full);
+        assert_eq!(write(b"one\nt", true), b"one\n");
+        assert_eq!(write(b"w", false), b"");
+        assert_eq!(write(b"o\n", false), b"two\n");
+        assert_eq!(write(b"prompt", false), b"prompt");
+        assert_eq!(write(&vec![b'x'; LINE_MAX], true), b"");
+        assert_eq!(write(b"x", true).len(), LINE_MAX);
     }
 
     #[test]
