@@ -1,0 +1,428 @@
+//! Passive health checking and outlier detection, modeled on Envoy's.
+//!
+//! A *backend* is a local instance, or a peer to which this node forwards a component's requests.
+//! Each node compares the backends by the responses that it has seen itself, so detection needs no
+//! messages. A backend is ejected only while others handle the same traffic significantly better.
+//! An outage that affects all backends therefore ejects none.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::base::id::{InstanceId, NodeId};
+use crate::base::time::Mono;
+
+/// Number of samples retained per backend.
+const WINDOW: usize = 32;
+
+/// Age at which a sample is discarded.
+pub const SAMPLE_RETENTION: Duration = Duration::from_secs(60);
+
+/// Bad responses required for ejection, and consecutive good ones for recovery (Envoy's default).
+const STREAK: usize = 5;
+
+/// Samples of other backends required for a comparison.
+const REFERENCE_MIN: usize = 8;
+
+/// Threshold of the two-proportion z-test. High, because the test runs several times a second.
+const Z_SCORE: u64 = 5;
+
+/// A response is slow above `SLOW_FACTOR` times the median latency plus `SLOW_MARGIN`.
+const SLOW_FACTOR: u32 = 3;
+const SLOW_MARGIN: Duration = Duration::from_millis(200);
+
+/// Bounds of the exponential backoff between probes of an ejected backend.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(20);
+
+/// Failed probes after which an ejection is reported. A GC pause does not last that long.
+const CONFIRMING_PROBES: usize = 2;
+
+/// Half-life of an unused backend's latency estimate, so that a slow backend is tried again.
+const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
+
+/// How an attempt to send a request ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    Success,
+    /// A 5xx response or a broken connection.
+    Failure,
+    /// The client disconnected or the deadline passed, so the latency is a lower bound.
+    Abandoned,
+}
+
+impl Outcome {
+    /// The outcome of a response with this HTTP status.
+    pub fn of(status: u16) -> Self {
+        if status >= 500 {
+            Self::Failure
+        } else {
+            Self::Success
+        }
+    }
+}
+
+/// One request as observed by the proxy. Requests that were shed yield no sample.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sample {
+    pub started: Mono,
+    /// Time to the response head.
+    pub latency: Duration,
+    /// Requests in flight on the backend when this one was sent, including itself.
+    pub concurrency: u32,
+    pub outcome: Outcome,
+}
+
+impl Sample {
+    pub fn ended(&self) -> Mono {
+        self.started.after(self.latency)
+    }
+
+    /// Whether the request failed, or was too slow to be explained by the requests ahead of it.
+    fn is_bad(&self, threshold: Duration) -> bool {
+        self.outcome == Outcome::Failure || self.latency / self.concurrency.max(1) > threshold
+    }
+
+    fn is_good(&self, threshold: Duration) -> bool {
+        self.outcome == Outcome::Success && self.latency <= threshold
+    }
+}
+
+/// Why a backend is ejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EjectionReason {
+    Errors,
+    Latency,
+}
+
+/// An instance whose ejection was confirmed by failed probes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outlier {
+    pub instance: InstanceId,
+    pub node: NodeId,
+    pub reason: EjectionReason,
+}
+
+/// A backend's peak EWMA latency, as in Finagle and tower. Zero if there is no sample.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LatencyEstimate {
+    /// The estimate as of the last response.
+    pub observed: Duration,
+    /// The estimate, decayed for the time since then.
+    pub decayed: Duration,
+}
+
+/// The recent responses and the ejection state of one backend. The data plane never blocks on it.
+#[derive(Debug, Default)]
+pub struct PassiveHealth {
+    history: Mutex<History>,
+    latency_nanos: AtomicU64,
+    last_response: AtomicU64,
+    is_suspect: AtomicBool,
+    is_ejected: AtomicBool,
+    is_probe_due: AtomicBool,
+}
+
+#[derive(Debug, Default, Clone)]
+struct History {
+    /// Newest first.
+    samples: VecDeque<Sample>,
+    ejection: Option<Ejection>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Ejection {
+    since: Mono,
+    last_probe: Mono,
+    reason: EjectionReason,
+}
+
+impl PassiveHealth {
+    /// Records a sample. It is dropped under contention, when there are plenty of others.
+    pub fn record(&self, sample: Sample) {
+        let Some(mut history) = self.history.try_lock() else {
+            return;
+        };
+        let ended = sample.ended();
+        if sample.outcome != Outcome::Failure {
+            // A peak takes two samples: a single expensive request says nothing about the backend.
+            let previous = history.samples.front().unwrap_or(&sample).latency;
+            let latency = u64::try_from(sample.latency.min(previous).as_nanos()).unwrap_or(0);
+            let average = self.decayed_nanos(ended) / 4 * 3 + latency / 4;
+            self.latency_nanos.store(average.max(latency), Relaxed);
+            self.last_response.store(ended.0, Relaxed);
+        }
+        history.samples.truncate(WINDOW - 1);
+        history.samples.push_front(sample);
+    }
+
+    pub fn latency(&self, now: Mono) -> LatencyEstimate {
+        LatencyEstimate {
+            observed: Duration::from_nanos(self.latency_nanos.load(Relaxed)),
+            decayed: Duration::from_nanos(self.decayed_nanos(now)),
+        }
+    }
+
+    fn decayed_nanos(&self, now: Mono) -> u64 {
+        let idle = now.0.saturating_sub(self.last_response.load(Relaxed));
+        self.latency_nanos.load(Relaxed) >> (idle / LATENCY_HALF_LIFE.as_nanos() as u64).min(63)
+    }
+
+    /// Whether the backend fails or is slow in absolute terms. The load balancer must then use
+    /// other backends too, or there would be nothing to compare it with.
+    pub fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Relaxed)
+    }
+
+    pub fn is_ejected(&self) -> bool {
+        self.is_ejected.load(Relaxed)
+    }
+
+    /// Whether the backend may get a request: it is not ejected, or a probe is due.
+    pub fn is_available(&self) -> bool {
+        !self.is_ejected() || self.is_probe_due.load(Relaxed)
+    }
+
+    /// Records that the backend was given a request, which serves as the probe if one is due.
+    pub fn selected(&self) {
+        if self.is_ejected() {
+            self.is_probe_due.store(false, Relaxed);
+        }
+    }
+
+    /// Discards all samples and ends any ejection.
+    pub fn reset(&self) {
+        *self.history.lock() = History::default();
+        self.latency_nanos.store(0, Relaxed);
+        self.is_suspect.store(false, Relaxed);
+        self.is_ejected.store(false, Relaxed);
+    }
+
+    fn snapshot(&self, now: Mono) -> History {
+        let mut history = self.history.lock();
+        let is_recent = |sample: &Sample| now.since(sample.ended()) < SAMPLE_RETENTION;
+        history.samples.retain(is_recent);
+        history.clone()
+    }
+
+    /// Keeps the backend ejected, and allows a probe if one is due.
+    fn eject(&self, mut ejection: Ejection, is_recovering: bool, now: Mono) {
+        let interval = ejection.last_probe.since(ejection.since) * 2;
+        let interval = interval.clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
+        if !self.is_ejected.swap(true, Relaxed) {
+            self.is_probe_due.store(false, Relaxed);
+        } else if is_recovering || now.since(ejection.last_probe) >= interval {
+            ejection.last_probe = now;
+            self.is_probe_due.store(true, Relaxed);
+        }
+        self.history.lock().ejection = Some(ejection);
+    }
+}
+
+impl History {
+    fn count(&self, last: usize, is_match: impl Fn(&Sample) -> bool) -> usize {
+        let samples = self.samples.iter().take(last);
+        samples.filter(|sample| is_match(sample)).count()
+    }
+
+    fn is_suspect(&self) -> bool {
+        self.count(WINDOW, |one| one.outcome == Outcome::Failure) >= STREAK
+            || self.count(STREAK, |one| one.latency > SLOW_MARGIN) == STREAK
+    }
+
+    /// Tests whether the last `last` responses are significantly worse than those that the other
+    /// backends gave in the same period.
+    fn judge(&self, last: usize, others: &[Sample], threshold: Duration) -> Option<EjectionReason> {
+        let all = last.min(self.samples.len());
+        let bad = self.count(last, |one| one.is_bad(threshold));
+        let since = self
+            .samples
+            .iter()
+            .take(last)
+            .map(|one| one.started)
+            .min()?;
+        let others = || others.iter().filter(|one| one.started >= since);
+        let others_all = others().count();
+        let others_bad = others().filter(|one| !one.is_good(threshold)).count();
+        let is_outlier = bad >= STREAK
+            && others_all >= REFERENCE_MIN
+            && others_bad * 4 <= others_all
+            && ((others_bad == 0 && bad * 4 >= all)
+                || is_significant([bad, all, others_bad, others_all]));
+        let failures = self.count(last, |one| one.outcome == Outcome::Failure);
+        is_outlier.then_some(if failures * 2 >= bad {
+            EjectionReason::Errors
+        } else {
+            EjectionReason::Latency
+        })
+    }
+}
+
+/// One-sided two-proportion z-test of `bad / all > others_bad / others_all`.
+fn is_significant(counts: [usize; 4]) -> bool {
+    let [bad, all, others_bad, others_all] = counts.map(|count| count as u64);
+    let (total_bad, total) = (bad + others_bad, all + others_all);
+    let excess = (bad * others_all).saturating_sub(others_bad * all);
+    excess.pow(2) * total > Z_SCORE.pow(2) * all * others_all * total_bad * (total - total_bad)
+}
+
+fn lower_median(values: impl Iterator<Item = Duration>) -> Option<Duration> {
+    let mut values: Vec<Duration> = values.collect();
+    let middle = values.len().checked_sub(1)? / 2;
+    Some(*values.select_nth_unstable(middle).1)
+}
+
+/// Ejects, probes and restores the backends of one component. Call several times a second. Returns
+/// the indices of the backends whose ejection is confirmed.
+///
+/// Invariant: afterwards, at least one backend is not ejected.
+pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<(usize, EjectionReason)> {
+    let histories: Vec<History> = backends.iter().map(|one| one.snapshot(now)).collect();
+    let mut confirmed = Vec::new();
+    for (index, (backend, history)) in backends.iter().zip(&histories).enumerate() {
+        backend.is_suspect.store(history.is_suspect(), Relaxed);
+        if !backend.is_suspect() && history.ejection.is_none() {
+            continue;
+        }
+        let others: Vec<Sample> = (0..backends.len())
+            .filter(|other| *other != index && !backends[*other].is_ejected())
+            .flat_map(|other| histories[other].samples.iter().copied())
+            .collect();
+        let median = lower_median(others.iter().map(|one| one.latency));
+        let threshold = median.unwrap_or_default() * SLOW_FACTOR + SLOW_MARGIN;
+        let Some(ejection) = history.ejection else {
+            let mut windows = [STREAK, 2 * STREAK, WINDOW].into_iter();
+            if let Some(reason) = windows.find_map(|last| history.judge(last, &others, threshold)) {
+                let ejection = Ejection {
+                    since: now,
+                    last_probe: now,
+                    reason,
+                };
+                backend.eject(ejection, false, now);
+            }
+            continue;
+        };
+        let others_good = others.iter().filter(|one| one.is_good(threshold)).count();
+        let has_recovered = history.count(STREAK, |one| !one.is_good(threshold)) == 0;
+        if has_recovered || others_good * 2 <= others.len() {
+            backend.reset();
+            continue;
+        }
+        let has_passed =
+            |one: &Sample| one.started >= ejection.last_probe && one.is_good(threshold);
+        backend.eject(ejection, history.count(1, has_passed) == 1, now);
+        let first_probe = ejection.since.after(PROBE_INTERVAL_MIN);
+        let has_failed = |one: &Sample| one.started >= first_probe && !one.is_good(threshold);
+        let failed_probes = history.count(WINDOW, has_failed);
+        // If the other backends have bad responses too, a few probes can fail by chance.
+        let are_others_flawless = others_good * 100 >= others.len() * 95;
+        if (are_others_flawless && failed_probes >= CONFIRMING_PROBES)
+            || history.count(STREAK, has_failed) == STREAK
+        {
+            confirmed.push((index, ejection.reason));
+        }
+    }
+    confirmed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::rng::Rng;
+
+    const GOOD: (u64, Outcome) = (50, Outcome::Success);
+    const SLOW: (u64, Outcome) = (2_000, Outcome::Success);
+    const FAILED: (u64, Outcome) = (1, Outcome::Failure);
+    const HUNG: (u64, Outcome) = (5_000, Outcome::Abandoned);
+
+    #[derive(Default)]
+    struct Backends {
+        health: [PassiveHealth; 3],
+        now: Mono,
+        confirmed: Vec<(usize, EjectionReason)>,
+    }
+
+    impl Backends {
+        /// Offers each backend four requests a second. Returns how many each has received.
+        fn run(
+            &mut self,
+            seconds: u32,
+            mut respond: impl FnMut(usize) -> (u64, Outcome),
+        ) -> [u32; 3] {
+            let mut received = [0; 3];
+            for _ in 0..seconds * 4 {
+                self.now = self.now.after(Duration::from_millis(250));
+                for (index, health) in self.health.iter().enumerate() {
+                    if health.is_available() {
+                        let (millis, outcome) = respond(index);
+                        received[index] += 1;
+                        health.selected();
+                        health.record(Sample {
+                            started: self.now,
+                            latency: Duration::from_millis(millis),
+                            concurrency: 1,
+                            outcome,
+                        });
+                    }
+                }
+                self.confirmed = detect(&self.health.each_ref(), self.now);
+                assert!(!self.health.iter().all(PassiveHealth::is_ejected));
+            }
+            received
+        }
+    }
+
+    #[test]
+    fn an_outlier_gets_only_probes_until_it_recovers() {
+        use EjectionReason::{Errors, Latency};
+        for (bad, reason) in [(FAILED, Errors), (SLOW, Latency), (HUNG, Latency)] {
+            let mut backends = Backends::default();
+            let respond = |index| if index == 1 { bad } else { GOOD };
+            backends.run(10, |_| GOOD);
+            backends.run(3, respond);
+            assert!(backends.health[1].is_ejected() && backends.confirmed.is_empty());
+            let received = backends.run(120, respond);
+            assert!((2..10).contains(&received[1]), "{received:?}");
+            assert_eq!(backends.confirmed, [(1, reason)]);
+            backends.run(25, |_| GOOD);
+            assert_eq!(backends.run(1, |_| GOOD), [4; 3]);
+        }
+    }
+
+    #[test]
+    fn a_shared_outage_ejects_nothing_and_ends_earlier_ejections() {
+        for bad in [FAILED, SLOW, HUNG] {
+            let mut backends = Backends::default();
+            backends.run(10, |_| GOOD);
+            assert_eq!(backends.run(10, |_| bad), [40; 3]);
+            backends.run(20, |index| if index == 0 { GOOD } else { bad });
+            backends.run(10, |_| bad);
+            assert_eq!(backends.run(10, |_| bad), [40; 3]);
+        }
+    }
+
+    #[test]
+    fn bad_responses_that_are_spread_evenly_are_not_reported() {
+        let mut rng = Rng::from_seed(1);
+        for (bad, percent) in [
+            (FAILED, 5),
+            (FAILED, 20),
+            (FAILED, 50),
+            (SLOW, 20),
+            (SLOW, 50),
+        ] {
+            let (mut backends, mut received) = (Backends::default(), 0);
+            for _ in 0..600 {
+                let counts = backends.run(1, |_| if rng.below(100) < percent { bad } else { GOOD });
+                received += counts.iter().sum::<u32>();
+                assert_eq!(backends.confirmed, [], "{bad:?} {percent}");
+            }
+            assert!(
+                received > 600 * 12 * 95 / 100,
+                "{bad:?} {percent}: {received}"
+            );
+        }
+    }
+}
