@@ -4,6 +4,7 @@
 //! Performs no IO, reads no clock and is independent of HTTP.
 
 mod grace;
+mod limiter;
 mod permits;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::base::id::ComponentName;
 pub use grace::GracePeriod;
+pub use limiter::Limiter;
 pub use permits::{Endpoint, EndpointSet, StartTimings};
 
 /// Lazily created endpoint sets, one per component, shared by the activation and the router.
@@ -123,7 +125,10 @@ mod tests {
         endpoints.set_live(vec![Arc::clone(&endpoint)]);
         endpoint.set_retiring(true);
         assert!(endpoints.try_acquire(0).is_none() && endpoint.try_acquire_sticky());
-        assert!(endpoints.acquire_waiting(0).is_some(), "there is no other");
+        assert!(
+            endpoints.acquire_waiting(0, false).is_some(),
+            "there is no other"
+        );
         assert!(!endpoint.try_acquire_sticky(), "two at once is the limit");
         assert_eq!((endpoint.in_flight(), endpoint.close_if_idle()), (2, false));
         endpoint.release(Mono(1));
@@ -143,7 +148,7 @@ mod tests {
         assert!(endpoint.try_connect(9));
         endpoint.drain();
         assert!(endpoint.is_ending() && !endpoint.is_closed() && !endpoint.try_connect(9));
-        assert!(endpoints.acquire_waiting(0).is_none() && endpoint.try_acquire_sticky());
+        assert!(endpoints.acquire_waiting(0, false).is_none() && endpoint.try_acquire_sticky());
         endpoint.release(Mono(1));
         endpoint.disconnect(Mono(1));
         assert!(endpoint.close_if_idle() && !endpoint.try_acquire_sticky());
@@ -181,6 +186,6 @@ mod tests {
         endpoints.set_live(vec![Arc::new(endpoint(1))]);
         endpoints.set_waiting(1);
         assert!(endpoints.try_acquire(0).is_none());
-        assert!(endpoints.acquire_waiting(0).is_some());
+        assert!(endpoints.acquire_waiting(0, false).is_some());
     }
 }

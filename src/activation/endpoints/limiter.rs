@@ -1,0 +1,262 @@
+//! Adaptive concurrency limit for servers that queue requests internally, such as gunicorn.
+//!
+//! Requests inside such a server cannot be shed, moved to another instance or canceled. The limiter
+//! keeps that queue short. Like TCP BBR, it sets the limit to throughput times a target latency
+//! (Little's law). It only throttles on evidence of a queue:
+//!
+//! - Latency grows with concurrency over two doublings. A handler that is simply slow, or a
+//!   dependency that slows down, shows no growth or a single step.
+//! - Responses do not overtake many earlier requests. One that does proves that the server handles
+//!   those requests in parallel, as with streams and long polls.
+
+use std::time::Duration;
+
+use crate::base::time::Mono;
+use crate::observe::outliers::{Outcome, Sample};
+
+/// Samples are grouped by the binary logarithm of their concurrency.
+const BUCKETS: usize = 14;
+const SAMPLES_PER_BUCKET: usize = 3;
+
+/// The lowest bucket in which a queue is detected: 8 to 15 concurrent requests.
+const FIRST_BUCKET: usize = 3;
+
+/// Latency below which an internal queue is harmless.
+const LATENCY_MIN: Duration = Duration::from_millis(400);
+
+/// Lower bounds of the target latency and the limit. They keep the server's workers busy.
+const TARGET_MIN: Duration = Duration::from_millis(250);
+const LIMIT_MIN: u32 = 4;
+
+/// Measurement rounds between probes. A round is two responses per permit at full concurrency.
+const PROBE_ROUNDS: u32 = 6;
+
+/// Minimum number of responses for which evidence of parallelism is retained.
+const PARALLELISM_WINDOW: u32 = 64;
+
+/// Time for which a response at low concurrency suspends growth beyond the default limit.
+const RAMP_UP_HOLD: Duration = Duration::from_secs(1);
+
+/// The adaptive limit of one instance.
+#[derive(Debug, Default)]
+pub struct Limiter {
+    /// The latest latencies per bucket, newest first; zero if there is none.
+    latencies: [[Duration; SAMPLES_PER_BUCKET]; BUCKETS],
+    /// Highest proven parallelism in the current and the previous window.
+    parallelism: [u32; 2],
+    window_samples: u32,
+    mean_latency: Duration,
+    last_response: Option<Sample>,
+    throttle: Option<Throttle>,
+}
+
+#[derive(Debug)]
+struct Throttle {
+    /// The limit at which the server is expected to respond within `target`.
+    learned: u32,
+    target: Duration,
+    /// The effective limit. Above `learned` during a probe or a stall.
+    limit: u32,
+    /// Start of the current measurement round. In the future while an internal backlog drains.
+    round_start: Mono,
+    phase: Phase,
+    round_samples: u32,
+    round_latency: Duration,
+    /// The last time at which the instance responded or had a free permit.
+    last_progress: Mono,
+    /// Requests abandoned since the last response.
+    abandoned: u32,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    Steady {
+        rounds: u32,
+    },
+    /// The limit is doubled for one round. It stays if the latency remains near `baseline`.
+    Probe {
+        baseline: Duration,
+        is_repeated: bool,
+    },
+}
+
+impl Throttle {
+    fn set_limit(&mut self, limit: u32, round_start: Mono) {
+        (self.limit, self.round_start) = (limit, round_start);
+        self.phase = Phase::Steady { rounds: 0 };
+        (self.round_samples, self.round_latency) = (0, Duration::ZERO);
+    }
+
+    fn record_response(&mut self, sample: &Sample, floor: u32) {
+        let now = sample.ended();
+        (self.last_progress, self.abandoned) = (now, 0);
+        if sample.started < self.round_start || sample.concurrency < self.limit {
+            return;
+        }
+        self.round_samples += 1;
+        self.round_latency += sample.latency;
+        if self.round_samples < self.limit.saturating_mul(2) {
+            return;
+        }
+        let mean = self.round_latency / self.round_samples;
+        let is_on_target = (self.target / 2..self.target * 3).contains(&mean);
+        match self.phase {
+            Phase::Steady { rounds } if rounds < PROBE_ROUNDS && is_on_target => {
+                self.set_limit(self.limit, now);
+                self.phase = Phase::Steady { rounds: rounds + 1 };
+            }
+            Phase::Steady { .. } => self.probe(mean, false, now),
+            // The additional requests only queued.
+            Phase::Probe { baseline, .. } if mean >= baseline * 13 / 10 => {
+                let on_target = (self.target * self.limit).div_duration_f32(mean).ceil() as u32;
+                self.learned = on_target.clamp(self.limit / 4, self.limit / 2).max(floor);
+                self.set_limit(self.learned, now);
+            }
+            Phase::Probe { is_repeated, .. } => {
+                if is_repeated {
+                    self.target = self.target.max(mean * 2);
+                }
+                self.learned = self.limit;
+                self.probe(mean, true, now);
+            }
+        }
+    }
+
+    fn probe(&mut self, baseline: Duration, is_repeated: bool, now: Mono) {
+        self.set_limit(self.limit.saturating_mul(2), now);
+        self.phase = Phase::Probe {
+            baseline,
+            is_repeated,
+        };
+    }
+
+    /// The server still works through abandoned requests. If nothing else happens, return to the
+    /// learned limit, or that backlog would grow for as long as the load lasts.
+    fn record_abandoned(&mut self, sample: &Sample) {
+        self.abandoned = self.abandoned.saturating_add(1);
+        if self.abandoned >= self.learned {
+            self.set_limit(self.learned, sample.ended().after(sample.latency * 2));
+        }
+    }
+}
+
+impl Limiter {
+    /// Records a request. `completed` is the number of other requests that ended while it was in
+    /// flight, and `in_flight` the number that are in flight now.
+    pub fn record(&mut self, sample: &Sample, completed: u32, in_flight: u32) {
+        let floor = self.floor();
+        match (sample.outcome, &mut self.throttle) {
+            (Outcome::Abandoned, Some(throttle)) => return throttle.record_abandoned(sample),
+            (Outcome::Abandoned, None) => return,
+            (_, Some(throttle)) => throttle.record_response(sample, floor),
+            (_, None) => {}
+        }
+        self.mean_latency = match self.last_response.replace(*sample) {
+            Some(_) => (self.mean_latency * 7 + sample.latency) / 8,
+            None => sample.latency,
+        };
+        self.record_parallelism(sample.concurrency.saturating_sub(completed), in_flight);
+        let bucket = (sample.concurrency.max(1).ilog2() as usize).min(BUCKETS - 1);
+        let [newest, second, _] = self.latencies[bucket];
+        self.latencies[bucket] = [sample.latency, newest, second];
+        if bucket >= FIRST_BUCKET && sample.latency >= LATENCY_MIN {
+            self.detect_queue(bucket, sample, in_flight);
+        }
+    }
+
+    fn record_parallelism(&mut self, parallelism: u32, in_flight: u32) {
+        self.window_samples += 1;
+        if self.window_samples > PARALLELISM_WINDOW.max(in_flight) {
+            (self.parallelism, self.window_samples) = ([0, self.parallelism[0]], 0);
+        }
+        self.parallelism[0] = self.parallelism[0].max(parallelism);
+        if let Some(throttle) = &mut self.throttle {
+            throttle.learned = throttle.learned.max(parallelism.saturating_mul(2));
+            throttle.limit = throttle.limit.max(throttle.learned);
+        }
+    }
+
+    /// The lowest limit that keeps all of the server's workers busy.
+    fn floor(&self) -> u32 {
+        let parallelism = self.parallelism[0].max(self.parallelism[1]);
+        parallelism.saturating_mul(2).max(LIMIT_MIN)
+    }
+
+    fn detect_queue(&mut self, bucket: usize, sample: &Sample, in_flight: u32) {
+        let [low, middle, high] = [bucket - 2, bucket - 1, bucket].map(|bucket| {
+            let known = self.latencies[bucket]
+                .into_iter()
+                .filter(|one| !one.is_zero());
+            known.min().unwrap_or_default()
+        });
+        let is_queueing = self.latencies[bucket].iter().all(|one| *one >= LATENCY_MIN)
+            && (low * 13 / 10..low * 8).contains(&middle)
+            && (middle * 13 / 10..middle * 4).contains(&high);
+        if !is_queueing {
+            return;
+        }
+        let per_request = sample.latency / sample.concurrency;
+        let limit = ((low * 2)
+            .max(TARGET_MIN)
+            .div_duration_f32(per_request)
+            .ceil() as u32)
+            .max(self.floor());
+        let current = self
+            .throttle
+            .as_ref()
+            .map_or(in_flight, |one| match one.phase {
+                Phase::Steady { .. } => one.limit,
+                Phase::Probe { .. } => one.learned,
+            });
+        if limit < current - current / 4 {
+            self.throttle = Some(Throttle {
+                learned: limit,
+                target: per_request * limit,
+                limit,
+                round_start: sample.ended().after(per_request * in_flight),
+                phase: Phase::Steady { rounds: 0 },
+                round_samples: 0,
+                round_latency: Duration::ZERO,
+                last_progress: sample.ended(),
+                abandoned: 0,
+            });
+        }
+    }
+
+    /// Returns the current limit, or `None` if the instance is not throttled. Call several times a
+    /// second while there is traffic.
+    pub fn limit(&mut self, in_flight: u32, now: Mono) -> Option<u32> {
+        let throttle = self.throttle.as_mut()?;
+        let stalled = now.since(throttle.last_progress.max(throttle.round_start));
+        if in_flight < throttle.limit {
+            throttle.last_progress = now;
+        } else if stalled >= throttle.target * 4 {
+            // Long polls may hold every permit and block the request that would complete them.
+            throttle.set_limit(throttle.limit.saturating_mul(2), now);
+        }
+        Some(throttle.limit)
+    }
+
+    /// The concurrency that the instance can sustain, if it was seen to queue requests.
+    pub fn capacity(&self) -> Option<u32> {
+        Some(self.throttle.as_ref()?.learned)
+    }
+
+    /// Mean latency without an internal backlog. `None` before the first response.
+    pub fn service_time(&self) -> Option<Duration> {
+        let throttle = self
+            .throttle
+            .as_ref()
+            .filter(|one| one.limit == one.learned);
+        let mean = self.last_response.map(|_| self.mean_latency);
+        throttle.map(|one| one.target).or(mean)
+    }
+
+    /// Whether responses are still arriving for requests sent at less than half of `limit`. Until
+    /// that ends, it is unknown how the server behaves at the limit.
+    pub fn is_ramping_up(&self, limit: u32, now: Mono) -> bool {
+        self.last_response.is_some_and(|last| {
+            last.concurrency < limit / 2 && now.since(last.ended()) < RAMP_UP_HOLD
+        })
+    }
+}
