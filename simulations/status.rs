@@ -340,11 +340,14 @@ fn a_forwarding_node_avoids_a_peer_until_its_piggybacked_load_expires() {
     let mut sim = Simulation::new(4, 80);
     let view = Arc::clone(sim.nodes[sim.bystander()].view());
     let component = Arc::clone(&sim.component);
-    let choices = || [0, 1].map(|random| view.destination(&component, &[], false, random));
-    view.status().routes.begin(&api(), id(0)).complete(30);
-    assert_eq!(choices(), [Destination::Node(id(1)); 2]);
+    let choices = |now| [0, 1].map(|random| view.destination(&component, &[], now, random));
+    let request = view.status().routes.begin(&api(), id(0), sim.now().mono);
+    sim.run(100);
+    request.complete(30, sim.now().mono);
+    drop(request);
+    assert_eq!(choices(sim.now().mono), [Destination::Node(id(1)); 2]);
     sim.run(2_000);
-    assert!(choices().contains(&Destination::Node(id(0))));
+    assert!(choices(sim.now().mono).contains(&Destination::Node(id(0))));
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod instance;
 mod lifecycle;
 mod memory;
 mod messages;
+mod overload;
 mod preemption;
 pub mod queue;
 mod reconcile;
@@ -47,6 +48,7 @@ use memory::MemoryAccounting;
 pub use messages::{
     ActivationInput, Effect, EffectError, Headroom, InstanceView, StartFailureDetails,
 };
+use overload::OverloadState;
 pub use preemption::PreemptionCandidate;
 pub use queue::WaiterId;
 use queue::{Queue, Waiter};
@@ -83,7 +85,7 @@ pub struct Activation {
     /// singleton.
     wants_lease: bool,
     singleton_lease: Option<Mono>,
-    /// Number of forwarded events still in flight.
+    /// Forwarded events that do not count as a peer's load yet.
     forwarded: u32,
     memory: MemoryAccounting,
     /// Earliest time of the next on-demand usage sample.
@@ -107,8 +109,7 @@ pub struct Activation {
     last_reconciled: Mono,
     /// Total number of events served by all instances, as of the last load check.
     last_served: u64,
-    /// Per-instance concurrency added on top of the default limit.
-    extra_requests: u32,
+    overload: OverloadState,
     /// Hashes of the instances and their states, for change detection: the current hash, and the
     /// hash at the last [`Activation::take_changed`].
     state_hash: (u64, u64),
@@ -144,7 +145,7 @@ impl Activation {
             next_load_check: Mono(0),
             last_reconciled: Mono(0),
             last_served: 0,
-            extra_requests: 0,
+            overload: OverloadState::default(),
             state_hash: (0, 0),
         }
     }
@@ -471,6 +472,7 @@ impl Activation {
             ActivationInput::SetTarget(target) => self.set_target(target),
             ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
             ActivationInput::TooLarge => self.too_large(now.mono, out),
+            ActivationInput::PeerCapacity(free) => self.forward_waiting(free, now.mono, out),
             ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),
             ActivationInput::Terminate(id) => {
                 let is_target = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
@@ -498,6 +500,7 @@ impl Activation {
                 .values_mut()
                 .for_each(|instance| instance.is_last_resort = false);
         }
+        self.endpoints.set_has_peers(target.serving_elsewhere > 0);
         self.target = target;
     }
 
@@ -608,6 +611,7 @@ impl Activation {
                 what,
                 // The wait for a permit is unpredictable, so use the smallest useful `Retry-After`.
                 retry_after: Duration::from_secs(1),
+                is_shed: false,
             };
             return out.push(Effect::Reject(ticket, failure));
         }

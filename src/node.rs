@@ -9,6 +9,7 @@
 //! Call any number of `handle_*` methods, then [`Node::settle`], then execute the outputs of
 //! [`Node::poll_output`]. Call [`Node::settle`] again when [`Node::poll_timeout`] is due.
 
+mod balancing;
 pub mod binding;
 mod bootstrap;
 pub mod instances;
@@ -200,6 +201,7 @@ pub struct Node {
     /// The last published load of each component.
     reported: BTreeMap<ComponentName, load::ReportedLoad>,
     next_load_check: Option<Mono>,
+    next_outlier_check: Mono,
     leases: SingletonLeases,
     bootstrap: BootstrapTracker,
     /// Assignment of event source partitions to nodes. `None` until this node has reached its
@@ -265,6 +267,7 @@ impl Node {
             must_empty: false,
             reported: BTreeMap::new(),
             next_load_check: None,
+            next_outlier_check: Mono(0),
             leases,
             bootstrap: BootstrapTracker::default(),
             assignments: (!is_joining).then(|| Assignments::new(me.node, now.mono)),
@@ -558,7 +561,16 @@ impl Node {
             self.define(name, now);
         }
         let is_new_event = matches!(input, ActivationInput::Wait(_));
+        let may_free_peer = matches!(
+            input,
+            ActivationInput::PermitReleased
+                | ActivationInput::ForwardEnded
+                | ActivationInput::SetTarget(_)
+        );
         self.instances.handle(name.clone(), input, now);
+        if may_free_peer {
+            self.offer_peer_capacity(name, now);
+        }
         // Notify the component's owner immediately when the first event is queued, and whenever the
         // queue length doubles.
         let waiting = self.instances.get(name).map_or(0, |one| one.waiting());

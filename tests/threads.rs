@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use loom::thread;
-use maelstrom::{base, observe};
+use maelstrom::{activation, base, observe};
 
 use base::id::{ComponentName, InstanceId};
 use base::time::Mono;
@@ -127,7 +127,7 @@ fn release_while_queueing() {
     };
     let (is_reported, is_granted) = race(release, || {
         endpoints.set_waiting(1);
-        endpoints.acquire_waiting(0).is_some()
+        endpoints.acquire_waiting(0, false).is_some()
     });
     assert!(is_reported || is_granted, "waits beside a free permit");
 }

@@ -23,7 +23,7 @@ impl Activation {
             };
             let endpoint = instance.endpoint.as_ref();
             if let Some(endpoint) = endpoint.filter(|one| one.try_acquire_sticky()) {
-                self.queue.cancel(ticket);
+                self.queue.serve(ticket);
                 out.push(Effect::Grant(ticket, Arc::clone(endpoint)));
             } else if now.since(since) >= AFFINITY_WAIT {
                 self.queue.unbind(ticket);

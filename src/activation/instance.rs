@@ -199,10 +199,11 @@ impl Instance {
             .map_or(0, |endpoint| endpoint.connections())
     }
 
-    /// Concurrency limit available to new clients; 0 while retiring.
+    /// Concurrency limit available to new clients; 0 while retiring or ejected.
     pub(super) fn permits(&self) -> u32 {
         let endpoint = self.endpoint.as_ref();
-        endpoint.map_or(0, |one| if one.is_retiring() { 0 } else { one.limit() })
+        let open = endpoint.filter(|one| !one.is_retiring() && !one.health.is_ejected());
+        open.map_or(0, |one| one.limit())
     }
 
     /// Whether the instance has in-flight events or open connections.

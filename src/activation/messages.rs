@@ -105,7 +105,9 @@ pub enum ActivationInput {
     /// New expiry of the singleton lease, at which the instance must begin to stop. A time in the
     /// past means no lease is held.
     LeaseExtended(Mono),
-    /// A forwarded event finished, with or without a response.
+    /// Peers have this many free permits right now.
+    PeerCapacity(u32),
+    /// A forwarded event was sent to a peer, was queued again or has ended.
     ForwardEnded,
     /// An event was rejected because its body exceeds the component's limit.
     TooLarge,

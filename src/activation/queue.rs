@@ -1,5 +1,5 @@
-//! Admission queue for events waiting for a permit. FIFO, except that events near their deadline
-//! are deprioritized. Bounded by count, bytes and per-event deadline; a full queue rejects new
+//! Admission queue for events waiting for a permit. FIFO, except under overload and for events near
+//! their deadline. Bounded by count, bytes and per-event deadline; a full queue rejects new
 //! events. Events with session affinity wait for their instance, and the client with the fewest
 //! such events is served first.
 //!
@@ -48,6 +48,15 @@ pub struct Waiter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueFullError(pub String);
 
+/// The order in which client requests are served. Internal events are always FIFO.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum QueueOrder {
+    #[default]
+    Fifo,
+    /// Newest first, because that client is the most likely to still be waiting.
+    Lifo,
+}
+
 /// Sort key of an event without affinity. Within each class (internal or client), late events sort
 /// last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,8 +82,14 @@ pub struct Queue {
     bound: BTreeMap<u64, InstanceId>,
     /// Events that any instance may serve.
     unbound: BTreeSet<QueuePosition>,
-    /// Number of queued internal events.
-    internal: usize,
+    /// The arrival numbers of the client requests.
+    clients: BTreeSet<u64>,
+    /// Time since which the queue has not been empty.
+    busy_since: Option<Mono>,
+    /// How far the backlog of client requests is below its peak since the queue was last empty.
+    /// Abandoned and shed requests stay part of the backlog, since they were not served.
+    below_peak: u32,
+    has_grown: bool,
     /// Whether the last event that got a permit was internal.
     was_internal: bool,
     next: u64,
@@ -98,9 +113,11 @@ impl Queue {
     /// Fails if the count or byte limit is reached.
     pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), QueueFullError> {
         let same_class_count = if waiter.is_internal {
-            self.internal
+            self.order.len() - self.clients.len()
         } else {
-            self.order.len() - self.internal
+            self.has_grown |= self.below_peak == 0;
+            self.below_peak = self.below_peak.saturating_sub(1);
+            self.clients.len()
         };
         if same_class_count >= limit as usize {
             return Err(QueueFullError(format!("{limit} requests are waiting")));
@@ -114,7 +131,10 @@ impl Queue {
         let arrival = self.next;
         self.next += 1;
         self.bytes += waiter.bytes;
-        self.internal += usize::from(waiter.is_internal);
+        if !waiter.is_internal {
+            self.clients.insert(arrival);
+        }
+        self.busy_since.get_or_insert(waiter.since);
         self.arrivals.insert(waiter.ticket, arrival);
         self.deadlines.insert((waiter.deadline, arrival));
         if let Some(instance) = &waiter.instance {
@@ -175,11 +195,29 @@ impl Queue {
         }
     }
 
-    /// Dequeues the oldest unpinned event, alternating between internal and client events. Events
+    /// Clears the affinity of the events that have waited for `wait` or longer.
+    pub fn unbind_older_than(&mut self, wait: Duration, now: Mono) {
+        while let Some(waiter) = self
+            .bound
+            .keys()
+            .next()
+            .and_then(|first| self.order.get(first))
+            && now.since(waiter.since) >= wait
+        {
+            self.unbind(waiter.ticket);
+        }
+    }
+
+    /// Whether an internal event is queued and a client request was served last.
+    pub fn is_internal_next(&self) -> bool {
+        !self.was_internal && self.unbound.last().is_some_and(|last| last.is_internal)
+    }
+
+    /// Dequeues the next unpinned event, alternating between internal and client events. Events
     /// past half their timeout go last, to avoid congestion collapse: an overloaded instance would
     /// otherwise get each event just before its deadline, complete few, and stay overloaded by
     /// retries.
-    pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
+    pub fn pop_unbound(&mut self, order: QueueOrder, now: Mono) -> Option<Waiter> {
         // Each event is marked late at most once, so the loop takes amortized O(1) iterations.
         loop {
             // Alternate between internal and client events, falling back to the same class if the
@@ -187,10 +225,13 @@ impl Queue {
             let preferred = QueuePosition::new(!self.was_internal, false, 0);
             let preferred = self.unbound.range(preferred..).next();
             let mut first = *preferred.or_else(|| self.unbound.first())?;
+            if order == QueueOrder::Lifo && !first.is_internal {
+                let mut timely = self.unbound.range(..QueuePosition::new(false, true, 0));
+                first = *timely.next_back().unwrap_or(&first);
+            }
             let waiter = self.order.get(&first.arrival)?;
             if first.is_late || now.since(waiter.since) <= waiter.deadline.since(now) {
-                self.was_internal = first.is_internal;
-                return self.take(first.arrival);
+                return self.serve(waiter.ticket);
             }
             self.unbound.remove(&first);
             first.is_late = true;
@@ -204,9 +245,46 @@ impl Queue {
         self.take(arrival)
     }
 
-    /// Dequeues the oldest forwardable event.
-    pub fn pop_forwardable(&mut self) -> Option<Waiter> {
-        self.take(*self.forwardable.first()?)
+    /// Dequeues the next forwardable event.
+    pub fn pop_forwardable(&mut self, order: QueueOrder) -> Option<Waiter> {
+        let newest = self.forwardable.last()?;
+        let is_lifo = order == QueueOrder::Lifo && self.clients.contains(newest);
+        let arrival = if is_lifo {
+            newest
+        } else {
+            self.forwardable.first()?
+        };
+        self.below_peak += u32::from(self.clients.contains(arrival));
+        self.take(*arrival)
+    }
+
+    /// Removes an event that has been granted a permit.
+    pub fn serve(&mut self, ticket: WaiterId) -> Option<Waiter> {
+        let arrival = *self.arrivals.get(&ticket)?;
+        self.was_internal = !self.clients.contains(&arrival);
+        self.below_peak += u32::from(!self.was_internal);
+        self.take(arrival)
+    }
+
+    /// Reduces the backlog by requests that were served without freeing a permit.
+    pub fn credit(&mut self, served: u32) {
+        if !self.is_empty() {
+            self.below_peak = self.below_peak.saturating_add(served);
+        }
+    }
+
+    pub fn oldest_client(&self) -> Option<&Waiter> {
+        self.order.get(self.clients.first()?)
+    }
+
+    /// Time since which the queue has not been empty.
+    pub fn busy_since(&self) -> Option<Mono> {
+        self.busy_since
+    }
+
+    /// Whether the backlog of client requests has reached a new peak since the last call.
+    pub fn take_growth(&mut self) -> bool {
+        std::mem::take(&mut self.has_grown)
     }
 
     /// Dequeues the oldest event that is not waiting for memory.
@@ -261,7 +339,10 @@ impl Queue {
                 .remove(&QueuePosition::new(waiter.is_internal, is_late, arrival));
         }
         self.bytes -= waiter.bytes;
-        self.internal -= usize::from(waiter.is_internal);
+        self.clients.remove(&arrival);
+        if self.order.is_empty() {
+            (self.busy_since, self.below_peak) = (None, 0);
+        }
         Some(waiter)
     }
 }
@@ -309,7 +390,11 @@ mod tests {
             queue.push(waiter, 3).expect("each kind has room for three");
         }
         assert!(queue.push(waiter(7, 9, 1), 3).is_err());
-        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket));
+        let order = std::iter::from_fn(|| {
+            queue
+                .pop_unbound(QueueOrder::Fifo, Mono(0))
+                .map(|waiter| waiter.ticket)
+        });
         assert_eq!(Vec::from_iter(order), [4, 1, 5, 2, 6, 3]);
     }
 
@@ -323,7 +408,11 @@ mod tests {
             };
             queue.push(waiter, 10).expect("room");
         }
-        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(90)).map(|waiter| waiter.ticket));
+        let order = std::iter::from_fn(|| {
+            queue
+                .pop_unbound(QueueOrder::Fifo, Mono(90))
+                .map(|waiter| waiter.ticket)
+        });
         assert_eq!(Vec::from_iter(order), [3, 4, 1, 2]);
     }
 
@@ -343,7 +432,11 @@ mod tests {
             };
             queue.push(waiter, 10).expect("room");
         }
-        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(90)).map(|waiter| waiter.ticket));
+        let order = std::iter::from_fn(|| {
+            queue
+                .pop_unbound(QueueOrder::Fifo, Mono(90))
+                .map(|waiter| waiter.ticket)
+        });
         assert_eq!(Vec::from_iter(order), [3, 4, 2]);
     }
 
@@ -353,7 +446,12 @@ mod tests {
         for (ticket, deadline) in [(1, 100), (2, 1_000)] {
             queue.push(waiter(ticket, deadline, 1), 10).expect("room");
         }
-        assert_eq!(queue.pop_unbound(Mono(90)).map(|w| w.ticket), Some(2));
+        assert_eq!(
+            queue
+                .pop_unbound(QueueOrder::Fifo, Mono(90))
+                .map(|w| w.ticket),
+            Some(2)
+        );
         assert_eq!(queue.pop_expired(Mono(100)).map(|w| w.ticket), Some(1));
         assert!(!queue.has_unbound());
     }
@@ -395,14 +493,24 @@ mod tests {
         assert_eq!(queue.bound(), [(Mono(0), 1, instance)]);
         assert_eq!(queue.next_unbound(), Some(Mono(0).after(AFFINITY_WAIT)));
         assert_eq!(
-            queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket),
+            queue
+                .pop_unbound(QueueOrder::Fifo, Mono(0))
+                .map(|waiter| waiter.ticket),
             Some(3)
         );
-        assert!(queue.pop_unbound(Mono(0)).is_none() && queue.pop_forwardable().is_none());
+        assert!(
+            queue.pop_unbound(QueueOrder::Fifo, Mono(0)).is_none()
+                && queue.pop_forwardable(QueueOrder::Fifo).is_none()
+        );
         assert!(!queue.has_unforwardable());
         queue.unbind(1);
         assert!(queue.bound().is_empty() && queue.next_unbound().is_none());
-        assert_eq!(queue.pop_forwardable().map(|waiter| waiter.ticket), Some(1));
+        assert_eq!(
+            queue
+                .pop_forwardable(QueueOrder::Fifo)
+                .map(|waiter| waiter.ticket),
+            Some(1)
+        );
     }
 
     #[test]
@@ -411,8 +519,16 @@ mod tests {
         for ticket in 1..=4 {
             queue.push(waiter(ticket, 9, 1), 10).expect("there is room");
         }
-        assert_eq!(queue.pop_forwardable().map(|waiter| waiter.ticket), Some(1));
+        assert_eq!(
+            queue
+                .pop_forwardable(QueueOrder::Fifo)
+                .map(|waiter| waiter.ticket),
+            Some(1)
+        );
         assert_eq!(queue.cancel(3).map(|waiter| waiter.ticket), Some(3));
-        assert_eq!((queue.pop_forwardable(), queue.len()), (None, 2));
+        assert_eq!(
+            (queue.pop_forwardable(QueueOrder::Fifo), queue.len()),
+            (None, 2)
+        );
     }
 }

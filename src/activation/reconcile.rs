@@ -1,7 +1,7 @@
 //! Reconciliation. Runs after each input, drives the instances toward the state required by demand,
 //! definition, health and idle timeouts, and schedules the next tick.
 //!
-//! The order of the steps matters: expire, grant permits, thaw, start, replace, scale down, freeze
+//! The order of the steps matters: expire, grant permits, shed, thaw, start, replace, scale down, freeze
 //! or stop idle instances, publish.
 
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use super::{Activation, Effect, Headroom, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMO
 use crate::base::hash::Hash64;
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
-use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
 use crate::model::volume_move::VolumeAccess;
 
@@ -30,9 +29,9 @@ impl Activation {
         self.stop_without_lease(now.mono, out);
         self.set_limits(now.mono);
         self.publish();
-        self.grant_bound(now.mono, out);
+        self.detect_overload(now.mono);
         self.grant_permits(now.mono, rng, out);
-        self.forward_waiting(out);
+        self.shed(now.mono, out);
         if self.removed {
             self.drain_where(now.mono, &StopReason::Removed, out, |_| true);
         } else if self.component.overrides.is_stopped {
@@ -160,57 +159,37 @@ impl Activation {
     }
 
     fn grant_permits(&mut self, now: Mono, rng: &mut Rng, out: &mut Vec<Effect>) {
-        while self.queue.has_unbound() {
-            let Some(endpoint) = self.endpoints.acquire_waiting(rng.next_u64()) else {
-                break;
-            };
-            match self.queue.pop_unbound(now) {
-                Some(waiter) => out.push(Effect::Grant(waiter.ticket, endpoint)),
-                None => break,
-            }
+        // Sticky sessions go first, because they have no alternative. They must not starve
+        // internal events, though.
+        if self.queue.is_internal_next() {
+            self.grant_unbound(now, rng, out);
         }
+        self.grant_bound(now, out);
+        while self.queue.has_unbound() && self.grant_unbound(now, rng, out) {}
     }
 
-    /// Forwards waiting events for which another node has a free permit.
-    fn forward_waiting(&mut self, out: &mut Vec<Effect>) {
+    /// Grants a permit to the next event without affinity, which must exist. Returns false if no
+    /// permit is free.
+    fn grant_unbound(&mut self, now: Mono, rng: &mut Rng, out: &mut Vec<Effect>) -> bool {
+        let must_serve = self.queue.has_unforwardable();
+        let Some(endpoint) = self.endpoints.acquire_waiting(rng.next_u64(), must_serve) else {
+            return false;
+        };
+        let waiter = self.queue.pop_unbound(self.overload.order, now);
+        out.extend(waiter.map(|waiter| Effect::Grant(waiter.ticket, endpoint)));
+        true
+    }
+
+    /// Forwards queued events to the `free` permits of other nodes.
+    pub(super) fn forward_waiting(&mut self, free: u32, now: Mono, out: &mut Vec<Effect>) {
+        self.relax_affinity(now);
         let kept = self.awaited_jobs();
-        while self.forwarded < self.target.permits_elsewhere && self.queue.len() > kept {
-            let Some(waiter) = self.queue.pop_forwardable() else {
+        while self.forwarded < free && self.queue.len() > kept {
+            let Some(waiter) = self.queue.pop_forwardable(self.overload.order) else {
                 return;
             };
             self.forwarded += 1;
             out.push(Effect::Forward(waiter.ticket));
-        }
-    }
-
-    /// Adjusts concurrency limits. At the maximum instance count, each load check with a backlog
-    /// raises the limit by its default value. Otherwise long-polling requests could hold every
-    /// permit and block the requests that would complete them.
-    fn set_limits(&mut self, now: Mono) {
-        if self.component.kind == Kind::Job {
-            return;
-        }
-        let max = self.component.max_instances.get();
-        let ready = self.count(|instance| instance.state == State::Ready);
-        let is_at_max = ready > 0 && ready + self.target.serving_elsewhere >= max;
-        let default_limit = self.component.concurrency.get();
-        if !is_at_max || !self.component.may_exceed_concurrency() {
-            self.extra_requests = 0;
-        } else if now >= self.next_load_check {
-            if self.queue.has_unbound() {
-                self.extra_requests = self.extra_requests.saturating_add(default_limit);
-            } else if self
-                .instances
-                .values()
-                .all(|one| one.in_flight() <= default_limit)
-            {
-                self.extra_requests = 0;
-            }
-        }
-        let limit = default_limit.saturating_add(self.extra_requests);
-        let current = self.instances.values().filter(|one| self.is_current(one));
-        for endpoint in current.filter_map(|one| one.endpoint.as_ref()) {
-            endpoint.set_limit(limit);
         }
     }
 
@@ -277,6 +256,8 @@ impl Activation {
         let busy =
             served != self.last_served || endpoints().any(|endpoint| endpoint.in_flight() > 0);
         self.last_served = served;
+        // `ForwardEnded` follows within milliseconds, but is dropped if the node task is overloaded.
+        self.forwarded = 0;
         self.next_load_check = now.after(if busy {
             LOAD_CHECK_BUSY
         } else {

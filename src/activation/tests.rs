@@ -11,6 +11,7 @@ mod changes;
 mod failures;
 mod idle;
 mod memory;
+mod overload;
 mod overrides;
 mod strict;
 mod waiting;

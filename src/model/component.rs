@@ -160,9 +160,8 @@ pub struct Component {
 }
 
 impl Component {
-    /// Whether this is a service with the default concurrency limit, which is treated as a soft
-    /// limit.
-    pub fn may_exceed_concurrency(&self) -> bool {
+    /// Whether this is a service with the default concurrency limit, which then adapts to latency.
+    pub fn has_adaptive_concurrency(&self) -> bool {
         self.kind == Kind::Service && self.concurrency == fields::default_concurrency(self.kind)
     }
 

@@ -49,7 +49,7 @@ pub enum Failure {
         "the event source names component {0}, which does not exist; `maelctl comp put {0} ...` creates it"
     )]
     NoComponent(ComponentName),
-    /// The component's queue is full.
+    /// The component's queue is full, or the request was shed because of overload.
     #[error(
         "component {component} is at its limit and its queue is full ({what}); try again in {retry_after:?}"
     )]
@@ -59,6 +59,8 @@ pub enum Failure {
         what: String,
         /// Suggested delay before retrying.
         retry_after: Duration,
+        /// Whether the request was shed. Retrying it within the cluster would add to the overload.
+        is_shed: bool,
     },
     /// The deadline expired. In phase `Handler`, the component may have processed the event.
     #[error(

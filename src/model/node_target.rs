@@ -18,9 +18,6 @@ pub struct NodeTarget {
     pub held_elsewhere: u32,
     /// The observed memory usage of an instance on another node, in bytes.
     pub used_memory: u64,
-    /// Maximum number of events to forward concurrently: the total permits of peers whose queues
-    /// are empty. Zero unless events are queued on this node.
-    pub permits_elsewhere: u32,
     /// Whether peers already run the component's maximum number of instances, in which case an
     /// incoming event does not start one on this node.
     pub full_elsewhere: bool,

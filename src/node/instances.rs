@@ -222,6 +222,10 @@ impl InstanceManager {
     }
 
     /// Applies an input event to one component, and returns follow-up steps for the others.
+    pub(super) fn endpoint_sets(&self) -> &EndpointSets {
+        &self.endpoint_sets
+    }
+
     fn apply(&mut self, name: ComponentName, input: ActivationInput, now: Now) -> Vec<WorkItem> {
         let memory = self.available_memory(&name, now.mono);
         let Some(activation) = self.activations.get_mut(&name) else {

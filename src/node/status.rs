@@ -25,9 +25,10 @@ use crate::model::image::ImageRef;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
 use crate::model::node_target::NodeTarget;
+use crate::observe::outliers::LatencyEstimate;
 use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
-use crate::placement::routes::PeerLoadEstimates;
+use crate::placement::routes::PeerRoutes;
 use crate::placement::scheduler::{
     DesiredCount, InstanceCounts, ObservedComponent, SchedulingSpec, needs,
 };
@@ -145,6 +146,9 @@ pub struct ComponentLoad {
     pub starting: u32,
     /// The permits of all ready instances that take new clients.
     pub permits: u32,
+    /// The concurrency that one instance can sustain, if it is below the configured limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measured_concurrency: Option<NonZeroU32>,
     /// Lower bound on in-flight and queued events: `permits` if saturated, one more if events are
     /// queued, else 0. Exact for jobs. [`StatusView::events`] may be more precise.
     pub min_events: u32,
@@ -217,6 +221,7 @@ impl LoadSample {
         let mut events = waiting;
         let mut load = ComponentLoad {
             used_memory: activation.used_memory(),
+            measured_concurrency: activation.measured_concurrency().and_then(NonZeroU32::new),
             waits_for,
             has_trial: bake_report.is_some(),
             awaits_verdict: activation
@@ -268,12 +273,17 @@ impl ComponentLoad {
     /// connections are debounced instead.
     pub(super) fn differs(&self, now: &Self) -> bool {
         (self.ready, self.starting, self.permits) != (now.ready, now.starting, now.permits)
+            || self.measured_concurrency != now.measured_concurrency
             || self.instances != now.instances
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
             || self.has_trial != now.has_trial
             || self.awaits_verdict != now.awaits_verdict
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
+    }
+
+    pub(super) fn ready_instances(&self) -> impl Iterator<Item = &InstanceStatus> {
+        (self.instances.iter()).filter(|one| one.state == InstanceState::Ready)
     }
 
     fn running(&self, fingerprint: &str, events: u32) -> InstanceCounts {
@@ -284,6 +294,7 @@ impl ComponentLoad {
         InstanceCounts {
             events,
             permits: self.permits,
+            measured_concurrency: self.measured_concurrency,
             ready: self.ready,
             starting: self.starting,
             connected: self.connected,
@@ -316,7 +327,7 @@ pub struct StatusView {
     demand: BTreeMap<ComponentName, BTreeMap<NodeId, u32>>,
     bake_reports: BTreeMap<ComponentName, BTreeMap<NodeId, BakeReport>>,
     /// Peer load estimates learned from forwarded requests.
-    pub routes: PeerLoadEstimates,
+    pub routes: PeerRoutes,
     /// Planned concurrent events per node for each job.
     job_targets: BTreeMap<ComponentName, Targets>,
 }
@@ -375,6 +386,11 @@ impl StatusView {
     }
 
     pub fn set_load(&mut self, component: &ComponentName, of: NodeId, load: Option<ComponentLoad>) {
+        let before = self.load(component, of).into_iter();
+        let after = load.iter().flat_map(ComponentLoad::ready_instances);
+        if !before.flat_map(ComponentLoad::ready_instances).eq(after) {
+            self.routes.reset_health(component, of);
+        }
         put(&mut self.loads, component, of, load);
     }
 
@@ -585,42 +601,62 @@ impl StatusView {
         }
     }
 
-    /// Routes an event that found no free permit on node `me`. See [`choose`] for `avoid` and
-    /// `is_sent`.
+    /// Routes an event that found no free permit on node `me`, to any node except those in `avoid`.
     pub fn destination(
         &self,
         me: NodeId,
         component: &Component,
         placement: &PlacementSnapshot,
         avoid: &[NodeId],
-        is_sent: bool,
+        now: Mono,
         random: u64,
     ) -> Destination {
+        let Some(peers) = self.peers(me, component, placement, avoid, now) else {
+            return Destination::Local;
+        };
+        let local = self
+            .load(&component.name, me)
+            .map_or(0, |load| load.ready + load.starting);
+        let first = || {
+            // The plan starts a minimum instance regardless of images. Choosing another node at the
+            // same time would create the volumes twice.
+            let follows_plan = component.min_instances > 0 && component.awaits_binding();
+            let has_image = self.has_image(component);
+            let has_image = |node| follows_plan || has_image(node);
+            placement.first(&component.name, &needs(component), avoid, has_image)
+        };
+        choose(me, local, &peers, random, first)
+    }
+
+    /// The peers to which node `me` may forward an event. `None` for a job that should run on `me`.
+    pub(super) fn peers(
+        &self,
+        me: NodeId,
+        component: &Component,
+        placement: &PlacementSnapshot,
+        avoid: &[NodeId],
+        now: Mono,
+    ) -> Option<Vec<PeerLoad>> {
         let is_global_job = component.is_global && component.kind == ComponentKind::Job;
         if is_global_job
             && placement
                 .ineligibility_reason(me, &needs(component))
                 .is_none()
         {
-            return Destination::Local;
+            return None;
         }
         let (mut local, mut peers, mut last) = (0, Vec::new(), Vec::new());
         for (&node, load) in self.loads.get(&component.name).into_iter().flatten() {
             if node == me {
                 local = load.ready + load.starting;
             } else if !avoid.contains(&node) {
-                let mut estimate = self.routes.load(&component.name, node);
-                if is_sent {
-                    // Cap the load estimate for events that the scheduler chose to forward: its
-                    // queue data is fresher, and a stale estimate must not send them back.
-                    estimate = estimate.min(load.permits);
-                }
                 let peer = PeerLoad {
                     node,
                     ready: load.ready,
                     starting: load.starting,
                     permits: load.permits,
-                    load: self.events(&component.name, node).max(estimate),
+                    load: self.events(&component.name, node),
+                    latency: LatencyEstimate::default(),
                 };
                 if placement.is_schedulable(node) {
                     peers.push(peer);
@@ -638,7 +674,7 @@ impl StatusView {
         let targets = self.job_targets.get(&component.name).into_iter().flatten();
         for (&node, &permits) in targets.filter(|(node, _)| !avoid.contains(node)) {
             if node == me && events(me) < permits {
-                return Destination::Local;
+                return None;
             }
             if node != me && placement.is_schedulable(node) {
                 peers.retain(|peer| peer.node != node);
@@ -648,18 +684,14 @@ impl StatusView {
                     starting: 0,
                     permits,
                     load: events(node),
+                    latency: LatencyEstimate::default(),
                 });
             }
         }
-        let first = || {
-            // The plan starts a minimum instance regardless of images. Choosing another node at the
-            // same time would create the volumes twice.
-            let follows_plan = component.min_instances > 0 && component.awaits_binding();
-            let has_image = self.has_image(component);
-            let has_image = |node| follows_plan || has_image(node);
-            placement.first(&component.name, &needs(component), avoid, has_image)
-        };
-        choose(me, local, &peers, is_sent, random, first)
+        for peer in &mut peers {
+            *peer = self.routes.refine(&component.name, *peer, now);
+        }
+        Some(peers)
     }
 
     /// Returns the node that runs this instance, unless it is stopping.
@@ -1043,7 +1075,7 @@ mod tests {
         };
         status.set_load(&name, NodeId(2), Some(load(1)));
         let goes = |status: &StatusView| {
-            status.destination(NodeId(1), &component, &placement, &[], false, 7)
+            status.destination(NodeId(1), &component, &placement, &[], Mono(0), 7)
         };
         assert_eq!(
             goes(&status),

@@ -114,10 +114,11 @@ impl Node {
         if is_due(self.next_voter_check) {
             self.update_known(now.mono);
         }
-        self.view.status().routes.expire(now.mono);
+        self.check_outliers(now.mono);
         if is_due(self.next_load_check) {
             self.next_load_check = None;
             for name in Vec::from_iter(self.reported.keys().cloned()) {
+                self.offer_peer_capacity(&name, now);
                 self.publish_load(&name, now.mono);
             }
         }

@@ -7,12 +7,13 @@ use arc_swap::ArcSwap;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::status::{NodeInfo, StatusView};
+use crate::activation::endpoints::Endpoint;
 use crate::base::id::NodeId;
 use crate::base::time::{Mono, Now};
 use crate::model::Component;
 use crate::placement::PlacementSnapshot;
 use crate::placement::controller::ElectionView;
-use crate::placement::forwarding::Destination;
+use crate::placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
 
 /// Gap between ticks above which the node counts as stalled, e.g. by a stopped process or suspended
 /// machine. Peers take about as long to declare a node dead.
@@ -98,18 +99,53 @@ impl ClusterView {
         self.placement.store(Arc::new(placement));
     }
 
-    /// Routes an event that found no free local permit. See
-    /// [`crate::placement::forwarding::choose`] for `avoid` and `is_sent`.
+    /// Routes an event that found no free local permit, to any node except those in `avoid`.
     pub fn destination(
         &self,
         component: &Component,
         avoid: &[NodeId],
-        is_sent: bool,
+        now: Mono,
         random: u64,
     ) -> Destination {
         let placement = self.placement.load();
         self.status()
-            .destination(self.me, component, &placement, avoid, is_sent, random)
+            .destination(self.me, component, &placement, avoid, now, random)
+    }
+
+    /// Returns a peer that would serve a request clearly sooner than the instance `local`.
+    pub fn balance(
+        &self,
+        component: &Component,
+        local: &Endpoint,
+        now: Mono,
+        random: u64,
+    ) -> Option<NodeId> {
+        let load = LocalLoad {
+            in_flight: local.in_flight(),
+            latency: local.health.latency(now),
+            is_suspect: local.health.is_suspect(),
+        };
+        // An ejected instance is a candidate only if its probe is due.
+        if load.is_negligible() || local.health.is_ejected() {
+            return None;
+        }
+        forwarding::balance(load, &self.peers(component, now), random)
+    }
+
+    /// The estimated number of free permits on all peers.
+    pub(super) fn free_peer_permits(&self, component: &Component, now: Mono) -> u32 {
+        let peers = self.peers(component, now).into_iter();
+        peers
+            .map(|peer| peer.permits.saturating_sub(peer.load))
+            .fold(0, u32::saturating_add)
+    }
+
+    fn peers(&self, component: &Component, now: Mono) -> Vec<PeerLoad> {
+        let placement = self.placement.load();
+        let peers = self
+            .status()
+            .peers(self.me, component, &placement, &[], now);
+        peers.unwrap_or_default()
     }
 
     /// Whether an event may wait on this node: it runs an instance or could run one.

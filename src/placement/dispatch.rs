@@ -113,6 +113,9 @@ pub struct DispatchState {
     peer_unreachable: bool,
     /// A peer redirected the request, so the component is running somewhere.
     runs_elsewhere: bool,
+    /// A peer rejected the request, or a local instance failed with it.
+    has_failed: bool,
+    has_started: bool,
     must_back_off: bool,
     waits_for_memory: bool,
     /// Remaining retry rounds.
@@ -133,6 +136,8 @@ impl Default for DispatchState {
             is_redirected: false,
             peer_unreachable: false,
             runs_elsewhere: false,
+            has_failed: false,
+            has_started: false,
             must_back_off: false,
             waits_for_memory: false,
             rounds_left: ROUNDS_MAX,
@@ -224,12 +229,22 @@ impl DispatchState {
         host.map(DispatchAction::Forward)
     }
 
+    /// Returns the first step of a request that is better served by the peer that `choose` selects
+    /// like [`super::forwarding::balance`]. `None` if the request should try a local permit.
+    pub fn balance(&mut self, choose: impl FnOnce() -> Option<NodeId>) -> Option<DispatchAction> {
+        let is_first = !std::mem::replace(&mut self.has_started, true);
+        if !is_first || self.scope != DispatchScope::Cluster || self.instance.is_some() {
+            return None;
+        }
+        let node = choose()?;
+        self.peers_left -= 1;
+        self.tried.push(node);
+        Some(DispatchAction::Forward(node))
+    }
+
     /// Returns the next step. `destination` selects a node like [`super::forwarding::choose`],
-    /// given the nodes already tried and whether admission redirected the request.
-    pub fn next(
-        &mut self,
-        destination: impl FnOnce(&[NodeId], bool) -> Destination,
-    ) -> DispatchAction {
+    /// given the nodes already tried.
+    pub fn next(&mut self, destination: impl FnOnce(&[NodeId]) -> Destination) -> DispatchAction {
         if self.scope == DispatchScope::Node {
             return DispatchAction::Wait {
                 // Do not hand a request back to the forwarding peer if it may have reached an
@@ -244,7 +259,7 @@ impl DispatchState {
         // If the local instance never became ready, try only peers that already run the component.
         // A cold start elsewhere would probably fail too.
         let needs_running = self.failure.as_ref().is_some_and(is_never_ready);
-        let node = match destination(&self.tried, self.is_redirected) {
+        let node = match destination(&self.tried) {
             Destination::Node(node) => Some(node),
             Destination::First(node) if !needs_running => Some(node),
             Destination::First(_) | Destination::Local => None,
@@ -266,6 +281,7 @@ impl DispatchState {
                     waits_for_memory: true,
                     call: self.call,
                     rounds_left: self.rounds_left,
+                    has_started: true,
                     ..Self::default()
                 };
             }
@@ -283,13 +299,16 @@ impl DispatchState {
             Some(failure) => return DispatchAction::Fail(failure),
             None => {}
         }
+        // A request whose peers were merely busy stays forwardable, or it could wait here while an
+        // instance elsewhere is idle.
+        let has_failed = self.has_failed || self.peer_unreachable;
         DispatchAction::Wait {
-            must_not_forward: self.must_not_forward() && !self.waits_for_memory,
+            must_not_forward: self.is_round_over() && has_failed && !self.waits_for_memory,
             waits_for_memory: self.waits_for_memory,
         }
     }
 
-    fn must_not_forward(&self) -> bool {
+    fn is_round_over(&self) -> bool {
         self.is_redirected || self.peers_left == 0 || self.peer_unreachable
     }
 
@@ -300,6 +319,7 @@ impl DispatchState {
         }
         self.is_redirected = false;
         self.peer_unreachable |= rejection == PeerRejection::Unreachable;
+        self.has_failed |= rejection != PeerRejection::Redirected;
         self.runs_elsewhere |= rejection == PeerRejection::Redirected;
         self.call.take_if(|_| rejection == PeerRejection::Failing);
     }
@@ -311,7 +331,7 @@ impl DispatchState {
             return;
         }
         // Back off before retrying nodes that were just out of memory.
-        if (self.must_not_forward() || self.waits_for_memory) && self.scope != DispatchScope::Node {
+        if (self.is_round_over() || self.waits_for_memory) && self.scope != DispatchScope::Node {
             self.restart();
         } else {
             self.is_redirected = true;
@@ -324,6 +344,7 @@ impl DispatchState {
             must_back_off: true,
             call: self.call,
             rounds_left: self.rounds_left,
+            has_started: true,
             ..Self::default()
         };
     }
@@ -374,7 +395,7 @@ impl DispatchState {
     pub fn instance_failed(&mut self, is_sent: bool) {
         self.failure = None;
         if self.instance.take().is_none() && is_sent {
-            self.peers_left = 0;
+            (self.peers_left, self.has_failed) = (0, true);
         }
     }
 }
@@ -383,7 +404,7 @@ impl DispatchState {
 fn is_transient(failure: &Failure) -> bool {
     matches!(
         failure,
-        Failure::Nowhere { .. } | Failure::Draining | Failure::QueueFull { .. }
+        Failure::Nowhere { .. } | Failure::Draining | Failure::QueueFull { is_shed: false, .. }
     ) || matches!(failure, Failure::NotStarted { retry_after, .. } if *retry_after <= NEXT_START_MAX)
 }
 
@@ -430,7 +451,7 @@ mod tests {
 
     /// Returns the next step, given candidate nodes in order of preference.
     fn next(dispatch: &mut DispatchState, nodes: &[u64]) -> DispatchAction {
-        dispatch.next(|tried, _| {
+        dispatch.next(|tried| {
             let nodes = nodes.iter().map(|&node| NodeId(node));
             let node = nodes.into_iter().find(|node| !tried.contains(node));
             node.map_or(Destination::Local, Destination::Node)
@@ -458,7 +479,7 @@ mod tests {
     fn a_forwarded_request_is_not_forwarded_again_after_an_instance_has_died_with_it() {
         let mut dispatch = DispatchState::new(DispatchScope::Node, None);
         dispatch.instance_failed(true);
-        let step = dispatch.next(|_, _| Destination::Node(NodeId(2)));
+        let step = dispatch.next(|_| Destination::Node(NodeId(2)));
         assert!(matches!(
             step,
             DispatchAction::Wait {
@@ -482,13 +503,13 @@ mod tests {
         };
         let mut dispatch = DispatchState::call(&db);
         let mut round = |why| {
-            assert_eq!(dispatch.next(|_, _| Destination::Local), QUEUE_LOCALLY);
+            assert_eq!(dispatch.next(|_| Destination::Local), QUEUE_LOCALLY);
             let refused = dispatch.handle_rejection(Some(NodeId(1)), nowhere.clone());
             assert_eq!(refused, Ok(()));
-            let step = dispatch.next(|_, _| Destination::Local);
+            let step = dispatch.next(|_| Destination::Local);
             assert_eq!(step, DispatchAction::Forward(NodeId(7)));
             dispatch.peer_failed(why);
-            dispatch.next(|_, _| Destination::Local)
+            dispatch.next(|_| Destination::Local)
         };
         for _ in 0..100 {
             assert_eq!(round(PeerRejection::Unreachable), DispatchAction::Backoff);
@@ -601,15 +622,17 @@ mod tests {
     }
 
     #[test]
-    fn a_redirected_request_waits_until_it_is_served_if_no_peer_is_left() {
+    fn a_redirected_request_that_finds_all_peers_busy_can_be_redirected_again() {
         let mut dispatch = DispatchState::default();
         assert_eq!(next(&mut dispatch, &[]), QUEUE_LOCALLY);
         dispatch.redirected();
-        let step = dispatch.next(|_, is_redirected| {
-            assert!(is_redirected);
-            Destination::Local
-        });
-        assert_eq!(step, WAITS_HERE);
+        assert_eq!(next(&mut dispatch, &[]), QUEUE_LOCALLY);
+        dispatch.redirected();
+        assert_eq!(next(&mut dispatch, &[2]), DispatchAction::Backoff);
+        assert_eq!(
+            next(&mut dispatch, &[2]),
+            DispatchAction::Forward(NodeId(2))
+        );
     }
 
     #[test]
@@ -662,7 +685,7 @@ mod tests {
                 dispatch.handle_rejection(Some(NodeId(1)), failure.clone()),
                 Ok(())
             );
-            assert_eq!(dispatch.next(|_, _| destination), expected);
+            assert_eq!(dispatch.next(|_| destination), expected);
         }
     }
 

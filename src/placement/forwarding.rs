@@ -1,11 +1,66 @@
-//! Load balancing for events that found no free local permit.
+//! Load balancing between nodes.
 //!
 //! Each node decides independently, from peers' recent reports. If a component has no instances,
 //! all nodes with the same plan pick the same node, so simultaneous events cause one cold start
 //! rather than one per node. A wrong choice costs one hop: the chosen node queues the event, or
 //! rejects it and another node is tried.
 
+use std::time::Duration;
+
 use crate::base::id::NodeId;
+use crate::observe::outliers::LatencyEstimate;
+
+/// Expected latency below which a request stays local, because a hop doubles the proxy's CPU cost.
+const LOCAL_LATENCY_MAX: Duration = Duration::from_millis(10);
+
+/// Cost advantage, in percent, that a peer needs over a local instance.
+const LOCALITY_BIAS_PERCENT: u128 = 15;
+
+/// Latencies count as equal within a factor of two plus this margin.
+const LATENCY_NOISE: Duration = Duration::from_millis(20);
+
+/// The load of this node's least loaded instance of a component.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LocalLoad {
+    pub in_flight: u32,
+    pub latency: LatencyEstimate,
+    /// See [`crate::observe::outliers::PassiveHealth::is_suspect`].
+    pub is_suspect: bool,
+}
+
+impl LocalLoad {
+    /// Whether the instance is so fast that no peer is worth considering.
+    pub fn is_negligible(&self) -> bool {
+        let expected = self.latency.observed.saturating_mul(self.in_flight + 1);
+        !self.is_suspect && expected < LOCAL_LATENCY_MAX
+    }
+}
+
+/// The relative cost of sending a request to a backend with `load` requests per instance: least
+/// outstanding requests, weighted by peak EWMA latency if that is clearly above the `other` one.
+fn cost(load: u32, latency: LatencyEstimate, other: LatencyEstimate) -> u128 {
+    let tolerated = other.observed * 2 + LATENCY_NOISE;
+    let percent = if other.observed.is_zero() || latency.decayed <= tolerated {
+        100
+    } else {
+        latency.decayed.as_micros() * 100 / tolerated.as_micros()
+    };
+    (u128::from(load) + 1) * percent
+}
+
+/// Returns a peer that is clearly less busy or faster than the local instance, if there is one.
+pub fn balance(local: LocalLoad, peers: &[PeerLoad], random: u64) -> Option<NodeId> {
+    let free: Vec<&PeerLoad> = peers.iter().filter(|peer| peer.has_capacity()).collect();
+    let peer = power_of_two_choices(&free, random)?;
+    let here = cost(local.in_flight, local.latency, peer.latency);
+    let there = cost(peer.load / peer.ready, peer.latency, local.latency);
+    let is_better = if local.is_suspect && here == there {
+        !((random >> 16) as usize).is_multiple_of(free.len() + 1)
+    } else {
+        there * (100 + LOCALITY_BIAS_PERCENT) < here * 100
+    };
+    is_better.then_some(peer.node)
+}
 
 /// A peer's reported load for one component.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +74,7 @@ pub struct PeerLoad {
     pub permits: u32,
     /// In-flight and queued events on that node.
     pub load: u32,
+    pub latency: LatencyEstimate,
 }
 
 impl PeerLoad {
@@ -26,10 +82,14 @@ impl PeerLoad {
         self.ready > 0 && self.load < self.permits
     }
 
-    /// Whether this peer has lower utilization than `other`.
-    fn is_freer_than(&self, other: &Self) -> bool {
-        u64::from(self.load) * u64::from(other.permits.max(1))
-            < u64::from(other.load) * u64::from(self.permits.max(1))
+    fn is_cheaper_than(&self, other: &Self) -> bool {
+        let cost = |one: &Self, other: &Self| {
+            // A peer without a ready instance ranks as if each of its events were a full instance.
+            let load = one.load.checked_div(one.ready);
+            let load = load.unwrap_or_else(|| one.load.saturating_mul(other.permits.max(1)));
+            cost(load, one.latency, other.latency)
+        };
+        cost(self, other) < cost(other, self)
     }
 }
 
@@ -44,16 +104,16 @@ pub enum Destination {
     First(NodeId),
 }
 
-/// Chooses the node for an event. `local` is the number of this node's instances, whether ready,
+/// Chooses the node for an event that found no free local permit.
+///
+/// `local` is the number of this node's instances, whether ready,
 /// starting or frozen. `peers` lists the other nodes, without those that were already tried for the
-/// event. `is_sent` means that the event has waited here and should go elsewhere if possible.
-/// `first` returns the node that should start the first instance, which may be this one; it is
+/// event. `first` returns the node that should start the first instance, which may be this one; it is
 /// called only if nothing runs or starts anywhere.
 pub fn choose(
     me: NodeId,
     local: u32,
     peers: &[PeerLoad],
-    is_sent: bool,
     random: u64,
     first: impl FnOnce() -> Option<NodeId>,
 ) -> Destination {
@@ -61,25 +121,17 @@ pub fn choose(
     if let Some(best) = power_of_two_choices(&free, random) {
         return Destination::Node(best.node);
     }
-    if is_sent {
-        // Treat a peer as full only if it has queued events, because its reported load includes
-        // events forwarded from this node.
-        let open: Vec<&PeerLoad> = peers
-            .iter()
-            .filter(|peer| peer.ready > 0 && peer.load <= peer.permits)
-            .collect();
-        if let Some(best) = power_of_two_choices(&open, random) {
-            return Destination::Node(best.node);
-        }
-    }
     // Queue locally even behind other events: queued events raise the desired count, and are
     // redirected once a peer has capacity.
     if local > 0 {
         return Destination::Local;
     }
+    // A peer whose instances are all ejected or retiring is the last resort.
+    let has_permits = peers.iter().any(|peer| peer.permits > 0);
     let busy: Vec<&PeerLoad> = peers
         .iter()
         .filter(|peer| peer.ready + peer.starting > 0)
+        .filter(|peer| peer.permits > 0 || peer.starting > 0 || !has_permits)
         .collect();
     if let Some(best) = power_of_two_choices(&busy, random) {
         return Destination::Node(best.node);
@@ -100,7 +152,7 @@ fn power_of_two_choices<'a>(of: &[&'a PeerLoad], random: u64) -> Option<&'a Peer
     }
     let step = 1 + (random >> 32) as usize % (count - 1);
     let second = of.get(((random & 0xffff_ffff) as usize + step) % count)?;
-    Some(if second.is_freer_than(first) {
+    Some(if second.is_cheaper_than(first) {
         second
     } else {
         first
@@ -120,12 +172,13 @@ mod tests {
             starting,
             permits: ready * 10,
             load,
+            latency: LatencyEstimate::default(),
         }
     }
 
     fn choose_alone(local: u32, peers: &[PeerLoad], first: u64) -> Destination {
         let choices = (0..8).map(|random| {
-            choose(ME, local, peers, false, random << 32 | random, || {
+            choose(ME, local, peers, random << 32 | random, || {
                 Some(NodeId(first))
             })
         });
@@ -142,7 +195,7 @@ mod tests {
         assert_eq!(choose_alone(0, &[], 1), Destination::Local);
         assert_eq!(choose_alone(0, &[], 2), Destination::First(NodeId(2)));
         assert_eq!(
-            choose(ME, 0, &[], false, 0, || None),
+            choose(ME, 0, &[], 0, || None),
             Destination::Local,
             "nobody can: this node says why"
         );
@@ -173,12 +226,38 @@ mod tests {
         );
         assert_eq!(choose_alone(1, &[peer(3, 1, 0, 10)], 2), Destination::Local);
         assert_eq!(choose_alone(1, &[], 2), Destination::Local);
-        let sent = |load| choose(ME, 1, &[peer(3, 1, 0, load)], true, 0, || None);
-        assert_eq!(
-            (sent(10), sent(11)),
-            (Destination::Node(NodeId(3)), Destination::Local),
-            "it is full when some wait"
-        );
+    }
+
+    #[test]
+    fn a_request_stays_local_unless_a_peer_is_clearly_less_busy_or_faster() {
+        let latency = |millis| LatencyEstimate {
+            observed: Duration::from_millis(millis),
+            decayed: Duration::from_millis(millis),
+        };
+        for ((in_flight, here), (load, there), is_forwarded) in [
+            ((0, 100), (0, 60), false),
+            ((0, 100), (0, 0), false),
+            ((1, 100), (0, 150), true),
+            ((9, 100), (8, 100), false),
+            ((0, 2_000), (3, 100), true),
+            ((3, 100), (0, 2_000), false),
+            ((50, 100), (10, 100), false),
+        ] {
+            let local = LocalLoad {
+                in_flight,
+                latency: latency(here),
+                is_suspect: false,
+            };
+            let peer = PeerLoad {
+                latency: latency(there),
+                ..peer(2, 1, 0, load)
+            };
+            assert_eq!(
+                balance(local, &[peer], 0).is_some(),
+                is_forwarded,
+                "{local:?} {peer:?}"
+            );
+        }
     }
 
     #[test]
@@ -186,7 +265,7 @@ mod tests {
         let peers = [peer(2, 2, 0, 15), peer(3, 1, 0, 3), peer(4, 1, 0, 10)];
         for random in 0..1000_u64 {
             let random = random.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let choice = choose(ME, 0, &peers, false, random, || None);
+            let choice = choose(ME, 0, &peers, random, || None);
             assert_eq!(
                 choice,
                 Destination::Node(NodeId(3)),

@@ -77,6 +77,19 @@ pub struct ScalingPolicy {
     pub window: Duration,
 }
 
+impl ScalingPolicy {
+    /// Lowers the concurrency limit to a measured one, and the target to the default share of it.
+    #[must_use]
+    pub fn with_limit(self, limit: NonZeroU32) -> Self {
+        let target = NonZeroU32::new(limit.get().saturating_mul(70) / 100).unwrap_or(limit);
+        Self {
+            limit: limit.min(self.limit),
+            target: target.min(self.target),
+            ..self
+        }
+    }
+}
+
 impl From<&Component> for ScalingPolicy {
     fn from(component: &Component) -> Self {
         let is_stopped = component.overrides.is_stopped;

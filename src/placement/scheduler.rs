@@ -89,7 +89,11 @@ impl SchedulingSpec {
         running: &BTreeMap<NodeId, InstanceCounts>,
     ) -> ScalingPolicy {
         if !self.is_global || self.rule.max == 0 {
-            return self.rule;
+            let measured = running
+                .values()
+                .filter_map(|node| node.measured_concurrency)
+                .max();
+            return measured.map_or(self.rule, |limit| self.rule.with_limit(limit));
         }
         let has_one = |(id, node): &(&NodeId, &Node)| {
             let may_run = match node.mode {
@@ -160,6 +164,8 @@ pub struct InstanceCounts {
     pub events: u32,
     /// Total concurrency of the ready instances.
     pub permits: u32,
+    /// The concurrency that one instance can sustain, if it is below the configured limit.
+    pub measured_concurrency: Option<NonZeroU32>,
     /// Instances that accept events.
     pub ready: u32,
     /// Ready instances with the current definition.
@@ -598,29 +604,9 @@ impl Scheduler {
                 .iter()
                 .filter(|(id, _)| **id != self.me)
         };
-        let takes_work = |id: &NodeId| {
-            self.nodes
-                .get(id)
-                .is_some_and(|node| node.presence.can_act() && node.mode != NodeMode::Draining)
-        };
         let elsewhere = others().fold(0_u32, |sum, (_, running)| {
             sum.saturating_add(running.ready + running.starting)
         });
-        let is_job = (entry.observed.definition.as_ref()).is_some_and(|one| one.is_job);
-        let permits = |id: &NodeId| {
-            if is_job {
-                targets.get(id).copied().unwrap_or(0)
-            } else {
-                (entry.observed.running.get(id)).map_or(0, |node| node.permits)
-            }
-        };
-        // Events forwarded from this node count as the peer's load, so a peer is full only if it
-        // has queued events.
-        let is_open = |id: &&NodeId| {
-            let events = (entry.observed.running.get(id)).map_or(0, |node| node.events);
-            **id != self.me && takes_work(id) && events <= permits(id)
-        };
-        let peer_permits = self.nodes.keys().filter(is_open).map(permits);
         let (count, held_elsewhere) = self.count_here(targets, &entry.observed.running);
         let mode = self
             .nodes
@@ -668,11 +654,6 @@ impl Scheduler {
                 .map(|(_, running)| running.used_memory)
                 .max()
                 .unwrap_or(0),
-            permits_elsewhere: if here.events > here.permits {
-                peer_permits.fold(0_u32, u32::saturating_add)
-            } else {
-                0
-            },
             full_elsewhere: elsewhere >= max && max > 0,
             keep_old: here.has_old()
                 && (entry.observed.running.values().any(|node| node.is_failing)

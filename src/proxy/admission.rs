@@ -81,15 +81,15 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Routes an event that found no free local permit. `avoid` lists the nodes already tried.
-    /// `is_sent` means that admission redirected the event.
-    fn destination(
-        &self,
-        component: &ComponentName,
-        avoid: &[NodeId],
-        is_sent: bool,
-    ) -> Destination {
-        let _ = (component, avoid, is_sent);
+    fn destination(&self, component: &ComponentName, avoid: &[NodeId]) -> Destination {
+        let _ = (component, avoid);
         Destination::Local
+    }
+
+    /// Returns a peer that would serve a request clearly sooner than the instance `local`.
+    fn balance(&self, component: &Component, local: &Endpoint) -> Option<NodeId> {
+        let _ = (component, local);
+        None
     }
 
     /// Counts a request as load of the peer to which it is forwarded.
@@ -110,7 +110,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Reports that a redirected event has completed, successfully or not.
+    /// Reports that a redirected event was sent to a peer, was queued again or has ended.
     fn forward_ended(&self, component: &ComponentName) {
         let _ = component;
     }
@@ -120,7 +120,7 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         let _ = component;
     }
 
-    /// Reports that a permit was released while events are queued.
+    /// Reports that a local or remote permit was released while events are queued.
     fn freed(&self, component: &ComponentName);
 
     /// Requests an immediate health check of an instance that is not accepting connections.
@@ -136,7 +136,7 @@ pub enum AdmissionOutcome {
     Redirect(ForwardGuard),
 }
 
-/// Counts a redirected event as in flight until dropped.
+/// Reserves peer capacity for a redirected event until dropped.
 #[derive(Debug)]
 pub struct ForwardGuard {
     admission: Arc<dyn Admission>,

@@ -15,7 +15,9 @@ use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::failure::{Failure, Phase};
 use crate::placement::dispatch::{DispatchAction, DispatchState, PeerRejection};
-use crate::proxy::admission::{Admission, AdmissionOutcome, ForwardGuard, Permit, PermitRequest};
+use crate::proxy::admission::{
+    Admission, AdmissionOutcome, ForwardGuard, OutstandingRequest, Permit, PermitRequest,
+};
 
 /// Grace period after the deadline for admission's own rejection, which carries the specific
 /// reason.
@@ -90,6 +92,11 @@ pub(super) struct Delivery<'a> {
     pub(super) not_taken: Option<String>,
     /// Total time spent waiting for permits.
     pub(super) waited: Duration,
+    /// Whether the event is a client request that any instance in the cluster may serve. Other
+    /// events use a local instance whenever one has a free permit.
+    pub(super) is_balanced: bool,
+    /// Held from a redirect until the event counts as a peer's load or is queued again.
+    forwarding: Option<ForwardGuard>,
 }
 
 impl<'a> Delivery<'a> {
@@ -114,6 +121,8 @@ impl<'a> Delivery<'a> {
             failed: Vec::new(),
             not_taken: None,
             waited: Duration::ZERO,
+            is_balanced: false,
+            forwarding: None,
         }
     }
 
@@ -124,18 +133,22 @@ impl<'a> Delivery<'a> {
         dispatch: &mut DispatchState,
         mut event: C::Event,
     ) -> Result<DeliveryOutcome<C::Response>, Failure> {
-        // Counts the event as forwarded, from its redirect until it is queued again or the response
-        // begins. After that, the peer's permits limit the load.
-        let mut forwarding = None;
         while !dispatch.is_exhausted() {
-            let mut permit = self.try_acquire(dispatch.instance());
+            let balanced = dispatch.balance(|| self.better_peer());
+            let mut permit = match balanced {
+                Some(_) => None,
+                None => self.try_acquire(dispatch.instance()),
+            };
             if permit.is_none() {
-                match self.next_step(dispatch) {
+                match balanced.or_else(|| self.next_step(dispatch)) {
                     Some(DispatchAction::Forward(node)) => {
                         let instance = dispatch.instance().cloned();
-                        let attempt = sender.try_peer(self, node, instance, event).await?;
+                        let attempt = sender.try_peer(self, node, instance, event).await;
+                        if self.endpoints.waiting() > 0 {
+                            self.admission.freed(&self.component.name);
+                        }
                         let rejection;
-                        (event, rejection) = match attempt {
+                        (event, rejection) = match attempt? {
                             AttemptOutcome::Responded(answer) => {
                                 return Ok(DeliveryOutcome::Responded(answer));
                             }
@@ -149,13 +162,13 @@ impl<'a> Delivery<'a> {
                         must_not_forward,
                         waits_for_memory,
                     }) => {
-                        drop(forwarding.take());
+                        self.forwarding = None;
                         let instance = dispatch.instance().cloned();
                         let admitted = self.wait(instance, must_not_forward, waits_for_memory);
                         match admitted.await {
                             Ok(AdmissionOutcome::Permit(granted)) => permit = Some(granted),
                             Ok(AdmissionOutcome::Redirect(guard)) => {
-                                forwarding = Some(guard);
+                                self.forwarding = Some(guard);
                                 dispatch.redirected();
                             }
                             Err(failure) => dispatch
@@ -176,6 +189,7 @@ impl<'a> Delivery<'a> {
                 }
             }
             let Some(permit) = permit else { continue };
+            self.forwarding = None;
             let instance = permit.endpoint().instance.clone();
             let attempt = sender.try_instance(self, permit, event).await?;
             let is_sent = matches!(attempt, AttemptOutcome::Failed(_));
@@ -188,7 +202,21 @@ impl<'a> Delivery<'a> {
             self.failed.push(instance);
             dispatch.instance_failed(is_sent);
         }
-        Ok(DeliveryOutcome::Redirect(forwarding))
+        Ok(DeliveryOutcome::Redirect(self.forwarding.take()))
+    }
+
+    fn better_peer(&self) -> Option<NodeId> {
+        let local = self
+            .is_balanced
+            .then(|| self.endpoints.balancing_candidate())??;
+        self.admission.balance(self.component, &local)
+    }
+
+    /// Counts the event as load of the peer to which it is forwarded.
+    pub(super) fn begin_hop(&mut self, node: NodeId) -> Option<OutstandingRequest> {
+        let outstanding = self.admission.begin_hop(&self.component.name, node);
+        self.forwarding = None;
+        outstanding
     }
 
     pub(super) fn try_standby(&self) -> Option<Permit> {
@@ -226,9 +254,7 @@ impl<'a> Delivery<'a> {
         let (admission, name) = (self.admission, &self.component.name);
         match dispatch.instance() {
             Some(instance) => dispatch.next_return(admission.node(), admission.host_of(instance)),
-            None => {
-                Some(dispatch.next(|tried, is_sent| admission.destination(name, tried, is_sent)))
-            }
+            None => Some(dispatch.next(|tried| admission.destination(name, tried))),
         }
     }
 
@@ -311,7 +337,7 @@ mod tests {
             Box::pin(ready(Ok(None)))
         }
 
-        fn destination(&self, _: &ComponentName, tried: &[NodeId], _: bool) -> Destination {
+        fn destination(&self, _: &ComponentName, tried: &[NodeId]) -> Destination {
             let mut peers = [NodeId(2), NodeId(3)].into_iter();
             let peer = peers.find(|peer| !tried.contains(peer));
             peer.map_or(Destination::Local, Destination::Node)

@@ -1,6 +1,7 @@
 //! Forwards one request: acquires a permit and a connection, sends the request and retries where
 //! safe. The response holds the permit and connection until its last byte.
 
+mod attempt;
 mod connect;
 mod exchange;
 mod response;
@@ -268,7 +269,11 @@ impl Forwarder {
         };
         headers::to_instance(&mut parts, &info);
         headers::trace(&mut parts.headers, trace);
-        let sticky = StickySession::of(&mut parts, component);
+        let mut sticky = StickySession::of(&mut parts, component);
+        // A session must not keep its client on a broken instance.
+        sticky
+            .instance
+            .take_if(|id| live.1.outliers().iter().any(|one| one.instance == *id));
         address(&mut parts, target.strip.as_deref(), is_grpc);
         if !is_grpc && !payload.is_end_stream() && payload.size_hint().exact().is_none() {
             // Set `Transfer-Encoding: chunked` explicitly, or hyper's client would drop the body of

@@ -231,7 +231,7 @@ impl EventSender {
         if has_capacity {
             Destination::Local
         } else {
-            self.forwarder.admission().destination(name, &[], false)
+            self.forwarder.admission().destination(name, &[])
         }
     }
 

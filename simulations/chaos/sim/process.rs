@@ -345,18 +345,26 @@ impl Process {
         component.map_or(0, |(component, _)| component.connections.get())
     }
 
+    /// Returns a peer that is better than the local instances, as the proxy does.
+    pub fn balance(&mut self, name: &ComponentName, now: Mono) -> Option<NodeId> {
+        let local = self.endpoint_sets.get(name).balancing_candidate()?;
+        let (component, _) = self.components.component(name)?;
+        let view = self.node.view();
+        view.balance(&component, &local, now, self.rng.next_u64())
+    }
+
     /// Routes a request that found no free local permit, as the proxy does.
     pub fn destination(
         &mut self,
         name: &ComponentName,
         avoid: &[NodeId],
-        is_sent: bool,
+        now: Mono,
     ) -> Destination {
         let random = self.rng.next_u64();
         match self.components.component(name) {
             Some((component, _)) => {
                 let view = self.node.view();
-                view.destination(&component, avoid, is_sent, random)
+                view.destination(&component, avoid, now, random)
             }
             None => Destination::Local,
         }

@@ -12,6 +12,7 @@ use maelstrom::base::time::Mono;
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::failure::Failure;
 use maelstrom::node::ComponentDefinitions as _;
+use maelstrom::observe::outliers::{Outcome, Sample};
 use maelstrom::placement::dispatch::{
     DispatchAction, DispatchScope, DispatchState, PeerRejection, is_retryable_elsewhere,
 };
@@ -136,6 +137,25 @@ pub struct InFlightRequest {
     pub request: Request,
     pub permit: Permit,
     pub runs: bool,
+    /// The time, and the in-flight and served counts of the instance, when the permit was granted.
+    granted: (Mono, u32, u64),
+}
+
+/// The proxy's latency sample for a request that ends `now`, if it got a response.
+fn sample(end: &RequestOutcome, started: Mono, concurrency: u32, now: Mono) -> Option<Sample> {
+    let RequestOutcome::Responded { is_good, .. } = end else {
+        return None;
+    };
+    Some(Sample {
+        started,
+        latency: now.since(started),
+        concurrency,
+        outcome: if *is_good {
+            Outcome::Success
+        } else {
+            Outcome::Failure
+        },
+    })
 }
 
 impl Simulation {
@@ -200,7 +220,19 @@ impl Simulation {
         }
         self.note_first(host, &name);
         self.expect_return(host, &mut request);
+        let local_now = self.now(host).mono;
+        let is_balanced = self.is_balanced(host, &request);
+        let choose = || {
+            self.process(host)
+                .filter(|_| is_balanced)?
+                .balance(&name, local_now)
+        };
+        if let Some(DispatchAction::Forward(node)) = request.dispatch.balance(choose) {
+            self.coverage.note("balanced to a peer");
+            return self.forward(host, node, request);
+        }
         if let Some(permit) = self.claim(host, &request) {
+            self.returned(&mut request);
             self.begin(host, permit, request);
             return self.tick(host);
         }
@@ -215,7 +247,7 @@ impl Simulation {
             None => Some(
                 request
                     .dispatch
-                    .next(|tried, is_redirected| process.destination(&name, tried, is_redirected)),
+                    .next(|tried| process.destination(&name, tried, local_now)),
             ),
         };
         let Some(step) = step else {
@@ -249,6 +281,16 @@ impl Simulation {
         }
     }
 
+    /// Whether the proxy would balance the request across nodes and use it for outlier detection.
+    fn is_balanced(&self, host: Host, request: &Request) -> bool {
+        let process = self.machines[host].process.as_ref();
+        let component = process.and_then(|one| one.components.component(&request.component));
+        component.is_some_and(|(component, _)| component.kind != ComponentKind::Job)
+            && matches!(request.kind, RequestKind::Client { .. })
+            && !request.opens_websocket()
+            && request.dispatch.instance().is_none()
+    }
+
     fn claim(&mut self, host: Host, request: &Request) -> Option<Permit> {
         let permit = self.process(host)?.claim(request);
         self.check_retiring(host, request, permit.as_ref());
@@ -264,13 +306,15 @@ impl Simulation {
         }
         self.count += 1;
         request.hop = self.count;
+        self.returned(&mut request);
+        let now = self.now(host).mono;
         if let Some(process) = self.process(host) {
             let status = process.node.view().status();
             let forwarded = ForwardedRequest {
                 request: request.clone(),
                 to: node,
                 is_sent: false,
-                outstanding: status.routes.begin(&request.component, node),
+                outstanding: status.routes.begin(&request.component, node, now),
             };
             process.forwarded.insert(request.hop, forwarded);
         }
@@ -308,12 +352,19 @@ impl Simulation {
             .instances
             .contains_key(&permit.endpoint.instance);
         self.check_affinity(host, &request, &permit.endpoint.instance);
+        let endpoint = &permit.endpoint;
+        let granted = (
+            self.now(host).mono,
+            endpoint.next_position(),
+            endpoint.served(),
+        );
         self.machines[host].flights.insert(
             id,
             InFlightRequest {
                 request,
                 permit,
                 runs: has_body && runs,
+                granted,
             },
         );
         if has_body {
@@ -476,11 +527,20 @@ impl Simulation {
     pub fn end(&mut self, host: Host, id: u64, end: RequestOutcome) {
         let now = self.now(host);
         let Some(InFlightRequest {
-            request, permit, ..
+            request,
+            permit,
+            granted: (started, concurrency, served),
+            ..
         }) = self.machines[host].flights.remove(&id)
         else {
             return;
         };
+        if let Some(sample) = sample(&end, started, concurrency, now.mono) {
+            permit.endpoint.record_latency(&sample, served);
+            if self.is_balanced(host, &request) {
+                permit.endpoint.health.record(sample);
+            }
+        }
         if request.opens_websocket()
             && matches!(end, RequestOutcome::Responded { is_good: true, .. })
         {
@@ -526,9 +586,27 @@ impl Simulation {
         let Some(mut forwarded) = process.forwarded.remove(&id) else {
             return;
         };
-        match load {
-            Some(load) => forwarded.outstanding.complete(load),
-            None => drop(forwarded.outstanding),
+        let (now, outstanding) = (self.now(host), forwarded.outstanding);
+        if let (Some(load), Ok(end)) = (load, &end) {
+            outstanding.complete(load, now.mono);
+            if self.is_balanced(host, &forwarded.request)
+                && let Some(sample) =
+                    sample(end, outstanding.started, outstanding.concurrency, now.mono)
+            {
+                outstanding.health().record(sample);
+            }
+        }
+        drop(outstanding);
+        let name = forwarded.request.component.clone();
+        if self
+            .process(host)
+            .is_some_and(|one| one.endpoint_sets.get(&name).waiting() > 0)
+        {
+            self.later(
+                host,
+                self.net.now(),
+                SimTask::Input(name, ActivationInput::PermitReleased),
+            );
         }
         match end {
             Ok(end) => self.finish(forwarded.request, end),

@@ -11,11 +11,13 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
+use crate::activation::endpoints::Limiter;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::observe::metrics::paths::PathMeter;
 use crate::observe::metrics::{Meter, MetricCounters};
 use crate::observe::outcomes::OutcomeTracker;
+use crate::observe::outliers::{Outlier, PassiveHealth, Sample};
 
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -67,6 +69,8 @@ pub struct Endpoint {
     pub timings: StartTimings,
     /// Metrics of the instance's revision.
     pub meter: Arc<Meter>,
+    pub health: PassiveHealth,
+    pub(crate) limiter: Mutex<Limiter>,
     /// The hard concurrency limit.
     limit: AtomicU32,
     /// The number of permits held, packed with the [`CLOSED`] and [`RETIRING`] flag bits.
@@ -74,6 +78,7 @@ pub struct Endpoint {
     /// Open WebSockets and event streams. They hold no permit.
     connections: AtomicU32,
     served: AtomicU64,
+    last_position: AtomicU32,
     last_release: AtomicU64,
     held_until: AtomicU64,
     disconnects_now: AtomicBool,
@@ -112,10 +117,13 @@ impl Endpoint {
             address,
             timings,
             meter: Arc::default(),
+            health: PassiveHealth::default(),
+            limiter: Mutex::default(),
             limit: AtomicU32::new(limit.clamp(1, LIMIT_MAX)),
             state: AtomicU32::new(0),
             connections: AtomicU32::new(0),
             served: AtomicU64::new(0),
+            last_position: AtomicU32::new(0),
             last_release: AtomicU64::new(now.0),
             held_until: AtomicU64::new(0),
             disconnects_now: AtomicBool::new(false),
@@ -142,7 +150,30 @@ impl Endpoint {
 
     /// Acquires a permit if one is free and the instance takes new clients.
     pub fn try_acquire(&self) -> bool {
-        self.acquire_unless(CLOSED | RETIRING)
+        let is_acquired = self.health.is_available() && self.acquire_unless(CLOSED | RETIRING);
+        if is_acquired {
+            self.health.selected();
+        }
+        is_acquired
+    }
+
+    /// Returns the [`Sample::concurrency`] of a request that is about to be sent. Permits that were
+    /// granted in a batch get consecutive values, since only earlier requests are ahead of each.
+    pub fn next_position(&self) -> u32 {
+        let position = self
+            .in_flight()
+            .min(self.last_position.load(Ordering::Relaxed) + 1);
+        self.last_position.store(position, Ordering::Relaxed);
+        position
+    }
+
+    /// Feeds a request that still holds its permit to the adaptive limit. `served` is the value of
+    /// [`Self::served`] when it was sent. Drops the sample instead of waiting for the lock.
+    pub fn record_latency(&self, sample: &Sample, served: u64) {
+        if let Some(mut limiter) = self.limiter.try_lock() {
+            let completed = u32::try_from(self.served().wrapping_sub(served)).unwrap_or(u32::MAX);
+            limiter.record(sample, completed, self.in_flight());
+        }
     }
 
     /// Acquires a permit for an existing sticky session, even if the instance is retiring.
@@ -369,6 +400,9 @@ pub struct EndpointSet {
     pub outcomes: OutcomeTracker,
     /// Per-path metrics of the requests that entered the cluster at this node.
     pub paths: PathMeter,
+    /// Whether other nodes have ready instances.
+    has_peers: AtomicBool,
+    outliers: ArcSwap<Vec<Outlier>>,
 }
 
 impl EndpointSet {
@@ -382,6 +416,8 @@ impl EndpointSet {
             meters: Mutex::default(),
             outcomes: OutcomeTracker::default(),
             paths: PathMeter::default(),
+            has_peers: AtomicBool::new(false),
+            outliers: ArcSwap::default(),
         }
     }
 
@@ -426,6 +462,34 @@ impl EndpointSet {
     /// Replaces the list of live instances. Only the owning activation may call this.
     pub fn set_live(&self, live: Vec<Arc<Endpoint>>) {
         self.live.store(Arc::new(live));
+    }
+
+    pub fn set_has_peers(&self, has_peers: bool) {
+        self.has_peers.store(has_peers, Ordering::Relaxed);
+    }
+
+    /// The least loaded instance that takes new clients, to be compared with the peers' instances.
+    /// `None` if there are none to compare.
+    pub fn balancing_candidate(&self) -> Option<Arc<Endpoint>> {
+        if !self.has_peers.load(Ordering::Relaxed) {
+            return None;
+        }
+        let live = self.live.load();
+        let usable = live
+            .iter()
+            .filter(|one| !one.is_retiring() && one.health.is_available());
+        usable.min_by_key(|one| one.in_flight()).map(Arc::clone)
+    }
+
+    pub fn set_outliers(&self, outliers: Vec<Outlier>) {
+        if **self.outliers.load() != outliers {
+            self.outliers.store(Arc::new(outliers));
+        }
+    }
+
+    /// The local and remote instances whose ejection this node has confirmed.
+    pub fn outliers(&self) -> Arc<Vec<Outlier>> {
+        self.outliers.load_full()
     }
 
     /// A snapshot of the live instances.
@@ -489,17 +553,21 @@ impl EndpointSet {
         let live = self.live.load();
         let usable = live
             .iter()
+            .filter(|endpoint| !endpoint.health.is_ejected())
             .filter(|endpoint| !endpoint.is_retiring() && !avoid.contains(&endpoint.instance));
         let endpoint = usable.min_by_key(|endpoint| endpoint.connections())?;
         endpoint.try_connect(limit).then(|| Arc::clone(endpoint))
     }
 
     /// Like [`EndpointSet::try_acquire`], but for queued events. Falls back to retiring instances,
-    /// because an event is only queued here if no other node accepts it.
-    pub fn acquire_waiting(&self, random: u64) -> Option<Arc<Endpoint>> {
+    /// because an event is only queued here if no other node accepts it. Ejected instances are used
+    /// only if `must_serve`, since a healthy backend exists.
+    pub fn acquire_waiting(&self, random: u64, must_serve: bool) -> Option<Arc<Endpoint>> {
         self.acquire_any(random).or_else(|| {
             let live = self.live.load();
-            let mut live = live.iter().filter(|endpoint| !endpoint.is_ending());
+            let mut live = live
+                .iter()
+                .filter(|one| !one.is_ending() && (must_serve || !one.health.is_ejected()));
             let found = live.find(|endpoint| endpoint.try_acquire_sticky());
             found.map(Arc::clone)
         })

@@ -287,7 +287,10 @@ fn an_unhealthy_instance_gets_new_events_only_if_there_is_no_other() {
     let used = |harness: &Harness| {
         let mut used = BTreeSet::new();
         for random in 0..20 {
-            let endpoint = harness.activation.endpoints().acquire_waiting(random);
+            let endpoint = harness
+                .activation
+                .endpoints()
+                .acquire_waiting(random, false);
             let endpoint = endpoint.expect("a permit");
             endpoint.release(Mono(0));
             used.insert(endpoint.instance.clone());

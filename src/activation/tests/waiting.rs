@@ -10,9 +10,9 @@ fn excess_job_events_are_forwarded_to_nodes_with_capacity() {
     harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,
         placed_total: 4,
-        permits_elsewhere: 3,
         ..NodeTarget::default()
     }));
+    harness.handle_input(ActivationInput::PeerCapacity(3));
     assert_eq!((harness.starts().len(), harness.forwards().len()), (1, 2));
 }
 
@@ -164,17 +164,15 @@ fn queued_events_are_forwarded_when_peers_have_permits() {
     let (mut harness, _) = Harness::warm(|_| {});
     (0..40).for_each(|ticket| harness.wait(ticket));
     let waiting = harness.activation.waiting();
-    harness.handle_input(ActivationInput::SetTarget(NodeTarget {
-        permits_elsewhere: 7,
-        ..NodeTarget::default()
-    }));
+    harness.handle_input(ActivationInput::PeerCapacity(7));
     assert_eq!(harness.forwards().len(), 7);
-    harness.handle_input(ActivationInput::Tick);
+    harness.handle_input(ActivationInput::PeerCapacity(7));
     assert!(
         harness.forwards().is_empty(),
         "no more are on their way at one moment"
     );
     harness.handle_input(ActivationInput::ForwardEnded);
+    harness.handle_input(ActivationInput::PeerCapacity(7));
     assert_eq!(
         (harness.forwards().len(), harness.activation.waiting()),
         (1, waiting - 8)

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::task::{INBOX_CAPACITY, Message};
 use crate::activation::ActivationInput;
+use crate::activation::endpoints::Endpoint;
 use crate::activation::queue::Waiter;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
@@ -190,6 +191,7 @@ impl Admission for AdmissionHandle {
                         component: component.clone(),
                         what: format!("{} requests are about to enter it", INBOX_CAPACITY),
                         retry_after: Duration::from_secs(1),
+                        is_shed: false,
                     },
                     mpsc::error::TrySendError::Closed(_) => Failure::Draining,
                 });
@@ -221,21 +223,21 @@ impl Admission for AdmissionHandle {
         info.is_some_and(|info| info.mode == NodeMode::Draining)
     }
 
-    fn destination(
-        &self,
-        component: &ComponentName,
-        avoid: &[NodeId],
-        is_sent: bool,
-    ) -> Destination {
+    fn destination(&self, component: &ComponentName, avoid: &[NodeId]) -> Destination {
         let Some((definition, _)) = self.catalog.live(component) else {
             return Destination::Local;
         };
         self.view
-            .destination(&definition, avoid, is_sent, self.random())
+            .destination(&definition, avoid, self.now(), self.random())
+    }
+
+    fn balance(&self, component: &Component, local: &Endpoint) -> Option<NodeId> {
+        self.view
+            .balance(component, local, self.now(), self.random())
     }
 
     fn begin_hop(&self, component: &ComponentName, node: NodeId) -> Option<OutstandingRequest> {
-        Some(self.view.status().routes.begin(component, node))
+        Some(self.view.status().routes.begin(component, node, self.now()))
     }
 
     fn host_of(&self, instance: &InstanceId) -> Option<NodeId> {

@@ -146,9 +146,9 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Runtime, 6, "NAME=VALUE", long = "label", short = 'l')]
     labels: "labels" pairs(values::label, |_| Ok(())) = BTreeMap::new(),
 
-    /// Maximum concurrent requests per instance. If --concurrency is not set and a service cannot
-    /// scale out any further, its instances can receive more than the default 80 concurrent
-    /// requests [default: 80; 1 for jobs and functions]
+    /// Maximum concurrent requests per instance. The default limit of a service is adaptive: it falls
+    /// if the server queues requests internally, and rises for long polls once the service has reached
+    /// its maximum instance count [default: 80; 1 for jobs and functions]
     #[flag(Scaling, 3, "N", long = "concurrency")]
     // 80 is Cloud Run's default and suits an event loop or thread pool. The original Maelstrom's
     // default of 1 started a container for every second request. Exceeding the ephemeral ports of

@@ -82,6 +82,7 @@ impl Cluster {
                     (
                         *id,
                         InstanceCounts {
+                            measured_concurrency: None,
                             events,
                             permits: slots,
                             ready,

@@ -10,6 +10,7 @@ use http::{Method, Request, StatusCode, Version};
 use tokio::io::AsyncWrite;
 use tokio::time::error::Elapsed;
 
+use super::attempt::Attempt;
 use super::response::{LocalResponse, UpstreamResponse};
 use super::{Forwarder, Timing, standby};
 use crate::activation::endpoints::{Endpoint, EndpointSet};
@@ -19,6 +20,7 @@ use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
 use crate::observe::metrics::StatusClass;
+use crate::observe::outliers::Outcome;
 use crate::placement::dispatch::DispatchState;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::{Payload, UploadProgress};
@@ -78,6 +80,9 @@ impl Forwarder {
         // An SSE request needs a permit until its response identifies it as an event stream.
         delivery.is_connection =
             kind == Kind::Service && headers::opens_websocket(request.method(), request.headers());
+        delivery.is_balanced = kind != Kind::Job
+            && !(delivery.is_internal || delivery.is_connection)
+            && dispatch.instance().is_none();
         let sender = HttpSender {
             forwarder: self,
             port,
@@ -95,6 +100,23 @@ impl Forwarder {
 }
 
 impl HttpSender<'_> {
+    /// Classifies a local attempt. `None` if the result says nothing about the instance's responses.
+    fn outcome<B, L>(
+        &self,
+        result: &Result<Result<(http::Response<B>, L), AttemptError>, Elapsed>,
+    ) -> Option<Outcome> {
+        match result {
+            Ok(Ok((response, _))) => Some(Outcome::of(response.status().as_u16())),
+            Ok(Err(AttemptError::Lost(_))) if self.is_uploaded() => Some(Outcome::Failure),
+            Ok(Err(_)) => None,
+            Err(_) => Some(Outcome::Abandoned),
+        }
+    }
+
+    fn is_uploaded(&self) -> bool {
+        self.progress.as_deref().is_none_or(UploadProgress::is_done)
+    }
+
     /// Returns the latency of the response just received.
     pub(super) fn took(&self, delivery: &Delivery<'_>) -> Duration {
         delivery.waited + self.connect + self.first_byte
@@ -141,9 +163,15 @@ impl ProtocolSender for HttpSender<'_> {
         let sender = standby::sender(request.headers(), is_event, || {
             self.forwarder.admission.random()
         });
+        let attempt = Attempt::local(
+            &*self.forwarder.admission,
+            permit.endpoint(),
+            delivery.is_balanced,
+        );
         let exchange = self.exchange(component, &permit, request);
         let result =
             await_response(permit.endpoint(), exchange, limit, is_replayable, is_event).await;
+        attempt.end(self.outcome(&result));
         let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
         // Decide whether to fail without a retry if an operator terminated the instance. Client
         // requests to a service are exempt: the service keeps running briefly, and they may be
@@ -168,7 +196,7 @@ impl ProtocolSender for HttpSender<'_> {
                 Some(response.status().is_server_error())
             }
             // An incomplete request body is not an instance failure.
-            _ if self.progress.as_deref().is_some_and(|body| !body.is_done()) => None,
+            _ if !self.is_uploaded() => None,
             Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
             Ok(Err(AttemptError::Unsent(..) | AttemptError::Unhealthy)) => None,
         };
@@ -247,12 +275,32 @@ impl ProtocolSender for HttpSender<'_> {
             is_upgrade: self.is_upgrade,
             is_replayable: self.retries.is_replayable(),
         };
-        let outstanding = self.forwarder.admission.begin_hop(component, node);
-        Ok(match hop.send(request).await {
-            HopOutcome::Response(head, rest) => {
-                if let Some(outstanding) = outstanding {
-                    outstanding.complete(head.load);
+        let admission = &*self.forwarder.admission;
+        let outstanding = delivery.begin_hop(node);
+        let attempt = outstanding.map(|one| Attempt::remote(admission, one, delivery.is_balanced));
+        let result = hop.send(request).await;
+        if let Some(mut attempt) = attempt {
+            let outcome = match &result {
+                HopOutcome::Response(head, _) => {
+                    attempt.peer_responded(head.load, head.timing.wait);
+                    Some(Outcome::of(head.status.as_u16()))
                 }
+                HopOutcome::Failed(Failure::Upstream { sent: true, .. }) if self.is_uploaded() => {
+                    Some(Outcome::Failure)
+                }
+                HopOutcome::Failed(Failure::Deadline {
+                    phase: Phase::Handler,
+                    ..
+                })
+                | HopOutcome::Deadline => Some(Outcome::Abandoned),
+                HopOutcome::Failed(_) | HopOutcome::NotAccepted { .. } | HopOutcome::Lost(_) => {
+                    None
+                }
+            };
+            attempt.end(outcome);
+        }
+        Ok(match result {
+            HopOutcome::Response(head, rest) => {
                 AttemptOutcome::Responded(UpstreamResponse::Remote(head, rest))
             }
             HopOutcome::Failed(failure) => return Err(failure),

@@ -483,6 +483,7 @@ mod tests {
                 component: "api".parse().expect("a name"),
                 what: "2 wait".into(),
                 retry_after: Duration::from_secs(1),
+                is_shed: false,
             },
             Failure::Upstream {
                 component: "api".parse().expect("a name"),

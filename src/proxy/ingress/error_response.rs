@@ -414,6 +414,7 @@ mod tests {
                     component: component(),
                     what: "10 events".into(),
                     retry_after: second,
+                    is_shed: false,
                 },
                 503,
                 Some("2"),

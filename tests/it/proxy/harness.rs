@@ -76,7 +76,7 @@ impl Admission for StaticAdmission {
                 return Ok(None);
             }
             loop {
-                if let Some(endpoint) = request.endpoints.acquire_waiting(self.random()) {
+                if let Some(endpoint) = request.endpoints.acquire_waiting(self.random(), false) {
                     return Ok(Some(endpoint));
                 }
                 if self.now() >= request.deadline {
@@ -91,12 +91,7 @@ impl Admission for StaticAdmission {
         })
     }
 
-    fn destination(
-        &self,
-        _component: &ComponentName,
-        avoid: &[NodeId],
-        _is_sent: bool,
-    ) -> Destination {
+    fn destination(&self, _component: &ComponentName, avoid: &[NodeId]) -> Destination {
         let destinations = self.destinations.lock().expect("no panic");
         destinations
             .iter()

@@ -1,0 +1,321 @@
+//! Open-loop load against a model of a server, in virtual time.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+use std::num::NonZeroU32;
+
+use super::*;
+use crate::observe::outliers::{Outcome, Sample};
+
+const STEP: Duration = Duration::from_millis(5);
+
+struct InFlight {
+    ticket: WaiterId,
+    started: Mono,
+    concurrency: u32,
+    served: u64,
+}
+
+/// One instance with a fixed pool of workers behind an unbounded FIFO queue, and its clients. Like
+/// gunicorn, the server also handles the requests of clients that have disconnected.
+struct Load {
+    harness: Harness,
+    endpoint: Arc<Endpoint>,
+    rng: Rng,
+    /// The time at which each worker becomes free.
+    workers: BinaryHeap<Reverse<Mono>>,
+    /// Draws a handler duration in milliseconds.
+    handler: fn(&mut Rng) -> u64,
+    patience: Duration,
+    is_sticky: bool,
+    /// Arrival times, indexed by ticket.
+    arrivals: Vec<Mono>,
+    queued: BTreeSet<WaiterId>,
+    /// Requests by the time at which they end.
+    in_flight: BTreeMap<(Mono, WaiterId), (InFlight, Outcome)>,
+    seen: Seen,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    served: Vec<WaiterId>,
+    shed: usize,
+    abandoned: usize,
+    max_latency: Duration,
+    max_queue_delay: Duration,
+}
+
+impl Load {
+    fn new(concurrency: u32, workers: usize, handler: fn(&mut Rng) -> u64) -> Self {
+        let (mut harness, _) = Harness::warm(|component| {
+            component.max_instances = NonZeroU32::MIN;
+            component.min_instances = 1;
+            component.concurrency = NonZeroU32::new(concurrency).expect("not zero");
+        });
+        harness.target(1, 1);
+        Self {
+            endpoint: Arc::clone(&harness.activation.endpoints().live()[0]),
+            harness,
+            rng: Rng::from_seed(1),
+            workers: vec![Reverse(Mono(0)); workers].into(),
+            handler,
+            patience: Duration::from_secs(5),
+            is_sticky: false,
+            arrivals: Vec::new(),
+            queued: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            seen: Seen::default(),
+        }
+    }
+
+    fn patient(self) -> Self {
+        let patience = Duration::from_secs(300);
+        Self { patience, ..self }
+    }
+
+    fn send(&mut self, is_internal: bool) -> WaiterId {
+        let (ticket, now) = (self.arrivals.len() as WaiterId, self.harness.now.mono);
+        self.arrivals.push(now);
+        self.queued.insert(ticket);
+        self.input(ActivationInput::Wait(Waiter {
+            ticket,
+            since: now,
+            deadline: now.after(Duration::from_secs(300)),
+            bytes: 1,
+            must_not_forward: false,
+            waits_for_memory: false,
+            is_internal,
+            instance: (self.is_sticky && !is_internal).then(|| self.endpoint.instance.clone()),
+            client: None,
+        }));
+        ticket
+    }
+
+    fn input(&mut self, input: ActivationInput) {
+        self.harness.handle_input(input);
+        let now = self.harness.now.mono;
+        for (ticket, failure) in self.harness.rejections() {
+            assert!(
+                matches!(failure, Failure::QueueFull { is_shed: true, .. }),
+                "{failure}"
+            );
+            self.queued.remove(&ticket);
+            self.seen.shed += 1;
+        }
+        for (ticket, _) in self.harness.grants() {
+            self.queued.remove(&ticket);
+            let arrival = self.arrivals[ticket as usize];
+            self.seen.max_queue_delay = self.seen.max_queue_delay.max(now.since(arrival));
+            let mut worker = self.workers.peek_mut().expect("a worker");
+            let duration = Duration::from_millis((self.handler)(&mut self.rng));
+            worker.0 = worker.0.max(now).after(duration);
+            let end = worker.0.min(arrival.after(self.patience));
+            let outcome = if end < worker.0 {
+                Outcome::Abandoned
+            } else {
+                Outcome::Success
+            };
+            let request = InFlight {
+                ticket,
+                started: now,
+                concurrency: self.endpoint.next_position(),
+                served: self.endpoint.served(),
+            };
+            self.in_flight.insert((end, ticket), (request, outcome));
+        }
+    }
+
+    fn step(&mut self) {
+        let now = self.harness.now.mono.after(STEP);
+        self.harness.now.mono = now;
+        while let Some(entry) = self
+            .in_flight
+            .first_entry()
+            .filter(|one| one.key().0 <= now)
+        {
+            let (request, outcome) = entry.remove();
+            let sample = Sample {
+                started: request.started,
+                latency: now.since(request.started),
+                concurrency: request.concurrency,
+                outcome,
+            };
+            self.endpoint.record_latency(&sample, request.served);
+            self.endpoint.release(now);
+            if outcome == Outcome::Success {
+                let latency = now.since(self.arrivals[request.ticket as usize]);
+                self.seen.max_latency = self.seen.max_latency.max(latency);
+                self.seen.served.push(request.ticket);
+            } else {
+                self.seen.abandoned += 1;
+            }
+            self.input(ActivationInput::PermitReleased);
+        }
+        while let Some(&ticket) = self.queued.first()
+            && now.since(self.arrivals[ticket as usize]) >= self.patience
+        {
+            self.queued.remove(&ticket);
+            self.seen.abandoned += 1;
+            self.input(ActivationInput::Cancel(ticket));
+        }
+        if self
+            .harness
+            .activation
+            .poll_timeout()
+            .is_some_and(|due| due <= now)
+        {
+            self.input(ActivationInput::Tick);
+        }
+    }
+
+    /// Sends `rate` requests a second at random times, and returns what the clients have seen.
+    fn run(&mut self, rate: u64, seconds: u32) -> Seen {
+        for _ in 0..seconds * 200 {
+            self.step();
+            for _ in 0..5 {
+                if self.rng.below(1000) < rate {
+                    self.send(false);
+                }
+            }
+        }
+        std::mem::take(&mut self.seen)
+    }
+}
+
+#[test]
+fn goodput_stays_near_capacity_and_latency_recovers() {
+    // All have a capacity of 20 requests a second. 80 is the default, adaptive concurrency.
+    let servers: [fn() -> Load; 6] = [
+        || Load::new(2, 2, |_| 100),
+        || Load::new(80, 1, |_| 50),
+        || Load::new(80, 2, |_| 100),
+        || Load::new(80, 2, |rng| 10 + rng.below(180)),
+        || Load::new(80, 4, |rng| if rng.below(4) == 0 { 650 } else { 50 }),
+        || Load::new(80, 9, |_| 450),
+    ];
+    for (index, server) in servers.iter().enumerate() {
+        for (rate, is_sticky) in [(26, false), (40, false), (40, true), (200, false)] {
+            let mut load = Load {
+                is_sticky,
+                ..server()
+            };
+            load.run(10, 5);
+            load.run(rate, 20);
+            let Seen {
+                served,
+                shed,
+                abandoned,
+                ..
+            } = load.run(rate, 30);
+            let case = format!(
+                "server {index} at {rate}/s: {} served, {shed} shed, {abandoned} abandoned",
+                served.len()
+            );
+            assert!(served.len() >= 540 && shed > 0 && abandoned == 0, "{case}");
+            load.run(5, 5);
+            let after = load.run(5, 5);
+            assert!(
+                after.shed == 0 && after.max_latency < Duration::from_secs(1),
+                "{case}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_finite_burst_is_served_in_order_beside_other_traffic() {
+    for concurrency in [2, 80] {
+        let mut load = Load::new(concurrency, 2, |_| 100).patient();
+        load.run(10, 5);
+        (0..500).for_each(|_| _ = load.send(false));
+        let seen = load.run(10, 70);
+        assert_eq!((seen.shed, seen.abandoned), (0, 0));
+        assert!(seen.served.len() > 1100 && seen.served.is_sorted());
+    }
+}
+
+#[test]
+fn a_fixed_pool_of_patient_clients_is_not_shed() {
+    let mut load = Load::new(1, 1, |_| 100).patient();
+    for _ in 0..6_000 {
+        while load.queued.len() + load.in_flight.len() < 100 {
+            load.send(false);
+        }
+        load.step();
+    }
+    assert_eq!((load.seen.shed, load.seen.served.len()), (0, 300));
+}
+
+#[test]
+fn nothing_is_shed_while_more_instances_are_starting() {
+    let mut load = Load::new(2, 2, |_| 100).patient();
+    load.harness.target(2, 1);
+    assert_eq!(load.run(40, 20).shed, 0);
+    assert!(load.run(40, 20).shed > 0, "the instance never became ready");
+}
+
+#[test]
+fn internal_events_keep_their_order_and_are_never_shed() {
+    for is_sticky in [false, true] {
+        let mut load = Load {
+            is_sticky,
+            ..Load::new(2, 2, |_| 100).patient()
+        };
+        assert!(load.run(60, 10).shed > 0);
+        let internal: Vec<WaiterId> = (0..50).map(|_| load.send(true)).collect();
+        let mut served = load.run(60, 10).served;
+        served.retain(|ticket| internal.contains(ticket));
+        assert_eq!(served, internal);
+    }
+}
+
+#[test]
+fn slow_handlers_and_long_polls_are_not_throttled() {
+    let workloads: [fn(&mut Rng) -> u64; 5] = [
+        |_| 2_000,
+        |_| 30_000,
+        |rng| 500 + rng.below(2_000),
+        |rng| rng.below(30_000),
+        |rng| if rng.below(2) == 0 { 10 } else { 20_000 },
+    ];
+    for (index, handler) in workloads.into_iter().enumerate() {
+        for rate in [3, 10, 50] {
+            let mut load = Load::new(80, 10_000, |_| 20).patient();
+            load.run(rate, 5);
+            load.handler = handler;
+            let seen = load.run(rate, 70);
+            let case = format!(
+                "workload {index} at {rate}/s waited {:?}",
+                seen.max_queue_delay
+            );
+            assert_eq!(
+                load.harness.activation.measured_concurrency(),
+                None,
+                "{case}"
+            );
+            assert!(
+                seen.shed == 0 && seen.max_queue_delay < Duration::from_secs(3),
+                "{case}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_throttled_instance_gets_more_permits_once_it_stops_queueing() {
+    let workloads: [fn(&mut Rng) -> u64; 4] = [|_| 100, |_| 400, |_| 2_000, |_| 30_000];
+    for (index, handler) in workloads.into_iter().enumerate() {
+        let mut load = Load::new(80, 2, |_| 100).patient();
+        load.run(40, 20);
+        assert!(
+            load.harness
+                .activation
+                .measured_concurrency()
+                .is_some_and(|limit| limit < 10)
+        );
+        load.workers.extend(vec![Reverse(Mono(0)); 10_000]);
+        load.handler = handler;
+        load.run(100, 40);
+        assert_eq!(load.run(100, 10).shed, 0, "workload {index}");
+    }
+}

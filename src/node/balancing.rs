@@ -1,0 +1,86 @@
+//! The node's part in load balancing: moves queued events to peers with free permits, and runs
+//! outlier detection over local instances and peers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Node;
+use crate::activation::ActivationInput;
+use crate::base::id::ComponentName;
+use crate::base::time::{Mono, Now};
+use crate::model::instance::InstanceState;
+use crate::observe::outliers::{self, Outlier, PassiveHealth};
+
+const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Node {
+    /// Lets a component forward as many queued events as its peers have free permits.
+    pub(super) fn offer_peer_capacity(&mut self, name: &ComponentName, now: Now) {
+        let Some(activation) = self.instances.get(name).filter(|one| one.waiting() > 0) else {
+            return;
+        };
+        let free = self
+            .view
+            .free_peer_permits(activation.component(), now.mono);
+        if free > 0 {
+            let input = ActivationInput::PeerCapacity(free);
+            self.instances.handle(name.clone(), input, now);
+        }
+    }
+
+    pub(super) fn check_outliers(&mut self, now: Mono) {
+        if now < self.next_outlier_check {
+            return;
+        }
+        self.next_outlier_check = now.after(OUTLIER_CHECK_INTERVAL);
+        let routed = self.view.status().routes.expire(now);
+        for name in BTreeSet::from_iter(self.reported.keys().chain(&routed)) {
+            self.detect_outliers(name, now);
+        }
+    }
+
+    fn detect_outliers(&self, name: &ComponentName, now: Mono) {
+        let (status, placement) = (self.view.status(), self.view.placement());
+        let endpoints = self.instances.endpoint_sets().get(name);
+        let live = endpoints.live();
+        let local: Vec<_> = live.iter().filter(|one| !one.is_retiring()).collect();
+        let mut peers = status.routes.of(name);
+        peers.retain(|(node, _)| {
+            placement.is_schedulable(*node)
+                && status
+                    .load(name, *node)
+                    .is_some_and(|load| load.permits > 0)
+        });
+        let backends: Vec<&PassiveHealth> = (local.iter().map(|one| &one.health))
+            .chain(peers.iter().map(|(_, route)| &route.health))
+            .collect();
+        let mut ready = status
+            .instance_reports(name)
+            .filter(|one| one.state == InstanceState::Ready);
+        let first = ready.next().map(|one| one.fingerprint);
+        if ready.any(|one| Some(one.fingerprint) != first) {
+            // Ejecting a bad revision would starve the rollout analysis that rolls it back.
+            backends.iter().for_each(|health| health.reset());
+        }
+        let mut confirmed = Vec::new();
+        for (index, reason) in outliers::detect(&backends, now) {
+            let (node, instances) = match local.get(index) {
+                Some(endpoint) => (self.me, vec![endpoint.instance.clone()]),
+                None => {
+                    let node = peers[index - local.len()].0;
+                    let ready = status
+                        .load(name, node)
+                        .into_iter()
+                        .flat_map(|load| load.ready_instances());
+                    (node, ready.filter_map(|one| one.id.parse().ok()).collect())
+                }
+            };
+            confirmed.extend(instances.into_iter().map(|instance| Outlier {
+                instance,
+                node,
+                reason,
+            }));
+        }
+        endpoints.set_outliers(confirmed);
+    }
+}

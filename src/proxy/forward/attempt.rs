@@ -1,0 +1,105 @@
+//! Reports the outcome of an attempt to the load balancer and the concurrency limiter.
+
+use std::time::Duration;
+
+use crate::activation::endpoints::Endpoint;
+use crate::base::time::Mono;
+use crate::observe::outliers::{Outcome, Sample};
+use crate::proxy::admission::{Admission, OutstandingRequest};
+
+/// A request that is canceled sooner than this says nothing about its backend.
+const ABANDONED_MIN: Duration = Duration::from_millis(500);
+
+enum Backend<'a> {
+    Instance {
+        endpoint: &'a Endpoint,
+        /// [`Endpoint::served`] at the start of the attempt.
+        served: u64,
+    },
+    Peer(OutstandingRequest),
+}
+
+/// One attempt to send a request. It counts as abandoned if it is dropped without [`Self::end`].
+pub(super) struct Attempt<'a> {
+    admission: &'a dyn Admission,
+    backend: Backend<'a>,
+    /// Whether the load balancer was free to choose the backend. Other requests, such as those of a
+    /// sticky session, would bias the comparison between backends.
+    is_balanced: bool,
+    started: Mono,
+    concurrency: u32,
+    outcome: Option<Outcome>,
+}
+
+impl<'a> Attempt<'a> {
+    pub(super) fn local(
+        admission: &'a dyn Admission,
+        endpoint: &'a Endpoint,
+        is_balanced: bool,
+    ) -> Self {
+        let served = endpoint.served();
+        Self {
+            admission,
+            backend: Backend::Instance { endpoint, served },
+            is_balanced,
+            started: admission.now(),
+            concurrency: endpoint.next_position(),
+            outcome: Some(Outcome::Abandoned),
+        }
+    }
+
+    pub(super) fn remote(
+        admission: &'a dyn Admission,
+        request: OutstandingRequest,
+        is_balanced: bool,
+    ) -> Self {
+        Self {
+            admission,
+            is_balanced,
+            started: request.started,
+            concurrency: request.concurrency,
+            backend: Backend::Peer(request),
+            outcome: Some(Outcome::Abandoned),
+        }
+    }
+
+    /// Records the load and the queueing delay that a peer has sent with its response.
+    pub(super) fn peer_responded(&mut self, load: u32, queued: Duration) {
+        if let Backend::Peer(request) = &self.backend {
+            request.complete(load, self.admission.now());
+        }
+        self.started = self.started.after(queued);
+        self.concurrency = self.concurrency.max(load.saturating_add(1));
+    }
+
+    /// Ends the attempt. `None` if no instance is responsible, as for a request that was shed.
+    pub(super) fn end(mut self, outcome: Option<Outcome>) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        let latency = self.admission.now().since(self.started);
+        let counts = |outcome: &Outcome| *outcome != Outcome::Abandoned || latency >= ABANDONED_MIN;
+        let Some(outcome) = self.outcome.filter(counts) else {
+            return;
+        };
+        let sample = Sample {
+            started: self.started,
+            latency,
+            concurrency: self.concurrency,
+            outcome,
+        };
+        let health = match &self.backend {
+            Backend::Instance { endpoint, served } => {
+                endpoint.record_latency(&sample, *served);
+                &endpoint.health
+            }
+            Backend::Peer(request) => request.health(),
+        };
+        if self.is_balanced {
+            health.record(sample);
+        }
+    }
+}
