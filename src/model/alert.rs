@@ -42,6 +42,8 @@ pub enum ProblemKind {
     Overloaded,
     /// Instances of a component repeatedly fail their health checks.
     Unhealthy,
+    /// An instance is ejected from load balancing, because it fails or is slow relative to its peers.
+    Outlier,
     /// A component's latency is far above its baseline.
     Slow,
     /// A queue has a growing backlog, or cannot be polled.

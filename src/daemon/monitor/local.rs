@@ -22,6 +22,7 @@ use crate::observe::events::{Subject, TEXT_MAX};
 use crate::observe::health::OutageDetector;
 use crate::observe::metrics::Spike;
 use crate::observe::outcomes::Unanswered;
+use crate::observe::outliers::EjectionReason;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
@@ -187,6 +188,7 @@ impl Monitor {
         };
         let spikes: Vec<LocalProblem> = self.recorder.lock().spikes().map(spike).collect();
         let (queues, disks) = (self.own_queues(), self.disks());
+        let outliers = self.outlier_problems();
         let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disks, self.clock.now());
         for (name, detector) in &local.outages {
@@ -199,6 +201,7 @@ impl Monitor {
             }));
         }
         found.extend(spikes);
+        found.extend(outliers);
         // An outage replaces the error spike with which it began.
         let mut keys = BTreeSet::new();
         found.retain(|one| keys.insert((one.kind, one.subject.clone())));
@@ -231,6 +234,34 @@ impl Monitor {
             (local.reported, local.reported_at) = (found, now);
             opened.iter().for_each(|problem| self.log_spike(problem));
         }
+    }
+
+    fn outlier_problems(&self) -> Vec<LocalProblem> {
+        let mut outliers = Vec::new();
+        (self.catalog.endpoint_sets).for_each(|set| outliers.extend_from_slice(&set.outliers()));
+        let mut texts = BTreeMap::<ComponentName, Vec<String>>::new();
+        for one in outliers {
+            let node = self.cluster.name(one.node);
+            let symptom = match one.reason {
+                EjectionReason::Errors => "fails far more requests",
+                EjectionReason::Latency => "is much slower",
+            };
+            let text = format!(
+                "Instance {} on node {node} {symptom} than the others.",
+                one.instance
+            );
+            texts
+                .entry(one.instance.component())
+                .or_default()
+                .push(text);
+        }
+        let problem = |(name, texts): (ComponentName, Vec<String>)| LocalProblem {
+            kind: ProblemKind::Outlier,
+            subject: name.to_string(),
+            since: Clock::wall(),
+            text: texts.join(" "),
+        };
+        texts.into_iter().map(problem).collect()
     }
 
     fn log_spike(&self, problem: &LocalProblem) {

@@ -347,6 +347,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
     const LOGS: [&str; 2] = ["maelctl logs {component}", "read what it wrote"];
     const EXPLAIN: [&str; 2] = ["maelctl explain comp {}", "see its scaling and placement"];
     const SCALE: [&str; 2] = ["maelctl comp show {}", "see its limits"];
+    const INSTANCES: [&str; 2] = ["maelctl ps {}", "list its instances"];
     const RUNS: [&str; 2] = ["maelctl cron history {}", "see its runs and their output"];
     const RUN: [&str; 2] = ["maelctl cron run {}", "run it now"];
     const QUEUES: [&str; 2] = ["maelctl queue ls", "see the queues and their dead letters"];
@@ -370,6 +371,11 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             "component",
             "{} repeatedly fails its health checks",
             &[LOGS, HISTORY],
+        ),
+        ProblemKind::Outlier => (
+            "component",
+            "An instance of {} is ejected",
+            &[LOGS, INSTANCES],
         ),
         ProblemKind::Slow => ("component", "{} is slow", &[LOGS, HISTORY]),
         ProblemKind::FailedRun => ("source", "The last run of {} failed", &[RUNS, RUN]),
