@@ -42,6 +42,7 @@ mod functions;
 mod hop;
 mod https;
 mod jobs;
+mod load;
 mod logs;
 mod mesh;
 mod monitor;

@@ -10,6 +10,8 @@
 //! - `/file/<version>`: a file that never changes, if `VERSION` is that version
 //! - `/release`: answers with the status in `STATUS`, or never if that is 0
 //! - `/probe`: responds with `probe ok`, or fails as the file in `FAULT_FILE` says (see `probe`)
+//! - `/work?ms=&broken=`: handles one request at a time, like a gunicorn worker, and responds with
+//!   the instance id. The instance named in `broken` responds with 500 at once.
 //! - `/echo`: sends the body back as it arrives
 //! - `/spawn-child`: starts a sleeping child in its own process group and answers with its pid
 //! - `/alloc-child`: runs a child that allocates 256 MiB and responds with its exit status
@@ -55,8 +57,9 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, exit};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 
@@ -275,6 +278,22 @@ fn read_head(reader: &mut impl BufRead) -> io::Result<Option<Request>> {
     }))
 }
 
+fn work(request: &Request, status: &mut u64) -> String {
+    // Unlike a mutex held during the work, this serves requests in arrival order.
+    static BUSY_UNTIL: Mutex<Option<Instant>> = Mutex::new(None);
+    let id = std::env::var("MAELSTROM_INSTANCE_ID").unwrap_or_default();
+    if request.query.get("broken") == Some(&id) {
+        *status = 500;
+        return id;
+    }
+    let (now, mut busy_until) = (Instant::now(), BUSY_UNTIL.lock().unwrap());
+    let end = busy_until.unwrap_or(now).max(now) + Duration::from_millis(request.number("ms", 0));
+    *busy_until = Some(end);
+    drop(busy_until);
+    std::thread::sleep(end - now);
+    id
+}
+
 fn handle_request(
     request: &Request,
     reader: &mut impl BufRead,
@@ -334,6 +353,7 @@ fn handle_request(
             }
             String::new()
         }
+        "/work" => work(request, &mut status),
         "/cwd" => std::env::current_dir()?.display().to_string(),
         "/read" => {
             let path = request.query.get("path").map_or("", String::as_str);
