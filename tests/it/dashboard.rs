@@ -55,7 +55,13 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     assert_eq!(view, "#/c/shop?at=yesterday%2014:05");
     let (status, page) = ask("GET", &format!("/{key}/"));
     assert!(status == 200 && page.contains("page/main.js"), "{page}");
-    for path in ["page/main.js", "v1/overview", "v1/events?tail=1"] {
+    daemon.put("components", "shop", r#"{"command": ["true"]}"#);
+    for path in [
+        "page/main.js",
+        "v1/overview",
+        "v1/events?tail=1",
+        "v1/components/shop/paths",
+    ] {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 200, "{path}");
         assert_eq!(ask("GET", &format!("/{path}")).0, 403, "{path}");
         assert_eq!(ask("GET", &format!("/x{key}/{path}")).0, 403, "{path}");

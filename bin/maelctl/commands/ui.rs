@@ -227,9 +227,8 @@ fn is_dashboard_path(target: &str) -> bool {
             "overview" | "live" | "history" | "logs" | "events",
         ] => true,
         ["", "page", file] => file.split('.').all(is_name),
-        ["", "v1", "components", name, "revisions"] | ["", "v1", "sources", name, "runs"] => {
-            is_name(name)
-        }
+        ["", "v1", "components", name, "revisions" | "paths"]
+        | ["", "v1", "sources", name, "runs"] => is_name(name),
         _ => false,
     }
 }
