@@ -32,7 +32,10 @@ impl Activation {
                 .instances
                 .values()
                 .any(|instance| self.needs_replacement(instance));
+        // A peer began the first start while these events were queued, and creates the volumes.
+        let is_started_elsewhere = self.target.full_elsewhere && self.component.awaits_binding();
         let has_demand = !self.queue.is_empty()
+            && !is_started_elsewhere
             && !self
                 .instances
                 .values()

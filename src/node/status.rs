@@ -300,6 +300,7 @@ impl ComponentLoad {
             connected: self.connected,
             used_memory: self.used_memory,
             current: u32::try_from(current).unwrap_or(u32::MAX),
+            is_blocked: self.waits_for.is_some(),
             is_failing: self.awaits_verdict && current > 0,
         }
     }

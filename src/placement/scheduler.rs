@@ -178,6 +178,8 @@ pub struct InstanceCounts {
     pub used_memory: u64,
     /// Instances of the current definition fail requests, which pauses the rollout on all nodes.
     pub is_failing: bool,
+    /// The node cannot reach its target for now, for example for lack of memory.
+    pub is_blocked: bool,
 }
 
 impl InstanceCounts {
@@ -696,9 +698,18 @@ impl Scheduler {
         }
         let is_eligible = |node: &Node| definition.needs().unschedulable_reason(node).is_none();
         let hosts = observed.running.iter().filter(|(id, there)| {
-            there.ready + there.starting > 0 && self.nodes.get(id).is_some_and(is_eligible)
+            // Queued events start an instance as soon as their node has a free start slot.
+            let will_start = there.events > 0 && !there.is_blocked;
+            (there.ready + there.starting > 0 || will_start)
+                && self.nodes.get(id).is_some_and(is_eligible)
         });
-        let first = hosts.min_by_key(|(id, there)| (there.ready == 0, !planned.contains_key(id)));
+        let first = hosts.min_by_key(|(id, there)| {
+            (
+                there.ready == 0,
+                there.starting == 0,
+                !planned.contains_key(id),
+            )
+        });
         first.map_or(planned, |(id, _)| [(*id, 1)].into())
     }
 

@@ -91,6 +91,7 @@ impl Cluster {
                             used_memory: 0,
                             connected: 0,
                             is_failing: false,
+                            is_blocked: false,
                         },
                     )
                 };
@@ -612,8 +613,16 @@ fn unbound_component_with_a_volume_starts_on_only_one_node() {
             starting: 1,
             ..InstanceCounts::default()
         };
+        let queued = InstanceCounts {
+            starting: 0,
+            ..starting
+        };
         // The desired count may arrive before the host's report.
-        for running in [BTreeMap::new(), [(host, starting)].into()] {
+        for running in [
+            BTreeMap::new(),
+            [(host, queued)].into(),
+            [(host, starting)].into(),
+        ] {
             for (id, scheduler) in &mut cluster.schedulers {
                 let observed = ObservedComponent {
                     definition: Some(cluster.definition.clone()),
