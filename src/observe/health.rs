@@ -121,6 +121,20 @@ impl ComponentState {
     }
 }
 
+/// Names the limit that keeps an overloaded component from scaling. `instances` holds the count on
+/// each node that can run the component.
+pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
+    if instances.iter().sum::<u32>() >= max {
+        format!("It has reached its maximum instance count ({max}): raise `--max`.")
+    } else if instances.iter().all(|count| *count >= max_per_node) {
+        format!(
+            "It has reached its instance limit per node ({max_per_node}): raise `--per-node`, or add nodes."
+        )
+    } else {
+        "It is below its instance limits, so check for free memory: add memory or nodes, or lower its reservation.".to_owned()
+    }
+}
+
 /// Returns the direct or indirect dependency whose fault best explains the failure of `component`:
 /// the one with the highest rank and, among those, the most distant one.
 ///
@@ -238,6 +252,13 @@ mod tests {
             fault(1, Some(Fault::Unschedulable("cordoned".to_owned()))),
             None
         );
+    }
+
+    #[test]
+    fn overload_names_the_limit_that_was_reached() {
+        assert!(scaling_limit(&[2, 2], 4, 2).contains("--max"));
+        assert!(scaling_limit(&[2, 2], 9, 2).contains("--per-node"));
+        assert!(scaling_limit(&[2, 1], 9, 2).contains("memory"));
     }
 
     #[test]

@@ -144,6 +144,23 @@ impl Monitor {
         node_down.or_else(|| Some(Fault::Unschedulable(placement.explain_no_fit(&needs))))
     }
 
+    /// Names the limit to raise for an overloaded component.
+    pub(super) fn scaling_limit(&self, name: &str) -> Option<String> {
+        let component = self.definition(&name.parse().ok()?)?;
+        let (placement, needs) = (self.view.placement(), needs(&component));
+        let status = self.view.status();
+        let counts = status.nodes.keys().filter_map(|node| {
+            let load = status.load(&component.name, *node);
+            let count = load.map_or(0, |load| load.ready + load.starting);
+            (count > 0 || placement.fits(*node, &needs)?).then_some(count)
+        });
+        Some(health::scaling_limit(
+            &Vec::from_iter(counts),
+            component.max_instances.get(),
+            component.max_per_node.get(),
+        ))
+    }
+
     /// The time since which a node has been down or stopped, or `None` if it is live.
     pub(super) fn down_since(&self, node: NodeId) -> Option<Wall> {
         let members = self.cluster.members.load();

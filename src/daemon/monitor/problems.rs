@@ -66,6 +66,13 @@ impl Monitor {
             open.entry(format!("{}/{}", one.kind, one.subject))
                 .or_insert(one);
         }
+        for one in open.values_mut() {
+            if one.kind == ProblemKind::Overloaded
+                && let Some(limit) = self.scaling_limit(&one.subject)
+            {
+                one.text = format!("{limit} {}", one.text);
+            }
+        }
         let causes: BTreeMap<String, String> = open
             .iter()
             .filter_map(|(key, one)| Some((key.clone(), self.root_cause(one, &open)?)))
