@@ -166,7 +166,7 @@ function rowFacts({ name, isIll, ids }, places) {
     groups: groupsByNode(component, own, places),
     gaps: [requests, requests * errors].map(dotGap),
     isFailing: errors >= 0.01,
-    numbers: requests ? [rate(requests), percent(errors), duration(p95_ms)] : ['', '', ''],
+    numbers: requests ? [rate(requests), percent(errors), p95_ms ? duration(p95_ms) : ''] : ['', '', ''],
   };
 }
 

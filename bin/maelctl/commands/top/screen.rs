@@ -190,7 +190,11 @@ impl<'a> Screen<'a> {
             })
             .column("REQ/S", |it| rate(it.0, |r| format!("{:.1}", r.requests)))
             .column("ERRORS", |it| rate(it.0, error_rate))
-            .column("P95", |it| rate(it.0, |r| format!("{:.0}ms", r.p95_ms)))
+            .column("P95", |it| {
+                rate(it.0, |r| {
+                    optional((r.p95_ms > 0.0).then(|| format!("{:.0}ms", r.p95_ms)))
+                })
+            })
             .column("INSTANCES", |it| states(it.0).len())
             .column("REVISION", |(_, component)| match component.rolling {
                 Some([new, all]) => format!("{} ({new} of {all})", component.revision),
