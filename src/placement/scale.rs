@@ -235,6 +235,12 @@ impl Autoscaler {
         (self.count, self.because)
     }
 
+    /// Lowers the moving average to `demand`, so that earlier demand causes no further scale-up.
+    pub(super) fn cap_average(&mut self, demand: u32) {
+        self.demand = self.demand.min(demand);
+        self.average = self.average.min(u64::from(demand) * MILLI);
+    }
+
     /// Processes the current demand of the whole cluster and returns the desired count.
     pub fn handle(&mut self, policy: &ScalingPolicy, demand: u32, now: Mono) -> u32 {
         self.smooth(demand, now);

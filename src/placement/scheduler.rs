@@ -819,6 +819,9 @@ fn autoscale(
         let count = scale.wanted().0.max(total(|node| node.starting));
         cold_start.limit(rule, events, count, total(|node| node.ready) > 0, now)
     };
+    if cold_start.is_catching_up() {
+        scale.cap_average(demand);
+    }
     let count = scale.handle(rule, demand, now);
     let because = if demand < events && count < rule.max {
         ScaleReason::ColdStart

@@ -22,8 +22,8 @@ const STARTUP_MAX: Duration = Duration::from_secs(10);
 /// time. Bounds the scale-out delay for slow events.
 const GRACE_MAX: Duration = Duration::from_secs(1);
 
-/// The cold start phase of one component, tracked by its owner. `cap` is the highest demand that the
-/// autoscaler sees.
+/// The cold start phase of one component, tracked by its owner. The autoscaler sees at most the
+/// demand of `cap` instances.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum ColdStart {
     #[default]
@@ -33,7 +33,7 @@ pub(crate) enum ColdStart {
     /// The first instances are serving the backlog.
     CatchingUp {
         cap: u32,
-        /// Peak demand above the cap during the grace period.
+        /// Peak demand during the grace period.
         backlog: u32,
         grace_end: Mono,
         startup: Duration,
@@ -54,9 +54,7 @@ impl ColdStart {
         match *self {
             _ if demand == 0 => *self = Self::Inactive,
             Self::Inactive | Self::CatchingUp { .. } if !has_ready => {
-                let cap = count
-                    .max(INITIAL_INSTANCES)
-                    .saturating_mul(policy.target.get());
+                let cap = count.max(INITIAL_INSTANCES);
                 *self = Self::Starting { cap, since: now };
             }
             Self::Starting { cap, since } if has_ready => {
@@ -71,23 +69,26 @@ impl ColdStart {
             }
             Self::Inactive | Self::Starting { .. } | Self::CatchingUp { .. } => {}
         }
+        // The concurrency target can fall during a cold start, once it has been measured.
+        let demand_of = |instances: u32| instances.saturating_mul(policy.target.get());
         match self {
             Self::Inactive => demand,
-            Self::Starting { cap, .. } => demand.min(*cap),
+            Self::Starting { cap, .. } => demand.min(demand_of(*cap)),
             Self::CatchingUp {
                 cap,
                 backlog,
                 grace_end,
                 startup,
             } => {
-                let excess = demand.saturating_sub(*cap);
+                let (has_backlog, cap) = (demand > *cap, demand_of(*cap));
                 if now < *grace_end {
-                    *backlog = excess.max(*backlog);
+                    *backlog = demand.max(*backlog);
                 }
+                let (excess, initial) = (demand.saturating_sub(cap), backlog.saturating_sub(cap));
                 // The allowed backlog falls linearly to zero over one startup time.
                 let left = startup.saturating_sub(now.since(*grace_end));
-                if excess > 0 && !left.is_zero() && *startup * excess <= left * *backlog {
-                    return *cap;
+                if has_backlog && !left.is_zero() && *startup * excess <= left * initial {
+                    return demand.min(cap);
                 }
                 *self = Self::Inactive;
                 demand
@@ -97,6 +98,10 @@ impl ColdStart {
 
     /// The next time at which [`Self::limit`] may lift the cap although its inputs are unchanged.
     pub(crate) fn poll_timeout(&self, now: Mono) -> Option<Mono> {
-        matches!(self, Self::CatchingUp { .. }).then(|| now.after(UPDATE_EVERY))
+        self.is_catching_up().then(|| now.after(UPDATE_EVERY))
+    }
+
+    pub(crate) fn is_catching_up(&self) -> bool {
+        matches!(self, Self::CatchingUp { .. })
     }
 }

@@ -637,3 +637,30 @@ fn unbound_component_with_a_volume_starts_on_only_one_node() {
         }
     }
 }
+
+#[test]
+fn concurrency_measured_during_a_cold_start_does_not_scale_for_the_backlog() {
+    let configured = Cluster::new(1).definition.rule;
+    let mut scale = Autoscaler::resume(&configured, 0, Mono(0));
+    let mut cold_start = ColdStart::default();
+    // Ready after 8 s, and then one event completes per step.
+    for step in 0..120_u32 {
+        let running = InstanceCounts {
+            events: 92_u32.saturating_sub(step).min(12),
+            ready: u32::from(step >= 80),
+            ..InstanceCounts::default()
+        };
+        let observed = ObservedComponent {
+            running: [(NodeId(1), running)].into(),
+            ..ObservedComponent::default()
+        };
+        let rule = if step > 83 {
+            configured.with_limit(NonZeroU32::MIN)
+        } else {
+            configured
+        };
+        let now = Mono(0).after(SECOND / 10 * step);
+        let (desired, _) = autoscale(&mut scale, &mut cold_start, &rule, &observed, now);
+        assert!(desired.count <= 2, "{desired:?} at step {step}");
+    }
+}
