@@ -64,6 +64,7 @@ impl Activation {
     }
 
     pub(super) fn ready(&mut self, id: &InstanceId, now: Now, out: &mut Vec<Effect>) {
+        let needs_slow_start = self.needs_slow_start();
         self.ignored_port.take_if(|ignoring| ignoring != id);
         let Some(instance) = self.instances.get_mut(id) else {
             return;
@@ -102,6 +103,9 @@ impl Activation {
         }
         let endpoint =
             Endpoint::with_timings(id.clone(), address, limit, timings).with_meter(meter);
+        if needs_slow_start {
+            endpoint.limiter.lock().begin_slow_start();
+        }
         endpoint.use_until(instance.used_until);
         instance.endpoint = Some(Arc::new(endpoint));
         let took = timings.ready.since(timings.pulled);

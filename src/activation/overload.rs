@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::endpoints::SLOW_START_LIMIT;
 use super::instance::{Instance, State};
 use super::queue::QueueOrder;
 use super::{Activation, Effect};
@@ -71,6 +72,13 @@ impl Activation {
             .then_some(capacity)
     }
 
+    /// Whether a new instance would get a large backlog at once.
+    pub(super) fn needs_slow_start(&self) -> bool {
+        self.queue.len() > SLOW_START_LIMIT
+            || self.target.is_awaited
+            || self.measured_concurrency().is_some()
+    }
+
     /// Adjusts concurrency limits. At the maximum instance count, each load check with a standing
     /// queue raises an adaptive limit's ceiling by its default value. Otherwise long polls could
     /// hold every permit and block the requests that would complete them.
@@ -105,8 +113,9 @@ impl Activation {
                 continue;
             };
             if is_adaptive && instance.component.has_adaptive_concurrency() {
-                let limit = endpoint.limiter.lock().limit(endpoint.in_flight(), now);
-                endpoint.set_limit(limit.map_or(ceiling, |limit| limit.min(ceiling)));
+                let mut limiter = endpoint.limiter.lock();
+                limiter.check_stall(endpoint.in_flight(), now);
+                endpoint.set_limit(limiter.limit().map_or(ceiling, |limit| limit.min(ceiling)));
             } else if self.is_current(instance) {
                 endpoint.set_limit(ceiling);
             }

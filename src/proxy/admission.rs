@@ -120,7 +120,8 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         let _ = component;
     }
 
-    /// Reports that a local or remote permit was released while events are queued.
+    /// Reports that a local or remote permit was released while events are queued, or that an
+    /// adaptive limit has changed.
     fn freed(&self, component: &ComponentName);
 
     /// Requests an immediate health check of an instance that is not accepting connections.

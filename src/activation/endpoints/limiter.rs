@@ -8,7 +8,11 @@
 //!   dependency that slows down, shows no growth or a single step.
 //! - Responses do not overtake many earlier requests. One that does proves that the server handles
 //!   those requests in parallel, as with streams and long polls.
+//!
+//! That evidence takes several service times, in which a load spike could fill the server's queue.
+//! An instance's first spike is therefore admitted in two steps (slow start).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::base::time::Mono;
@@ -37,6 +41,21 @@ const PARALLELISM_WINDOW: u32 = 64;
 /// Time for which a response at low concurrency suspends growth beyond the default limit.
 const RAMP_UP_HOLD: Duration = Duration::from_secs(1);
 
+/// The limit during slow start: enough to reveal a queue.
+pub(crate) const SLOW_START_LIMIT: u32 = 2 << FIRST_BUCKET;
+
+/// The service times that need slow start. A faster server drains a full queue in seconds. The
+/// upper bound is also how long slow start waits for a response.
+const SLOW_START_LATENCY: Range<Duration> = Duration::from_millis(50)..Duration::from_secs(1);
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum SlowStart {
+    #[default]
+    NotNeeded,
+    Active,
+    Done,
+}
+
 /// The adaptive limit of one instance.
 #[derive(Debug, Default)]
 pub struct Limiter {
@@ -47,6 +66,9 @@ pub struct Limiter {
     window_samples: u32,
     mean_latency: Duration,
     last_response: Option<Sample>,
+    /// The last time at which the instance responded or had a free permit.
+    last_progress: Mono,
+    slow_start: SlowStart,
     throttle: Option<Throttle>,
 }
 
@@ -62,8 +84,6 @@ struct Throttle {
     phase: Phase,
     round_samples: u32,
     round_latency: Duration,
-    /// The last time at which the instance responded or had a free permit.
-    last_progress: Mono,
     /// Requests abandoned since the last response.
     abandoned: u32,
 }
@@ -89,7 +109,7 @@ impl Throttle {
 
     fn record_response(&mut self, sample: &Sample, floor: u32) {
         let now = sample.ended();
-        (self.last_progress, self.abandoned) = (now, 0);
+        self.abandoned = 0;
         if sample.started < self.round_start || sample.concurrency < self.limit {
             return;
         }
@@ -162,6 +182,26 @@ impl Limiter {
         if bucket >= FIRST_BUCKET && sample.latency >= LATENCY_MIN {
             self.detect_queue(bucket, sample, in_flight);
         }
+        self.last_progress = sample.ended();
+        if self.slow_start == SlowStart::Done {
+            return;
+        }
+        if sample.concurrency >= SLOW_START_LIMIT - 2 {
+            // Fast responses, such as static files, say nothing about slower requests.
+            let is_conclusive = sample.latency >= SLOW_START_LATENCY.start * 2;
+            self.slow_start = if is_conclusive {
+                SlowStart::Done
+            } else {
+                SlowStart::NotNeeded
+            };
+        } else if bucket < FIRST_BUCKET - 1 && SLOW_START_LATENCY.contains(&self.mean_latency) {
+            self.slow_start = SlowStart::Active;
+        }
+    }
+
+    /// Begins slow start before the first response, for an instance that starts under load.
+    pub fn begin_slow_start(&mut self) {
+        self.slow_start = SlowStart::Active;
     }
 
     fn record_parallelism(&mut self, parallelism: u32, in_flight: u32) {
@@ -217,24 +257,29 @@ impl Limiter {
                 phase: Phase::Steady { rounds: 0 },
                 round_samples: 0,
                 round_latency: Duration::ZERO,
-                last_progress: sample.ended(),
                 abandoned: 0,
             });
         }
     }
 
-    /// Returns the current limit, or `None` if the instance is not throttled. Call several times a
-    /// second while there is traffic.
-    pub fn limit(&mut self, in_flight: u32, now: Mono) -> Option<u32> {
-        let throttle = self.throttle.as_mut()?;
-        let stalled = now.since(throttle.last_progress.max(throttle.round_start));
-        if in_flight < throttle.limit {
-            throttle.last_progress = now;
-        } else if stalled >= throttle.target * 4 {
-            // Long polls may hold every permit and block the request that would complete them.
-            throttle.set_limit(throttle.limit.saturating_mul(2), now);
+    /// The current limit, or `None` if the instance is not limited.
+    pub fn limit(&self) -> Option<u32> {
+        let slow_start = (self.slow_start == SlowStart::Active).then_some(SLOW_START_LIMIT);
+        self.throttle.as_ref().map(|one| one.limit).or(slow_start)
+    }
+
+    /// Raises the limit if all permits are held and nothing completes, since long polls would block
+    /// the request that completes them. Call several times a second while there is traffic.
+    pub fn check_stall(&mut self, in_flight: u32, now: Mono) {
+        if self.limit().is_none_or(|limit| in_flight < limit) {
+            self.last_progress = now;
+        } else if let Some(throttle) = &mut self.throttle {
+            if now.since(self.last_progress.max(throttle.round_start)) >= throttle.target * 4 {
+                throttle.set_limit(throttle.limit.saturating_mul(2), now);
+            }
+        } else if now.since(self.last_progress) >= SLOW_START_LATENCY.end {
+            self.slow_start = SlowStart::Done;
         }
-        Some(throttle.limit)
     }
 
     /// The concurrency that the instance can sustain, if it was seen to queue requests.

@@ -169,11 +169,14 @@ impl Endpoint {
 
     /// Feeds a request that still holds its permit to the adaptive limit. `served` is the value of
     /// [`Self::served`] when it was sent. Drops the sample instead of waiting for the lock.
-    pub fn record_latency(&self, sample: &Sample, served: u64) {
-        if let Some(mut limiter) = self.limiter.try_lock() {
+    /// Returns whether the limit has changed, which the activation then applies.
+    pub fn record_latency(&self, sample: &Sample, served: u64) -> bool {
+        self.limiter.try_lock().is_some_and(|mut limiter| {
+            let before = limiter.limit();
             let completed = u32::try_from(self.served().wrapping_sub(served)).unwrap_or(u32::MAX);
             limiter.record(sample, completed, self.in_flight());
-        }
+            limiter.limit() != before
+        })
     }
 
     /// Acquires a permit for an existing sticky session, even if the instance is retiring.

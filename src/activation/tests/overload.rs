@@ -223,6 +223,15 @@ fn goodput_stays_near_capacity_and_latency_recovers() {
 }
 
 #[test]
+fn a_sudden_spike_does_not_fill_the_queue_of_a_small_server() {
+    // Both have a capacity of 5 requests a second, so 80 permits are a backlog of 16 s.
+    for mut load in [Load::new(80, 1, |_| 200), Load::new(80, 2, |_| 400)] {
+        let served = load.run(50, 20).served.len();
+        assert!(served >= 90, "{served}");
+    }
+}
+
+#[test]
 fn a_finite_burst_is_served_in_order_beside_other_traffic() {
     for concurrency in [2, 80] {
         let mut load = Load::new(concurrency, 2, |_| 100).patient();

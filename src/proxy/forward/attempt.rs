@@ -93,7 +93,9 @@ impl Drop for Attempt<'_> {
         };
         let health = match &self.backend {
             Backend::Instance { endpoint, served } => {
-                endpoint.record_latency(&sample, *served);
+                if endpoint.record_latency(&sample, *served) {
+                    self.admission.freed(&endpoint.instance.component());
+                }
                 &endpoint.health
             }
             Backend::Peer(request) => request.health(),
