@@ -37,6 +37,8 @@ pub(super) struct OverloadState {
     calm: u32,
     /// Requests in flight beyond the limits, which are queued inside the instances.
     over_limit: u32,
+    /// Time until which shedding is suspended, because other instances have capacity.
+    spare_until: Mono,
     pub(super) order: QueueOrder,
     /// Per-instance concurrency added on top of the default limit.
     extra_requests: u32,
@@ -172,11 +174,11 @@ impl Activation {
         }
     }
 
-    /// Lets sticky requests that are about to be shed use any instance. Call if one has capacity.
-    pub(super) fn relax_affinity(&mut self, now: Mono) {
-        if self.overload.is_shedding() {
-            self.queue
-                .unbind_older_than(self.overload.target_delay() / 2, now);
+    /// Records that some instance has a free permit. If only sticky requests are queued, the
+    /// component is not at capacity: they keep waiting, and move once their affinity expires.
+    pub(super) fn note_spare_capacity(&mut self, now: Mono) {
+        if !self.queue.is_empty() && !self.queue.has_unbound() {
+            self.overload.spare_until = now.after(TARGET_DELAY / 2);
         }
     }
 
@@ -189,7 +191,10 @@ impl Activation {
         let has_permit =
             |one: &Instance| one.state == State::Ready && one.in_flight() < one.permits();
         if self.instances.values().any(has_permit) {
-            self.relax_affinity(now);
+            self.note_spare_capacity(now);
+        }
+        if now < self.overload.spare_until {
+            return;
         }
         while let Some(oldest) = self.queue.oldest_client()
             && now.since(oldest.since) >= target

@@ -162,12 +162,15 @@ impl Queue {
 
     /// Returns the pinned events as (arrival time, ticket, instance). Clients with fewer queued
     /// events come first, so a client that floods an instance delays only itself.
-    pub fn bound(&self) -> Vec<(Mono, WaiterId, InstanceId)> {
+    pub fn bound(&self, order: QueueOrder) -> Vec<(Mono, WaiterId, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
         let mut counts = BTreeMap::<_, usize>::new();
         for (waiter, instance) in &all {
             *counts.entry((waiter.client, *instance)).or_default() += 1;
+        }
+        if order == QueueOrder::Lifo {
+            all.reverse();
         }
         all.sort_by_cached_key(|(waiter, instance)| counts.get(&(waiter.client, *instance)));
         let all = all.into_iter();
@@ -192,19 +195,6 @@ impl Queue {
             self.unbound
                 .insert(QueuePosition::new(is_internal, false, arrival));
             self.forwardable.insert(arrival);
-        }
-    }
-
-    /// Clears the affinity of the events that have waited for `wait` or longer.
-    pub fn unbind_older_than(&mut self, wait: Duration, now: Mono) {
-        while let Some(waiter) = self
-            .bound
-            .keys()
-            .next()
-            .and_then(|first| self.order.get(first))
-            && now.since(waiter.since) >= wait
-        {
-            self.unbind(waiter.ticket);
         }
     }
 
@@ -490,7 +480,7 @@ mod tests {
         };
         queue.push(bound, 10).expect("room");
         queue.push(waiter(3, 30_000, 1), 10).expect("room");
-        assert_eq!(queue.bound(), [(Mono(0), 1, instance)]);
+        assert_eq!(queue.bound(QueueOrder::Fifo), [(Mono(0), 1, instance)]);
         assert_eq!(queue.next_unbound(), Some(Mono(0).after(AFFINITY_WAIT)));
         assert_eq!(
             queue
@@ -504,7 +494,7 @@ mod tests {
         );
         assert!(!queue.has_unforwardable());
         queue.unbind(1);
-        assert!(queue.bound().is_empty() && queue.next_unbound().is_none());
+        assert!(queue.bound(QueueOrder::Fifo).is_empty() && queue.next_unbound().is_none());
         assert_eq!(
             queue
                 .pop_forwardable(QueueOrder::Fifo)

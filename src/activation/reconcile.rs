@@ -182,11 +182,10 @@ impl Activation {
 
     /// Forwards queued events to the `free` permits of other nodes.
     pub(super) fn forward_waiting(&mut self, free: u32, now: Mono, out: &mut Vec<Effect>) {
-        self.relax_affinity(now);
         let kept = self.awaited_jobs();
         while self.forwarded < free && self.queue.len() > kept {
             let Some(waiter) = self.queue.pop_forwardable(self.overload.order) else {
-                return;
+                return self.note_spare_capacity(now);
             };
             self.forwarded += 1;
             out.push(Effect::Forward(waiter.ticket));

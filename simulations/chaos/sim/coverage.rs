@@ -7,6 +7,8 @@ pub const COVERAGE_POINTS: &[&str] = &[
     "answered",
     "a request failed",
     "hop",
+    "balanced to a peer",
+    "shed",
     "sent elsewhere",
     "retried elsewhere",
     "broken on its way",

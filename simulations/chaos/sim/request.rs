@@ -754,6 +754,8 @@ impl Simulation {
         if let Some(request) = self.answered_once(host, ticket) {
             if matches!(failure, Failure::NoRoom { .. }) {
                 self.coverage.note("no room");
+            } else if matches!(failure, Failure::QueueFull { is_shed: true, .. }) {
+                self.coverage.note("shed");
             }
             self.handle_rejection(host, request, failure);
         }

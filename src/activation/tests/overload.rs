@@ -264,6 +264,28 @@ fn nothing_is_shed_while_more_instances_are_starting() {
 }
 
 #[test]
+fn sticky_requests_are_not_shed_beside_an_idle_peer_and_move_only_after_the_affinity_wait() {
+    let mut load = Load {
+        is_sticky: true,
+        ..Load::new(2, 2, |_| 100).patient()
+    };
+    let mut moved = 0;
+    for step in 0..4_000 {
+        if step % 5 == 0 {
+            load.send(false);
+            load.input(ActivationInput::PeerCapacity(100));
+        }
+        load.step();
+        for ticket in load.harness.forwards() {
+            let waited = load.harness.now.mono.since(load.arrivals[ticket as usize]);
+            assert!(waited >= queue::AFFINITY_WAIT);
+            moved += 1;
+        }
+    }
+    assert!(moved > 0 && load.seen.shed == 0);
+}
+
+#[test]
 fn internal_events_keep_their_order_and_are_never_shed() {
     for is_sticky in [false, true] {
         let mut load = Load {
