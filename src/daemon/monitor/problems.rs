@@ -29,6 +29,9 @@ const CHANGE_LOOKBACK: Duration = Duration::from_secs(3600);
 const RESOLVED_MAX: usize = 200;
 const RESOLVED_RETENTION: Duration = Duration::from_secs(31 * 24 * 3600);
 
+/// Time in which an entry node detects failing or hung requests.
+const REDETECTION_TIME: Duration = Duration::from_secs(40);
+
 /// Grace period after startup for receiving the peers' status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -81,6 +84,7 @@ impl Monitor {
         for known in all.iter_mut().filter(|known| known.until.is_none()) {
             match open.remove(&known.key) {
                 Some(still) => known.text = still.text,
+                None if self.may_be_redetected(known, now) => {}
                 None if is_informed => known.until = Some(now.0.max(known.since)),
                 None => {}
             }
@@ -114,6 +118,21 @@ impl Monitor {
         problems
             .iter()
             .any(|one| one.until.is_none() && one.kind == kind && one.subject == subject)
+    }
+
+    /// Whether a problem may have vanished only because the node that reported it has restarted or
+    /// died. Detecting it again takes time, during which the cluster must not appear healthy.
+    fn may_be_redetected(&self, problem: &ProblemView, now: Wall) -> bool {
+        let members = self.cluster.members.load();
+        let changes = members
+            .all
+            .iter()
+            .map(|member| self.wall_of(member.since, now));
+        matches!(problem.kind, ProblemKind::Errors | ProblemKind::Overloaded)
+            && changes.chain([self.started]).any(|change| {
+                (Wall(problem.since)..=now).contains(&change)
+                    && now.since(change) < REDETECTION_TIME
+            })
     }
 
     /// Restores the problems persisted by the previous daemon.
