@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use crate::base::id::ComponentName;
 pub use grace::GracePeriod;
 pub use limiter::Limiter;
-pub(super) use limiter::SLOW_START_LIMIT;
 pub use permits::{Endpoint, EndpointSet, StartTimings};
 
 /// Lazily created endpoint sets, one per component, shared by the activation and the router.

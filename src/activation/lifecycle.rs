@@ -103,7 +103,7 @@ impl Activation {
         }
         let endpoint =
             Endpoint::with_timings(id.clone(), address, limit, timings).with_meter(meter);
-        if needs_slow_start {
+        if needs_slow_start || instance.is_adopted {
             endpoint.limiter.lock().begin_slow_start();
         }
         endpoint.use_until(instance.used_until);

@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use super::endpoints::SLOW_START_LIMIT;
 use super::instance::{Instance, State};
 use super::queue::QueueOrder;
 use super::{Activation, Effect};
@@ -74,11 +73,9 @@ impl Activation {
             .then_some(capacity)
     }
 
-    /// Whether a new instance would get a large backlog at once.
+    /// Whether a new instance may get a backlog or a share of existing traffic at once.
     pub(super) fn needs_slow_start(&self) -> bool {
-        self.queue.len() > SLOW_START_LIMIT
-            || self.target.is_awaited
-            || self.measured_concurrency().is_some()
+        self.queue.len() > 1 || self.target.serving_elsewhere > 0 || self.instances.len() > 1
     }
 
     /// Adjusts concurrency limits. At the maximum instance count, each load check with a standing

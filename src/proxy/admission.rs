@@ -278,6 +278,21 @@ impl Permit {
         self.endpoints.events().saturating_sub(own)
     }
 
+    /// Returns a permit that continues this one, which the caller must drop next.
+    pub(super) fn hand_over(&self) -> Self {
+        self.endpoint.retain();
+        Self::new(
+            &self.admission,
+            &self.endpoints,
+            Arc::clone(&self.endpoint),
+            false,
+        )
+    }
+
+    pub(super) fn now(&self) -> Mono {
+        self.admission.now()
+    }
+
     /// The instance that the permit is for.
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint

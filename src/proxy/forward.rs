@@ -4,6 +4,7 @@
 mod attempt;
 mod connect;
 mod exchange;
+mod orphan;
 mod response;
 mod sender;
 mod serve;
@@ -190,7 +191,8 @@ impl Forwarder {
     ///
     /// # Errors
     /// Any reason why the component did not respond, see [`Failure`]. Dropping the future cancels
-    /// the request: the connection to the instance is closed and the permit released.
+    /// the request: the connection to the instance is closed and the permit released. Under an
+    /// adaptive limit, the permit is held while the request may still be queued in the instance.
     pub async fn forward(
         &self,
         target: &RouteTarget,

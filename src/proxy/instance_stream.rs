@@ -30,6 +30,10 @@ impl InstanceStream {
         }
     }
 
+    pub(crate) fn into_inner(self) -> TcpStream {
+        self.stream
+    }
+
     fn written(&mut self, result: io::Result<usize>, length: usize) -> io::Result<usize> {
         if let Err(error) = &result
             && !self.ended

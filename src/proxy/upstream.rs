@@ -206,6 +206,18 @@ impl Upstream {
         }
     }
 
+    /// Takes the socket away from hyper. `None` if it is closed, or if a task drives it.
+    pub(crate) fn take_stream(&mut self) -> Option<TcpStream> {
+        Some(
+            self.driver
+                .take()?
+                .into_parts()
+                .io
+                .into_inner()
+                .into_inner(),
+        )
+    }
+
     /// Whether the connection can be reused. Also replaces all its wakers, so that a later use by
     /// another task does not wake the previous one.
     pub(crate) fn settle(&mut self) -> bool {

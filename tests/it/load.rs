@@ -145,3 +145,17 @@ fn a_failing_instance_is_ejected_reported_and_restored() {
         served_locally("/work?ms=20", "") > 5 && !is_reported()
     });
 }
+
+#[test]
+fn an_abandoned_request_counts_as_load_until_the_instance_has_finished_it() {
+    let (cluster, address, _) = start("orphan", 1, 1);
+    let in_flight = || cluster.nodes[0].instances()[0]["in_flight"].clone();
+    let mut client = TcpStream::connect(address).expect("a connection");
+    let request = b"GET /work?ms=8000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
+    client.write_all(request).expect("a request");
+    thread::sleep(Duration::from_secs(1));
+    drop(client);
+    thread::sleep(Duration::from_secs(1));
+    cluster.until("it still holds its permit", || in_flight() == 1);
+    cluster.until("the permit is released", || in_flight() == 0);
+}

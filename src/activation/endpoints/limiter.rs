@@ -30,10 +30,11 @@ const LATENCY_MIN: Duration = Duration::from_millis(400);
 
 /// Lower bounds of the target latency and the limit. They keep the server's workers busy.
 const TARGET_MIN: Duration = Duration::from_millis(250);
-const LIMIT_MIN: u32 = 4;
+const LIMIT_MIN: u32 = 2;
 
-/// Measurement rounds between probes. A round is two responses per permit at full concurrency.
-const PROBE_ROUNDS: u32 = 6;
+/// Measurement rounds between probes. A round is one response per permit at full concurrency.
+const PROBE_ROUNDS: u32 = 10;
+const ROUND_SAMPLES_MIN: u32 = 10;
 
 /// Minimum number of responses for which evidence of parallelism is retained.
 const PARALLELISM_WINDOW: u32 = 64;
@@ -42,11 +43,16 @@ const PARALLELISM_WINDOW: u32 = 64;
 const RAMP_UP_HOLD: Duration = Duration::from_secs(1);
 
 /// The limit during slow start: enough to reveal a queue.
-pub(crate) const SLOW_START_LIMIT: u32 = 2 << FIRST_BUCKET;
+const SLOW_START_LIMIT: u32 = 2 << FIRST_BUCKET;
 
-/// The service times that need slow start. A faster server drains a full queue in seconds. The
-/// upper bound is also how long slow start waits for a response.
-const SLOW_START_LATENCY: Range<Duration> = Duration::from_millis(50)..Duration::from_secs(1);
+/// The service times that need slow start. A faster server drains a full queue in seconds.
+const SLOW_START_LATENCY: Range<Duration> = Duration::from_millis(50)..Duration::from_secs(2);
+
+/// Minimum time for which slow start waits for a response.
+const SLOW_START_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Time without any response after which an abandoned request no longer counts as queued.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum SlowStart {
@@ -115,7 +121,7 @@ impl Throttle {
         }
         self.round_samples += 1;
         self.round_latency += sample.latency;
-        if self.round_samples < self.limit.saturating_mul(2) {
+        if self.round_samples < self.limit.max(ROUND_SAMPLES_MIN) {
             return;
         }
         let mean = self.round_latency / self.round_samples;
@@ -128,7 +134,7 @@ impl Throttle {
             Phase::Steady { .. } => self.probe(mean, false, now),
             // The additional requests only queued.
             Phase::Probe { baseline, .. } if mean >= baseline * 13 / 10 => {
-                let on_target = (self.target * self.limit).div_duration_f32(mean).ceil() as u32;
+                let on_target = (self.target * self.limit).div_duration_f32(mean).round() as u32;
                 self.learned = on_target.clamp(self.limit / 4, self.limit / 2).max(floor);
                 self.set_limit(self.learned, now);
             }
@@ -236,11 +242,11 @@ impl Limiter {
             return;
         }
         let per_request = sample.latency / sample.concurrency;
-        let limit = ((low * 2)
-            .max(TARGET_MIN)
-            .div_duration_f32(per_request)
-            .ceil() as u32)
-            .max(self.floor());
+        let unloaded = Some(self.latencies[0][0]).filter(|one| !one.is_zero());
+        let target = (unloaded.unwrap_or(low) * 2)
+            .clamp(low, low * 2)
+            .max(TARGET_MIN);
+        let limit = (target.div_duration_f32(per_request).round() as u32).max(self.floor());
         let current = self
             .throttle
             .as_ref()
@@ -277,9 +283,23 @@ impl Limiter {
             if now.since(self.last_progress.max(throttle.round_start)) >= throttle.target * 4 {
                 throttle.set_limit(throttle.limit.saturating_mul(2), now);
             }
-        } else if now.since(self.last_progress) >= SLOW_START_LATENCY.end {
-            self.slow_start = SlowStart::Done;
+        } else if now.since(self.last_progress)
+            >= SLOW_START_TIMEOUT.max(self.mean_latency.min(SLOW_START_LATENCY.end) * 5 / 4)
+        {
+            self.slow_start = SlowStart::NotNeeded;
         }
+    }
+
+    /// Whether a request that was sent at `started` and given up at `abandoned` may still wait in
+    /// the server's queue: the server makes progress, and no later request has overtaken it.
+    pub fn may_be_queued(&self, started: Mono, abandoned: Mono, now: Mono) -> bool {
+        let progress = self
+            .last_response
+            .map_or(abandoned, |last| last.ended().max(abandoned));
+        now.since(progress) < ORPHAN_TIMEOUT
+            && self
+                .last_response
+                .is_none_or(|last| last.started <= started.after(TARGET_MIN))
     }
 
     /// The concurrency that the instance can sustain, if it was seen to queue requests.

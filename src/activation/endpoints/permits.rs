@@ -78,6 +78,7 @@ pub struct Endpoint {
     /// Open WebSockets and event streams. They hold no permit.
     connections: AtomicU32,
     served: AtomicU64,
+    retained: AtomicU64,
     last_position: AtomicU32,
     last_release: AtomicU64,
     held_until: AtomicU64,
@@ -123,6 +124,7 @@ impl Endpoint {
             state: AtomicU32::new(0),
             connections: AtomicU32::new(0),
             served: AtomicU64::new(0),
+            retained: AtomicU64::new(0),
             last_position: AtomicU32::new(0),
             last_release: AtomicU64::new(now.0),
             held_until: AtomicU64::new(0),
@@ -224,6 +226,12 @@ impl Endpoint {
     /// Whether [`Self::end`] was called.
     pub fn is_ended(&self) -> bool {
         self.is_ended.load(Ordering::Acquire)
+    }
+
+    /// Makes a held permit outlast its next [`Self::release`], so that it must be released twice.
+    pub fn retain(&self) {
+        self.state.fetch_add(1, Ordering::AcqRel);
+        self.retained.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Releases one permit. Must follow each successful [`Endpoint::try_acquire`] exactly once.
@@ -365,7 +373,8 @@ impl Endpoint {
 
     /// Total number of permits released.
     pub fn served(&self) -> u64 {
-        self.served.load(Ordering::Relaxed)
+        let releases = self.served.load(Ordering::Relaxed);
+        releases.saturating_sub(self.retained.load(Ordering::Relaxed))
     }
 
     /// Defers the start of the idle timer to `end`, for requests that hold no permit.

@@ -14,6 +14,9 @@ struct InFlight {
     started: Mono,
     concurrency: u32,
     served: u64,
+    /// When the server responds, and when the client disconnected.
+    done: Mono,
+    abandoned: Option<Mono>,
 }
 
 /// One instance with a fixed pool of workers behind an unbounded FIFO queue, and its clients. Like
@@ -120,6 +123,8 @@ impl Load {
                 started: now,
                 concurrency: self.endpoint.next_position(),
                 served: self.endpoint.served(),
+                done: worker.0,
+                abandoned: None,
             };
             self.in_flight.insert((end, ticket), (request, outcome));
         }
@@ -133,16 +138,39 @@ impl Load {
             .first_entry()
             .filter(|one| one.key().0 <= now)
         {
-            let (request, outcome) = entry.remove();
+            let (mut request, outcome) = entry.remove();
             let sample = Sample {
                 started: request.started,
                 latency: now.since(request.started),
                 concurrency: request.concurrency,
                 outcome,
             };
-            self.endpoint.record_latency(&sample, request.served);
+            if request.abandoned.is_none() || outcome == Outcome::Success {
+                self.endpoint.record_latency(&sample, request.served);
+            }
+            // Like the proxy, keep the permit of an orphan under an adaptive limit.
+            if outcome == Outcome::Abandoned
+                && self
+                    .harness
+                    .activation
+                    .component()
+                    .has_adaptive_concurrency()
+            {
+                let since = *request.abandoned.get_or_insert(now);
+                if (self.endpoint.limiter.lock()).may_be_queued(request.started, since, now) {
+                    let next = request.done.min(now.after(STEP * 50));
+                    let outcome = if next < request.done {
+                        outcome
+                    } else {
+                        Outcome::Success
+                    };
+                    self.in_flight
+                        .insert((next, request.ticket), (request, outcome));
+                    continue;
+                }
+            }
             self.endpoint.release(now);
-            if outcome == Outcome::Success {
+            if outcome == Outcome::Success && request.abandoned.is_none() {
                 let latency = now.since(self.arrivals[request.ticket as usize]);
                 self.seen.max_latency = self.seen.max_latency.max(latency);
                 self.seen.served.push(request.ticket);
@@ -228,6 +256,28 @@ fn a_sudden_spike_does_not_fill_the_queue_of_a_small_server() {
     for mut load in [Load::new(80, 1, |_| 200), Load::new(80, 2, |_| 400)] {
         let served = load.run(50, 20).served.len();
         assert!(served >= 90, "{served}");
+    }
+}
+
+#[test]
+fn goodput_recovers_if_clients_give_up_before_the_queue_is_detected() {
+    // The server, the client timeout in seconds, and the capacity per minute.
+    for (mut load, patience, capacity) in [
+        (Load::new(80, 1, |_| 400), 2, 150),
+        (Load::new(80, 1, |_| 800), 3, 75),
+        (Load::new(80, 1, |_| 1_000), 10, 60),
+        (Load::new(80, 2, |_| 500), 3, 240),
+        (Load::new(80, 2, |_| 3_000), 20, 40),
+    ] {
+        load.patience = Duration::from_secs(patience);
+        load.run(capacity / 20, 60);
+        let seen = load.run(capacity / 20, 60);
+        let served = seen.served.len() as u64;
+        assert!(
+            served * 4 >= capacity * 3 && seen.shed > 0,
+            "{served} of {capacity}, {} shed",
+            seen.shed
+        );
     }
 }
 

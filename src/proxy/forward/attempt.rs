@@ -10,6 +10,14 @@ use crate::proxy::admission::{Admission, OutstandingRequest};
 /// A request that is canceled sooner than this says nothing about its backend.
 const ABANDONED_MIN: Duration = Duration::from_millis(500);
 
+/// The state of a local instance when a request was sent to it.
+#[derive(Clone, Copy)]
+pub(super) struct AttemptStart {
+    pub(super) at: Mono,
+    pub(super) concurrency: u32,
+    pub(super) served: u64,
+}
+
 enum Backend<'a> {
     Instance {
         endpoint: &'a Endpoint,
@@ -61,6 +69,18 @@ impl<'a> Attempt<'a> {
             backend: Backend::Peer(request),
             outcome: Some(Outcome::Abandoned),
         }
+    }
+
+    /// `None` for an attempt on a peer.
+    pub(super) fn start(&self) -> Option<AttemptStart> {
+        let Backend::Instance { served, .. } = self.backend else {
+            return None;
+        };
+        Some(AttemptStart {
+            at: self.started,
+            concurrency: self.concurrency,
+            served,
+        })
     }
 
     /// Records the load and the queueing delay that a peer has sent with its response.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::{Request, Response};
 use hyper::body::Incoming;
 
+use super::orphan::OrphanGuard;
 use super::sender::HttpSender;
 use crate::model::Component;
 use crate::model::failure::with_causes;
@@ -71,6 +72,7 @@ impl HttpSender<'_> {
         } else {
             pool.check_out(started)
         };
+        let start = self.orphan_start.take();
         loop {
             let reused = waiting.is_some();
             let opened = match waiting.take() {
@@ -83,8 +85,13 @@ impl HttpSender<'_> {
                 Err(error) => return Err(refused(admission, permit, request, &error)),
             };
             let connected = if reused { started } else { admission.now() };
+            let mut guard = OrphanGuard {
+                upstream: &mut upstream,
+                permit,
+                start,
+            };
             let response = {
-                let mut response = pin!(upstream.exchange(request));
+                let mut response = pin!(guard.upstream.exchange(request));
                 if reused || !pool.may_be_serial() {
                     response.await
                 } else {
@@ -97,6 +104,8 @@ impl HttpSender<'_> {
                     }
                 }
             };
+            guard.start = None;
+            drop(guard);
             let mut error = match response {
                 Ok(response) => {
                     self.connect = connected.since(started);

@@ -10,7 +10,7 @@ use http::{Method, Request, StatusCode, Version};
 use tokio::io::AsyncWrite;
 use tokio::time::error::Elapsed;
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, AttemptStart};
 use super::response::{LocalResponse, UpstreamResponse};
 use super::{Forwarder, Timing, standby};
 use crate::activation::endpoints::{Endpoint, EndpointSet};
@@ -53,6 +53,8 @@ pub(super) struct HttpSender<'a> {
     /// Stream on which to request the body from the forwarding peer; `None` once it has been
     /// requested.
     pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
+    /// Set if the next exchange keeps its permit when canceled; see [`super::orphan`].
+    pub(super) orphan_start: Option<AttemptStart>,
     /// Connect time of the last attempt; see [`Timing`].
     pub(super) connect: Duration,
     pub(super) first_byte: Duration,
@@ -92,6 +94,7 @@ impl Forwarder {
             progress: request.body().progress(),
             retries: RetryBudget::new(self.options.tries, kind, request),
             body_owner: None,
+            orphan_start: None,
             connect: Duration::ZERO,
             first_byte: Duration::ZERO,
         };
@@ -168,6 +171,7 @@ impl ProtocolSender for HttpSender<'_> {
             permit.endpoint(),
             delivery.is_balanced,
         );
+        self.orphan_start = (attempt.start()).filter(|_| component.has_adaptive_concurrency());
         let exchange = self.exchange(component, &permit, request);
         let result =
             await_response(permit.endpoint(), exchange, limit, is_replayable, is_event).await;

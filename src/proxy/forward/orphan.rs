@@ -1,0 +1,61 @@
+//! Tracks *orphans*: requests that an instance still works on after their client has disconnected.
+//!
+//! A server such as gunicorn does not notice the disconnect. If the permit were released at once,
+//! its internal queue could grow without bound, and no response would ever reveal that.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::attempt::AttemptStart;
+use crate::base::telemetry;
+use crate::observe::outliers::{Outcome, Sample};
+use crate::proxy::admission::Permit;
+use crate::proxy::upstream::Upstream;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Turns the request on `upstream` into an orphan when dropped, unless `start` is `None`.
+pub(super) struct OrphanGuard<'a> {
+    pub(super) upstream: &'a mut Upstream,
+    pub(super) permit: &'a Permit,
+    pub(super) start: Option<AttemptStart>,
+}
+
+impl Drop for OrphanGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(start) = self.start
+            && tokio::runtime::Handle::try_current().is_ok()
+            && let Some(stream) = self.upstream.take_stream()
+        {
+            telemetry::spawn("orphan", watch(stream, self.permit.hand_over(), start));
+        }
+    }
+}
+
+/// Holds the permit until the instance responds or closes the connection, or until the request
+/// evidently delays no other.
+async fn watch(mut stream: TcpStream, permit: Permit, start: AttemptStart) {
+    // The half-close cancels the request in servers that support cancellation.
+    if stream.shutdown().await.is_err() {
+        return;
+    }
+    let (endpoint, since) = (permit.endpoint(), permit.now());
+    let may_be_queued = || (endpoint.limiter.lock()).may_be_queued(start.at, since, permit.now());
+    while !endpoint.is_ending() && may_be_queued() {
+        let Ok(first_byte) = tokio::time::timeout(POLL_INTERVAL, stream.read_u8()).await else {
+            continue;
+        };
+        if first_byte.is_ok() {
+            let sample = Sample {
+                started: start.at,
+                latency: permit.now().since(start.at),
+                concurrency: start.concurrency,
+                outcome: Outcome::Success,
+            };
+            endpoint.record_latency(&sample, start.served);
+        }
+        return;
+    }
+}
