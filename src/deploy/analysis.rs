@@ -87,7 +87,8 @@ impl BakeAnalysis {
 
     /// Whether the error rate is elevated enough that a rollback may follow.
     pub fn is_in_doubt(&self) -> bool {
-        is_error_rate_elevated(self.all.failed, self.all.responses(), self.baseline_ratio)
+        self.all.awaits_standby()
+            || is_error_rate_elevated(self.all.failed, self.all.responses(), self.baseline_ratio)
     }
 
     /// Whether a deploy should keep waiting for the bake verdict, `age` after the first response.
@@ -185,6 +186,7 @@ fn add(sum: &mut ResponseCounts, more: &ResponseCounts) {
     sum.good = sum.good.saturating_add(more.good);
     sum.failed = sum.failed.saturating_add(more.failed);
     sum.asked = sum.asked.saturating_add(more.asked);
+    sum.pending = sum.pending.saturating_add(more.pending);
     sum.failed_too = sum.failed_too.saturating_add(more.failed_too);
     sum.clients.extend(&more.clients);
 }
@@ -248,6 +250,25 @@ mod tests {
             })
         };
         (0..200).filter(is_found).count()
+    }
+
+    #[test]
+    fn a_revision_without_a_success_is_in_doubt_while_the_standby_is_slow() {
+        let report = BakeReport {
+            version: "v2".to_owned(),
+            stage: BakeStage::WarmUp,
+            tally: ResponseCounts {
+                failed: 21,
+                asked: 6,
+                failed_too: 6,
+                pending: 6,
+                ..ResponseCounts::default()
+            },
+            before: "v1".to_owned(),
+            usual: ErrorBaseline::default(),
+        };
+        let analysis = BakeAnalysis::of([&report].into_iter());
+        assert!(analysis.is_in_doubt() && !analysis.is_bad());
     }
 
     #[test]
@@ -343,6 +364,7 @@ mod tests {
                 clients: [1, 2, 3].into(),
                 asked,
                 failed_too: 0,
+                pending: 0,
             };
             let baseline = ErrorBaseline {
                 answers,

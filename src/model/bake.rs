@@ -50,9 +50,17 @@ pub struct ResponseCounts {
     /// Failed requests retried on the standby, and how many of those failed again.
     pub asked: u64,
     pub failed_too: u64,
+    /// Retries that are still in flight. They count toward `failed_too` until they succeed.
+    pub pending: u64,
 }
 
 impl ResponseCounts {
+    /// Whether nothing has succeeded, and the standby appears to fail mainly because it has not
+    /// responded yet. It may still be draining a backlog.
+    pub fn awaits_standby(&self) -> bool {
+        self.good == 0 && self.pending > self.failed_too / 2
+    }
+
     pub fn responses(&self) -> u64 {
         self.good.saturating_add(self.failed)
     }
@@ -109,6 +117,7 @@ impl BakeReport {
         let mut counts = counts(self).into_iter().zip(counts(now));
         (&self.version, self.stage) != (&now.version, now.stage)
             || self.tally.clients != now.tally.clients
+            || self.tally.awaits_standby() != now.tally.awaits_standby()
             || counts.any(|(known, now)| known.abs_diff(now) > known / 8)
     }
 }

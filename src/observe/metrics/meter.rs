@@ -101,6 +101,7 @@ impl Drop for StandbyAttempt<'_> {
         tally.asked = tally
             .asked
             .saturating_sub(u64::from(self.succeeded.is_none()));
+        tally.pending = tally.pending.saturating_sub(1);
         tally.failed_too = tally
             .failed_too
             .saturating_sub(u64::from(self.succeeded != Some(false)));
@@ -211,6 +212,7 @@ impl Meter {
         let tally = &mut self.slow_path.lock().tally;
         tally.asked += 1;
         tally.failed_too += 1;
+        tally.pending += 1;
         StandbyAttempt {
             meter: self,
             succeeded: None,
