@@ -26,6 +26,9 @@ const STREAK: usize = 5;
 /// Samples of other backends required for a comparison.
 const REFERENCE_MIN: usize = 8;
 
+/// Time by which those samples may precede a full window.
+const REFERENCE_SPAN: Duration = Duration::from_secs(10);
+
 /// Threshold of the two-proportion z-test. High, because the test runs several times a second.
 const Z_SCORE: u64 = 5;
 
@@ -243,7 +246,13 @@ impl History {
             .take(last)
             .map(|one| one.started)
             .min()?;
-        let others = || others.iter().filter(|one| one.started >= since);
+        // A backend that fails fast fills its window before the others have responded at all.
+        let span = if all == WINDOW {
+            REFERENCE_SPAN
+        } else {
+            Duration::ZERO
+        };
+        let others = || others.iter().filter(|one| one.started.after(span) >= since);
         let others_all = others().count();
         let others_bad = others().filter(|one| !one.is_good(threshold)).count();
         let is_outlier = bad >= STREAK
@@ -389,6 +398,23 @@ mod tests {
             backends.run(25, |_| GOOD);
             assert_eq!(backends.run(1, |_| GOOD), [4; 3]);
         }
+    }
+
+    #[test]
+    fn a_backend_that_fails_faster_than_the_others_respond_is_ejected() {
+        let mut backends = Backends::default();
+        backends.run(5, |_| GOOD);
+        let now = backends.now.after(Duration::from_millis(40));
+        for _ in 0..WINDOW {
+            backends.health[0].record(Sample {
+                started: now,
+                latency: Duration::ZERO,
+                concurrency: 1,
+                outcome: Outcome::Failure,
+            });
+        }
+        detect(&backends.health.each_ref(), now);
+        assert!(backends.health[0].is_ejected());
     }
 
     #[test]

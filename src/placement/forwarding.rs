@@ -54,11 +54,11 @@ pub fn balance(local: LocalLoad, peers: &[PeerLoad], random: u64) -> Option<Node
     let peer = power_of_two_choices(&free, random)?;
     let here = cost(local.in_flight, local.latency, peer.latency);
     let there = cost(peer.load / peer.ready, peer.latency, local.latency);
-    let is_better = if local.is_suspect && here == there {
-        !((random >> 16) as usize).is_multiple_of(free.len() + 1)
-    } else {
-        there * (100 + LOCALITY_BIAS_PERCENT) < here * 100
-    };
+    // Ties ignore latency, because the estimate of a failing instance is stale.
+    let explores = local.is_suspect
+        && peer.load / peer.ready <= local.in_flight
+        && !((random >> 16) as usize).is_multiple_of(free.len() + 1);
+    let is_better = explores || there * (100 + LOCALITY_BIAS_PERCENT) < here * 100;
     is_better.then_some(peer.node)
 }
 
@@ -258,6 +258,27 @@ mod tests {
                 "{local:?} {peer:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_suspect_instance_shares_requests_with_idle_peers_that_appear_slower() {
+        let [here, there] = [1, 100]
+            .map(Duration::from_millis)
+            .map(|observed| LatencyEstimate {
+                observed,
+                decayed: observed,
+            });
+        let local = LocalLoad {
+            in_flight: 0,
+            latency: here,
+            is_suspect: true,
+        };
+        let peers = [PeerLoad {
+            latency: there,
+            ..peer(2, 1, 0, 0)
+        }];
+        let choices = [0, 1 << 16].map(|random| balance(local, &peers, random));
+        assert_eq!(choices, [None, Some(NodeId(2))]);
     }
 
     #[test]
