@@ -58,6 +58,7 @@ mod runtime_docker;
 mod runtime_process;
 mod shop;
 mod singleton;
+mod snapshots;
 mod sqs;
 mod stop;
 mod store;

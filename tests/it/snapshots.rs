@@ -1,0 +1,240 @@
+//! System tests of volume snapshots and restores, and their harness: hosts with separate Docker
+//! engines that can lose power or their disk. They require root, `dockerd` and `restic`.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::count;
+use crate::support::daemon::{Daemon, TEST_TIMEOUT};
+use crate::support::disk::SmallDisk;
+use crate::support::engine::IMAGE;
+use crate::support::machines::DockerHosts;
+use crate::support::maelctl;
+
+/// Hosts `n0`, `n1`, ... A host keeps its index while others are off.
+struct Fleet {
+    // Fields are dropped in this order.
+    nodes: Vec<Option<Daemon>>,
+    disks: Vec<SmallDisk>,
+    machines: DockerHosts,
+    dir: tempfile::TempDir,
+}
+
+impl Fleet {
+    /// Starts a cluster with default settings. `test` must be unique and short, because it is part
+    /// of Unix socket paths.
+    fn start(test: &str, hosts: u8) -> Self {
+        let mut fleet = Self::powered_off(test, hosts);
+        fleet.boot_all();
+        fleet
+    }
+
+    /// Starts only the Docker engines.
+    fn powered_off(test: &str, hosts: u8) -> Self {
+        Self {
+            nodes: (0..hosts).map(|_| None).collect(),
+            disks: Vec::new(),
+            machines: DockerHosts::start(test, hosts),
+            dir: tempfile::tempdir().expect("a directory"),
+        }
+    }
+
+    /// Boots the hosts that are off and waits until all nodes see each other.
+    fn boot_all(&mut self) {
+        for host in 0..self.nodes.len() {
+            if self.nodes[host].is_none() {
+                self.boot(host);
+            }
+        }
+        self.await_membership();
+    }
+
+    /// Starts the daemon and waits for its API. It joins the first running node, if there is one.
+    fn boot(&mut self, host: usize) {
+        self.boot_with(host, |_| {});
+    }
+
+    /// Like [`Self::boot`], after `change` has modified the daemon's command.
+    fn boot_with(&mut self, host: usize, change: impl FnOnce(&mut Command)) {
+        let socket = format!("unix://{}", self.machines.engines[host].socket().display());
+        let site = self.machines.hosts.site(host);
+        let node = Daemon::launch(self.data_dir(host), "docker", site, |command| {
+            command.args(["--name", &format!("n{host}"), "--docker-host", &socket]);
+            if let Some(seed) = self.running().next() {
+                command.args(["--join", &seed.peer.to_string(), "--token", &seed.token()]);
+            }
+            change(command);
+        });
+        node.until("the API is up", || node.is_responsive());
+        self.nodes[host] = Some(node);
+    }
+
+    /// Sends SIGKILL to the daemon. Its containers keep running.
+    fn kill_daemon(&mut self, host: usize) {
+        self.nodes[host].take().map(Daemon::kill_9);
+    }
+
+    /// Sends SIGKILL to the daemon and all containers.
+    fn power_off(&mut self, host: usize) {
+        self.kill_daemon(host);
+        self.machines.engines[host].clear();
+    }
+
+    /// Powers a host off and deletes its data directory and volumes. Only the test image remains.
+    fn destroy_disk(&mut self, host: usize) {
+        self.power_off(host);
+        let engine = &self.machines.engines[host];
+        engine.call("POST", "/containers/prune", None);
+        for entry in engine.volumes().read_dir().expect("a directory").flatten() {
+            if entry.path().join("_data").exists() {
+                let path = format!("/volumes/{}", entry.file_name().display());
+                engine.call("DELETE", &path, None);
+            }
+        }
+        // Retry, because an orphaned restic process may still be writing.
+        let dir = self.data_dir(host);
+        self.until("the data directory is deleted", || {
+            std::fs::remove_dir_all(&dir).is_ok() || !dir.exists()
+        });
+    }
+
+    /// Mounts a tmpfs of `size`, such as `64m`, until the fleet is dropped.
+    fn mount_disk(&mut self, at: PathBuf, size: &str) -> &SmallDisk {
+        self.disks.push(SmallDisk::mount(&at, size));
+        self.disks.last().expect("just added")
+    }
+
+    #[track_caller]
+    fn node(&self, host: usize) -> &Daemon {
+        self.nodes[host].as_ref().expect("a running host")
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Daemon> {
+        self.nodes.iter().flatten()
+    }
+
+    fn data_dir(&self, host: usize) -> PathBuf {
+        self.dir.path().join(host.to_string())
+    }
+
+    /// The host path of a volume's files.
+    fn volume_dir(&self, host: usize, volume: &str) -> PathBuf {
+        let volumes = self.machines.engines[host].volumes();
+        volumes.join(volume).join("_data")
+    }
+
+    /// Runs `maelctl` with whitespace-separated arguments. Returns its exit code and output.
+    fn run(&self, host: usize, line: &str) -> (i32, String) {
+        maelctl::code_and_text(self.node(host), &Vec::from_iter(line.split_whitespace()))
+    }
+
+    /// Asserts that `maelctl` succeeds. Returns its output.
+    #[track_caller]
+    fn ok(&self, host: usize, line: &str) -> String {
+        let (code, text) = self.run(host, line);
+        assert!(code == 0, "{line}: {text}\n{}", self.logs());
+        text
+    }
+
+    /// Asserts that `maelctl` fails with a message that contains `part`.
+    #[track_caller]
+    fn fails(&self, host: usize, line: &str, part: &str) {
+        let (code, text) = self.run(host, line);
+        let is_expected = code != 0 && text.contains(part);
+        assert!(is_expected, "{line}: exit {code}: {text}\n{}", self.logs());
+    }
+
+    /// Deploys the sample component at `NAME.localhost` with `volume` at `/data`. Returns its host.
+    fn deploy(&self, name: &str, volume: &str) -> usize {
+        self.deploy_with(name, &json!({"volumes": [format!("{volume}:/data")]}))
+    }
+
+    /// Like [`Self::deploy`], with these fields added to the definition or replaced in it.
+    fn deploy_with(&self, name: &str, overrides: &Value) -> usize {
+        let mut document = json!({
+            "image": IMAGE, "pull": "never", "env": {"BIND": "0.0.0.0"}, "min": 1,
+            "memory": "16MiB", "stop": {"grace": "1s"},
+        });
+        for (field, value) in overrides.as_object().expect("an object") {
+            document[field] = value.clone();
+        }
+        let node = self.running().next().expect("a running host");
+        node.put("components", name, &document.to_string());
+        let route = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
+        node.put("sources", name, &route.to_string());
+        self.await_ready(name)
+    }
+
+    /// Waits until all running nodes report a ready instance on the same running host. Returns it.
+    fn await_ready(&self, component: &str) -> usize {
+        let is_ready_on = |host: &usize| {
+            let is_match = |one: &Value| {
+                one["component"] == component
+                    && one["state"] == "ready"
+                    && one["node"] == format!("n{host}")
+            };
+            self.nodes[*host].is_some()
+                && (self.running()).all(|node| node.instances().iter().any(is_match))
+        };
+        let mut host = None;
+        self.until(&format!("{component} is ready"), || {
+            host = (0..self.nodes.len()).find(is_ready_on);
+            host.is_some()
+        });
+        host.expect("a host")
+    }
+
+    /// Waits until every running node sees the running nodes as alive and suspects no other.
+    fn await_membership(&self) {
+        let expected = self.running().count();
+        self.until("membership has converged", || {
+            (self.running())
+                .all(|node| count(node, "alive") == expected && count(node, "suspect") == 0)
+        });
+    }
+
+    /// Writes the file `/data/row` of the sample component, on the host.
+    fn write(&self, host: usize, volume: &str, text: &str) {
+        std::fs::write(self.volume_dir(host, volume).join("row"), text).expect("a file");
+    }
+
+    /// Reads `/data/row` in the sample component's container, through the ingress of `host`.
+    #[track_caller]
+    fn read(&self, host: usize, component: &str) -> String {
+        let name = format!("{component}.localhost");
+        let (status, body) = self.node(host).ask(&name, "/read?path=/data/row");
+        assert!(status == 200, "{status} {body}\n{}", self.logs());
+        body
+    }
+
+    #[track_caller]
+    fn until(&self, what: &str, mut done: impl FnMut() -> bool) {
+        let start = Instant::now();
+        while !done() {
+            let is_late = start.elapsed() > 2 * TEST_TIMEOUT;
+            assert!(!is_late, "timed out: {what}\n{}", self.logs());
+            std::thread::sleep(Duration::from_millis(250));
+        }
+    }
+
+    /// The last 40 log lines of every running node.
+    fn logs(&self) -> String {
+        let tail = |node: &Daemon| {
+            let log = node.log();
+            let lines = Vec::from_iter(log.lines());
+            let tail = lines[lines.len().saturating_sub(40)..].join("\n");
+            format!("--- {}\n{tail}\n", node.dir.display())
+        };
+        self.running().map(tail).collect()
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        // Lets the nodes shut down in parallel.
+        self.running().for_each(Daemon::request_stop);
+    }
+}
