@@ -15,6 +15,7 @@ pub mod netns;
 pub mod prober;
 pub mod queue;
 pub mod reference;
+pub mod s3;
 pub mod successor;
 pub mod webhook;
 pub mod workstation;
