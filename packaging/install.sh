@@ -53,3 +53,4 @@ if has_systemd; then
 else
     echo "systemd does not run here; start the node by: $prefix/bin/maelstromd serve --config $config"
 fi
+command -v restic >/dev/null || echo "warning: volumes get no snapshots until you install restic 0.14 or later" >&2
