@@ -19,6 +19,7 @@ mod query;
 mod queue;
 mod rollout;
 mod schedule;
+mod snapshot;
 mod view;
 mod volume_move;
 
@@ -54,6 +55,9 @@ pub use rollout::{
     RolloutView,
 };
 pub use schedule::{NextRunsView, RunView};
+pub use snapshot::{
+    NodeOutage, ProtectionState, ProtectionView, SnapshotPolicyView, SnapshotQuery, SnapshotView,
+};
 pub use view::{
     API_VERSION, ComponentView, ConflictView, ControllerErrorView, DeleteResponse, EventView,
     InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView, PutOutcome,

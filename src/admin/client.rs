@@ -29,6 +29,7 @@ mod connect;
 mod http_client;
 mod port_owner;
 mod projects;
+mod snapshots;
 mod ssh;
 mod stream;
 mod target;

@@ -56,6 +56,7 @@ mod rollouts;
 mod rotation;
 mod schedules;
 mod settings;
+mod snapshots;
 mod sources;
 mod tokens;
 mod volume_moves;
@@ -196,6 +197,10 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
             components::unstop_component
         ))
         .routes(routes!(volumes::list_volumes))
+        .routes(routes!(snapshots::list_snapshots))
+        .routes(routes!(snapshots::start_snapshot))
+        .routes(routes!(snapshots::set_snapshot_policy))
+        .routes(routes!(snapshots::get_operation))
         .routes(routes!(volumes::remove_volume))
         .routes(routes!(volumes::accept_volume))
         .routes(routes!(volume_moves::get_move, volume_moves::move_volume))

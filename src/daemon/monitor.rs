@@ -14,6 +14,7 @@ pub(crate) mod overview;
 mod problems;
 mod prometheus;
 mod summaries;
+pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +60,7 @@ pub(crate) struct Monitor {
     name: NodeName,
     pub(crate) started: Wall,
     clock: Clock,
+    services: Arc<Services>,
     cluster: Cluster,
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
@@ -95,7 +97,7 @@ impl Monitor {
     /// because it may hang.
     pub(crate) fn start(
         config: &Config,
-        services: &Services,
+        services: &Arc<Services>,
         stop: &CancellationToken,
     ) -> Arc<Self> {
         let (minutes, ended) = mpsc::channel(PENDING_BLOCKS_MAX);
@@ -103,6 +105,7 @@ impl Monitor {
             name: config.name.clone(),
             started: Clock::wall(),
             clock: services.clock,
+            services: Arc::clone(services),
             cluster: services.cluster.clone(),
             catalog: Arc::clone(&services.catalog),
             view: Arc::clone(&services.view),

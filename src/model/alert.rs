@@ -52,6 +52,8 @@ pub enum ProblemKind {
     DeadLetter,
     /// A child process was OOM-killed, and its instance kept running.
     OomKill,
+    /// A volume's snapshots fail, are overdue or are damaged.
+    Snapshot,
     /// A node is down, or was stopped and not removed.
     Node,
     /// The disk of a node is nearly full.

@@ -1,6 +1,6 @@
 //! `maelctl status`: the cluster's health verdict, with an exit code for scripts.
 
-use maelstrom::admin::api::{HealthView, ProblemView, Verdict};
+use maelstrom::admin::api::{HealthView, ProblemView, ProtectionState, Verdict};
 use serde::Serialize;
 
 use super::top::{columns, screen::Screen};
@@ -37,6 +37,17 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             .try_for_each(|problem| context.print(&problem.key))?;
     } else {
         context.show(&Status { health, problems }, "", screen.status().join("\n"))?;
+    }
+    let mut at_risk = overview.volumes.clone();
+    at_risk.retain(|_, state| {
+        matches!(
+            state,
+            ProtectionState::Unprotected | ProtectionState::LocalOnly
+        )
+    });
+    if !at_risk.is_empty() && !context.format.is_for_scripts() {
+        let names = Vec::from_iter(at_risk.into_keys()).join(", ");
+        context.print_status(&format!("note: volumes that are not protected against disk loss: {names}; see `maelctl volume ls`"));
     }
     match health.verdict {
         Verdict::Healthy => Ok(()),

@@ -1,23 +1,40 @@
-//! `maelctl volume`: lists the volumes of the cluster, moves them, and removes them.
+//! `maelctl volume`: manages the cluster's volumes and their snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use maelstrom::admin::api::VolumeView;
+use maelstrom::admin::api::{ProtectionState, SnapshotView, VolumeView};
 
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
+use crate::output::{bytes, optional};
 
 mod move_to;
+pub(crate) mod operation;
+mod snapshot;
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl volume ls\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata\n",
+    before_help = "Examples:\n  maelctl volume ls\n  maelctl volume snapshot pgdata\n  maelctl volume restore pgdata\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata\n",
     disable_help_subcommand = true
 )]
 pub(crate) enum Volume {
-    /// List volumes on all nodes
-    #[command(alias = "list", before_help = "Examples:\n  maelctl volume ls\n")]
+    /// List volumes on all nodes, with their latest snapshots
+    #[command(
+        alias = "list",
+        before_help = "Examples:\n  maelctl volume ls\n",
+        after_help = "SIZE is measured at each snapshot. SNAPSHOT is the time since the volume last \
+                      matched its latest snapshot, so a restore loses at most the writes of that \
+                      period. A volume is `protected` if a recent snapshot is stored outside its node."
+    )]
     Ls,
+    /// Take a snapshot of volumes now
+    Snapshot(snapshot::TakeArgs),
+    /// List snapshots
+    Snapshots(snapshot::ListArgs),
+    /// Change the snapshot schedule, retention or method of a volume
+    Set(snapshot::SetArgs),
     /// Move a volume and the components that mount it to another node
     #[command(alias = "mv")]
     Move(move_to::Args),
@@ -29,16 +46,18 @@ pub(crate) enum Volume {
                       whose volume `maelctl volume ls` reports as missing or recreated. `maelctl \
                       volume accept` overrides the safety check, so the component starts with the \
                       volume's current contents, or with a new, empty volume if none exists. The \
-                      command does not delete any data."
+                      volume's existing snapshots expire after 7 days. To recover the data instead, \
+                      run `maelctl volume restore`."
     )]
     Accept(VolumeSelector),
-    /// Remove volumes and permanently delete their data
+    /// Remove volumes and delete their data
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
         after_help = "You cannot remove a volume that a component uses, but you can remove the old \
                       copy left by `maelctl volume move`. If a volume no longer exists on its \
-                      node, `maelctl volume rm` deletes the cluster's record of the volume."
+                      node, `maelctl volume rm` deletes the cluster's record of the volume. The \
+                      snapshots of a removed volume are kept for 7 days."
     )]
     Rm(VolumeSelector),
 }
@@ -56,6 +75,9 @@ pub(crate) struct VolumeSelector {
 pub(crate) async fn run(command: Volume, context: &Context) -> Result<(), Failure> {
     match command {
         Volume::Ls => list(context).await,
+        Volume::Snapshot(args) => snapshot::take(&args, context).await,
+        Volume::Snapshots(args) => snapshot::list(&args, context).await,
+        Volume::Set(args) => snapshot::set(args, context).await,
         Volume::Move(args) => move_to::run(&args, context).await,
         Volume::Accept(args) => accept(&args, context).await,
         Volume::Rm(args) => remove(&args, context).await,
@@ -71,17 +93,74 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let table = context
         .table(&list.items, |volume| &volume.name)
         .column("NAME", |volume| &volume.name)
-        .column("NODE", |volume| &volume.node)
+        .column("NODE", |volume| match volume.node_outage {
+            Some(outage) => format!("{} ({outage})", volume.node),
+            None => volume.node.clone(),
+        })
         .column("COMPONENT", components)
         .column("IN USE", |volume| match (volume.moving, volume.stale) {
+            _ if volume.node_outage.is_some() => "unknown",
             _ if volume.recreated => "no (recreated)",
             _ if volume.missing => "no (missing)",
             (true, _) => "moving",
             (false, true) => "no (old copy)",
             (false, false) if volume.in_use => "yes",
             (false, false) => "no",
+        })
+        .column("SIZE", |volume| optional(volume.bytes.map(bytes)))
+        .column("SNAPSHOT", |volume| {
+            optional(latest(volume).map(|one| format!("{} ago", context.ago(&one.verified))))
+        })
+        .column("STORED ON", |volume| {
+            optional(latest(volume).map(snapshot::locations))
+        })
+        .column("STATE", |volume| {
+            optional(volume.protection.as_ref().map(|one| one.state))
+        })
+        .wide("POLICY", |volume| {
+            optional(
+                volume
+                    .protection
+                    .as_ref()
+                    .map(|one| snapshot::describe(&one.policy)),
+            )
         });
-    context.list(&list, &table, "no volumes")
+    context.list(&list, &table, "no volumes")?;
+    if !context.format.is_for_scripts() {
+        explain_protection(&list.items, context);
+    }
+    Ok(())
+}
+
+fn latest(volume: &VolumeView) -> Option<&SnapshotView> {
+    volume.protection.as_ref()?.snapshot.as_ref()
+}
+
+/// Prints why volumes are not protected, once per reason, and how to restore lost ones.
+fn explain_protection(volumes: &[VolumeView], context: &Context) {
+    let (mut reasons, mut lost) = (BTreeMap::<&str, BTreeSet<&str>>::new(), Vec::new());
+    for volume in volumes {
+        let Some(protection) = &volume.protection else {
+            continue;
+        };
+        if protection.state == ProtectionState::Restorable
+            || volume.missing && protection.snapshot.is_some()
+        {
+            lost.push(volume.name.as_str());
+        } else if let Some(reason) = &protection.reason {
+            reasons.entry(reason).or_default().insert(&volume.name);
+        }
+    }
+    for (reason, names) in reasons {
+        let names = Vec::from_iter(names).join(", ");
+        context.print_status(&format!("warning: {names}: {reason}"));
+    }
+    if !lost.is_empty() {
+        let names = lost.join(" ");
+        context.print_status(&format!(
+            "note: to recover from the latest snapshot, run `maelctl volume restore {names}`"
+        ));
+    }
 }
 
 async fn accept(args: &VolumeSelector, context: &Context) -> Result<(), Failure> {
@@ -95,7 +174,9 @@ async fn accept(args: &VolumeSelector, context: &Context) -> Result<(), Failure>
                 "volume {name} on node {} accepted; failed starts are retried within 30 s",
                 volume.node
             );
-            context.show(&volume, &volume.name, text)
+            context.show(&volume, &volume.name, text)?;
+            snapshot::note_retention(name, context).await;
+            Ok(())
         })
         .await
 }
@@ -108,7 +189,9 @@ async fn remove(args: &VolumeSelector, context: &Context) -> Result<(), Failure>
                 .remove_volume(name, args.on.as_deref())
                 .await?;
             let text = format!("volume {} on node {} removed", volume.name, volume.node);
-            context.show(&volume, &volume.name, text)
+            context.show(&volume, &volume.name, text)?;
+            snapshot::note_retention(name, context).await;
+            Ok(())
         })
         .await
 }

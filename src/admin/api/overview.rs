@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::admin::api::NodeState;
+use crate::admin::api::{NodeState, ProtectionState};
 use crate::base::id::ComponentName;
 use crate::model::alert::ProblemKind;
 use crate::model::component::Kind;
@@ -36,6 +36,9 @@ pub struct Overview {
     pub schedules: BTreeMap<String, ScheduleSummary>,
     /// Queue summaries, keyed by queue name.
     pub queues: BTreeMap<String, QueueSummary>,
+    /// The snapshot status of each volume that is pinned to a node, keyed by volume name.
+    #[serde(default)]
+    pub volumes: BTreeMap<String, ProtectionState>,
     /// Open problems, keyed by `key`, and resolved problems of the last month, keyed by
     /// `key@since`.
     pub problems: BTreeMap<String, ProblemView>,
@@ -277,7 +280,7 @@ pub struct ProblemView {
     /// The kind and the name of the subject, such as `errors/shop`. It stays the same while the problem lasts.
     pub key: String,
     pub kind: ProblemKind,
-    /// The kind of the subject: `component`, `source` or `node`.
+    /// The kind of the subject: `component`, `source`, `volume` or `node`.
     pub what: String,
     pub subject: String,
     /// The affected component.

@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 
 use super::overview::ByteUsage;
 use super::schedule::RunView;
+use super::snapshot::{NodeOutage, ProtectionView};
 use crate::admin::api::{ComponentDefinition, NodeState, SourceDefinition};
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
@@ -139,7 +140,7 @@ pub struct ComponentView {
 }
 
 /// A volume on a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 pub struct VolumeView {
     pub name: String,
     /// The name of the node that holds the volume.
@@ -162,6 +163,15 @@ pub struct VolumeView {
     /// Whether the missing volume has been replaced by a new volume of the same name.
     #[serde(default)]
     pub recreated: bool,
+    /// Present if the node did not respond, so that this entry comes from the cluster state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_outage: Option<NodeOutage>,
+    /// Allocated size at the last snapshot attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// The snapshot status. Present in listings, except for stale copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<ProtectionView>,
 }
 
 /// The node to which a component is bound.

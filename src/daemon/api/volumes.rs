@@ -6,29 +6,60 @@ use std::time::Duration;
 
 use axum::extract::State;
 
+use super::snapshots::unreachable;
 use super::{ApiContext, ApiResult, Context};
-use crate::admin::api::{ApiError, ErrorCode, InstanceView, List, VolumeQuery, VolumeView};
+use crate::admin::api::{
+    ApiError, ErrorCode, InstanceView, List, NodeOutage, ProtectionState, ProtectionView,
+    VolumeQuery, VolumeView,
+};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::monitor::volumes::{node_name, outage, statuses};
 use crate::daemon::rpc::RpcError;
 use crate::daemon::rpc::instances::ListInstances;
-use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume};
+use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume, volume_users};
+use crate::daemon::snapshots::owners;
 use crate::model::Component;
-use crate::registry::rows::{image_volumes, volume_claims};
+use crate::model::volume_move::VolumeAccess;
+use crate::registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
 
 /// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lists the volumes on all nodes.
+/// Lists the volumes on all nodes with their snapshot status, including the volumes of nodes that
+/// are down or removed.
 #[utoipa::path(get, path = "/v1/volumes", responses((status = 200, body = List<VolumeView>)))]
 pub(super) async fn list_volumes(
     State(context): Context,
     _: Query<()>,
 ) -> ApiResult<List<VolumeView>> {
-    let (volumes, missing) = gather(&context.cluster).await;
+    let (mut volumes, missing) = gather(&context.cluster).await;
+    volumes.extend(unreported(&context, &volumes, &missing));
+    volumes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+    let statuses = statuses(&context);
+    for volume in volumes.iter_mut().filter(|volume| !volume.stale) {
+        let status = statuses
+            .iter()
+            .find(|one| one.name == volume.name && one.node.to_string() == volume.node_id);
+        volume.bytes = status.and_then(|status| status.bytes);
+        volume.protection = Some(match status {
+            Some(status) => status.view(&context),
+            None => ProtectionView {
+                state: ProtectionState::Unprotected,
+                reason: Some("only volumes that are pinned to their node get snapshots".to_owned()),
+                snapshot: None,
+                policy: context
+                    .catalog
+                    .read()
+                    .snapshot_policies
+                    .get(&volume.name)
+                    .into(),
+            },
+        });
+    }
     Ok(context.partial_list(volumes, &missing))
 }
 
@@ -79,7 +110,7 @@ pub(super) async fn remove_volume(
             "volume {name} is missing on node {node}, so this old copy may be the only one left"
         );
         let hint = format!(
-            "run `maelctl volume accept {name} --on {node}` after restoring it there, or to continue without its data"
+            "run `maelctl volume restore {name}` first, or `maelctl volume accept {name} --on {node}` to continue without its data"
         );
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
@@ -94,6 +125,10 @@ pub(super) async fn remove_volume(
         let message = format!("node {} has an old copy of volume {name}", old.node);
         let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+    }
+    if volume.node_outage == Some(NodeOutage::Removed) {
+        forget_volume(&context, &volume, is_last).await?;
+        return Ok(Json(volume));
     }
     // The checks above compare stale copies with the current volume, so they are valid only if the
     // nodes holding those copies responded.
@@ -140,10 +175,14 @@ pub(super) async fn accept_volume(
     let (volume, ..) = find_volume(&context, &name, &query).await?;
     if volume.stale {
         let message = format!("volume {name} on node {} is an old copy", volume.node);
-        let hint = "restore the volume on its current node from this copy, and accept it there";
+        let hint = format!("`maelctl volume restore {name}` restores the latest snapshot");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
+    if volume.node_outage.is_some() {
+        return Err(unreachable(&context, &name, node_of(&volume)?));
+    }
     if volume.missing {
+        retire_snapshots(&context, &volume, false).await?;
         let accept = volume_claims::accept(node_of(&volume)?, name);
         context.edit(accept).await?;
     }
@@ -159,6 +198,38 @@ async fn gather(cluster: &Cluster) -> (Vec<VolumeView>, BTreeSet<NodeId>) {
     let (mut all, missing) = cluster.gather_all(&ListVolumes).await.flatten();
     all.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
     (all, missing)
+}
+
+/// Returns the volumes that the cluster state records on nodes that did not respond.
+fn unreported(
+    context: &ApiContext,
+    reported: &[VolumeView],
+    missing: &BTreeSet<NodeId>,
+) -> Vec<VolumeView> {
+    let mut recorded = BTreeSet::from_iter(owners(&context.catalog.read()));
+    for node in missing.union(&context.cluster.down_nodes()) {
+        let claimed = context.catalog.read().volume_claims.on(*node);
+        recorded.extend(claimed.into_iter().map(|name| (name, *node)));
+    }
+    let users = volume_users(&context.catalog);
+    let views = recorded.into_iter().filter_map(|(name, node)| {
+        let unresponsive = missing.contains(&node).then_some(NodeOutage::Unresponsive);
+        let (outage, node_id) = (outage(context, node).or(unresponsive)?, node.to_string());
+        if reported.iter().any(|one| one.node_id == node_id) {
+            return None;
+        }
+        let last = context.catalog.read().volume_moves.get(&name).cloned();
+        Some(VolumeView {
+            node: node_name(context, &name, node),
+            node_outage: Some(outage),
+            components: users.get(&name)?.iter().cloned().collect(),
+            stale: last.is_some_and(|last| last.access(node) == VolumeAccess::Stale),
+            name,
+            node_id,
+            ..VolumeView::default()
+        })
+    });
+    views.collect()
 }
 
 fn not_removed(volume: &VolumeView, reason: &str) -> ApiError {
@@ -201,17 +272,26 @@ impl ApiContext {
     }
 }
 
-/// Returns the requested volume, all other volumes, and the nodes that did not respond.
+/// Returns the requested volume, all other volumes, and the nodes that did not respond. The
+/// volume's node has responded or was removed.
 async fn find_volume(
     context: &ApiContext,
     name: &str,
     query: &VolumeQuery,
 ) -> Result<(VolumeView, Vec<VolumeView>, BTreeSet<NodeId>), ApiError> {
     let (all, missing) = gather(&context.cluster).await;
-    let (mut found, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| {
+    let is_wanted = |one: &VolumeView| {
         let is_there = |node: &String| one.node == *node || one.node_id == *node;
         one.name == name && query.node.as_ref().is_none_or(is_there)
-    });
+    };
+    let (mut found, others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_wanted);
+    if found.is_empty() {
+        found.extend(
+            unreported(context, &others, &missing)
+                .into_iter()
+                .filter(is_wanted),
+        );
+    }
     let Some(volume) = found.pop() else {
         let names = others.iter().map(|volume| volume.name.as_str());
         return Err(context.note_missing(ApiError::not_found("volume", name, names), &missing));
@@ -222,6 +302,12 @@ async fn find_volume(
         return Err(
             ApiError::new(ErrorCode::Conflict, message).hint("say which one with `--on NODE`")
         );
+    }
+    if volume
+        .node_outage
+        .is_some_and(|outage| outage != NodeOutage::Removed)
+    {
+        return Err(unreachable(context, name, node_of(&volume)?));
     }
     Ok((volume, others, missing))
 }
@@ -280,12 +366,28 @@ async fn forget_volume(
     unbind: bool,
 ) -> Result<(), ApiError> {
     let node = node_of(volume)?;
+    retire_snapshots(context, volume, unbind).await?;
     context
         .edit(volume_claims::release(node, volume.name.clone()))
         .await?;
     if unbind {
         let name = volume.name.clone();
+        context.edit(snapshot_policies::reset(name.clone())).await?;
         context.edit(image_volumes::forget(name, node)).await?;
+    }
+    Ok(())
+}
+
+/// Starts the final retention period of a volume's snapshots, unless they belong to another copy.
+async fn retire_snapshots(
+    context: &ApiContext,
+    volume: &VolumeView,
+    is_last: bool,
+) -> Result<(), ApiError> {
+    let node = node_of(volume)?;
+    let owner = owners(&context.catalog.read()).remove(&volume.name);
+    if !volume.stale && owner.map_or(is_last, |owner| owner == node) {
+        context.edit(snapshots::retire(volume.name.clone())).await?;
     }
     Ok(())
 }

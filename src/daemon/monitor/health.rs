@@ -178,6 +178,9 @@ impl Monitor {
         problem: &LocalProblem,
         open: &BTreeMap<String, LocalProblem>,
     ) -> Option<String> {
+        if problem.kind == ProblemKind::Snapshot {
+            return None;
+        }
         let component = self.component_of(problem)?.parse().ok()?;
         if let Some(own @ Fault::NodeDown { .. }) = self.fault(&component) {
             return Some(own.sentence());

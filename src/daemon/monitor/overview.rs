@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Monitor, NodeSample};
+use super::{Monitor, NodeSample, volumes};
 use crate::admin::api::{
     ComponentSummary, EventSummary, HealthView, InstanceSummary, NodeSummary, Overview,
     ProblemView, RequestRates,
@@ -92,6 +92,10 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
+        let volumes = volumes::statuses(&self.services).into_iter();
+        overview.volumes = volumes
+            .map(|one| (one.name.clone(), one.state().0))
+            .collect();
         restrict(&mut overview, &is_visible);
         for (name, summary) in &mut overview.components {
             let fault = name.parse().ok().and_then(|name| self.fault(&name));
@@ -272,6 +276,7 @@ impl Monitor {
 fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     let concerns = |component: Option<&str>| is_visible(component.unwrap_or_default());
     overview.components.retain(|name, _| is_visible(name));
+    overview.volumes.retain(|name, _| is_visible(name));
     overview.rates.retain(|name, _| is_visible(name));
     overview
         .instances

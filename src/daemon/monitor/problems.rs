@@ -11,7 +11,8 @@ use std::time::Duration;
 use super::Monitor;
 use super::health::GRACE_PERIOD;
 use super::overview::event_summary;
-use crate::admin::api::{EventSummary, ProblemView};
+use super::volumes::{self, VolumeStatus};
+use crate::admin::api::{EventSummary, NodeOutage, ProblemView};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
 use crate::model::alert::{LocalProblem, ProblemKind};
@@ -41,6 +42,8 @@ const HISTORY: [&str; 2] = [
     "see its revisions; `undo` goes back",
 ];
 
+const RESTORE_PURPOSE: &str = "fail over; loses the writes since the snapshot";
+
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
     LocalProblem {
@@ -63,13 +66,19 @@ impl Monitor {
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
+        let volumes = volumes::statuses(&self.services);
+        found.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
         // The first problem with a given key wins.
         let mut open: BTreeMap<String, LocalProblem> = BTreeMap::new();
         for one in found {
             open.entry(format!("{}/{}", one.kind, one.subject))
                 .or_insert(one);
         }
-        for one in open.values_mut() {
+        let mut restores = BTreeMap::new();
+        for (key, one) in &mut open {
+            let (recovery, command) = volumes::recovery(&self.lost_volumes(one, &volumes), now);
+            one.text.push_str(&recovery);
+            restores.extend(command.map(|command| (key.clone(), command)));
             if one.kind == ProblemKind::Overloaded
                 && let Some(limit) = self.scaling_limit(&one.subject)
             {
@@ -97,6 +106,14 @@ impl Monitor {
             if let Some(cause) = causes.get(&one.key) {
                 attribute(one, cause);
             }
+            one.commands
+                .retain(|[_, purpose]| purpose != RESTORE_PURPOSE);
+            if let Some(command) = restores.remove(&one.key) {
+                // The first command stays a read-only one, because alerts recommend it.
+                let index = one.commands.len().min(1);
+                one.commands
+                    .insert(index, [command, RESTORE_PURPOSE.to_owned()]);
+            }
         }
         all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
         let open_count = all.iter().filter(|one| one.until.is_none()).count();
@@ -111,6 +128,26 @@ impl Monitor {
         if **self.problems.borrow() != all {
             self.problems.send_replace(Arc::new(all));
         }
+    }
+
+    /// The unreachable volumes behind the problem of a node, or of a component that waits for it.
+    fn lost_volumes<'a>(
+        &self,
+        problem: &LocalProblem,
+        volumes: &'a [VolumeStatus],
+    ) -> Vec<&'a VolumeStatus> {
+        let bound_node = || {
+            let component = self.definition(&problem.subject.parse().ok()?)?;
+            component.home.as_ref().map(|binding| binding.node)
+        };
+        let is_lost = |volume: &&VolumeStatus| match (problem.kind, volume.outage) {
+            (ProblemKind::Node, Some(NodeOutage::Down)) => {
+                self.cluster.name(volume.node) == problem.subject
+            }
+            (ProblemKind::Unavailable, Some(_)) => bound_node() == Some(volume.node),
+            _ => false,
+        };
+        volumes.iter().filter(is_lost).collect()
     }
 
     pub(super) fn is_open(&self, kind: ProblemKind, subject: &str) -> bool {
@@ -304,6 +341,12 @@ impl Monitor {
     pub(super) fn component_of(&self, problem: &LocalProblem) -> Option<String> {
         match templates(problem.kind).0 {
             "component" => Some(problem.subject.clone()),
+            "volume" => self
+                .catalog
+                .read()
+                .users(&problem.subject)
+                .first()
+                .map(ToString::to_string),
             "source" => problem.subject.parse().ok().and_then(|name| {
                 let definitions = self.catalog.read();
                 Some(definitions.sources.get(&name)?.value.component.to_string())
@@ -414,6 +457,18 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             &[
                 ["maelctl comp show {}", "compare its memory usage and limit"],
                 LOGS,
+            ],
+        ),
+        ProblemKind::Snapshot => (
+            "volume",
+            "Snapshots of volume {} need attention",
+            &[
+                ["maelctl volume snapshots {}", "list its snapshots"],
+                ["maelctl volume snapshot {}", "retry after fixing the cause"],
+                [
+                    "maelctl volume set {} --every off",
+                    "only if its data is disposable",
+                ],
             ],
         ),
         ProblemKind::Certificate => (

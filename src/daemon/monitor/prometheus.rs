@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use strum::VariantArray as _;
 
-use super::Monitor;
+use super::{Monitor, volumes};
 use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
@@ -70,6 +70,7 @@ impl Monitor {
         let mut text = TextEncoder::default();
         self.write_components(&mut text);
         self.write_cluster(&mut text);
+        self.write_volumes(&mut text);
         self.write_queues(&mut text);
         self.write_node(&mut text);
         text.0
@@ -221,6 +222,32 @@ impl Monitor {
             if let Some(last) = schedule.summary.last_ok {
                 text.sample(format_args!("{{source=\"{name}\"}}"), last / 1000);
             }
+        }
+    }
+
+    fn write_volumes(&self, text: &mut TextEncoder) {
+        let (volumes, now) = (volumes::statuses(&self.services), Clock::wall());
+        text.metric(
+            "maelstrom_volume_size_bytes",
+            "Allocated size at the last snapshot attempt, by `volume` (cluster-wide).",
+        );
+        for volume in &volumes {
+            if let Some(bytes) = volume.bytes {
+                text.sample(format_args!("{{volume={:?}}}", volume.name), bytes);
+            }
+        }
+        text.metric(
+            "maelstrom_volume_snapshot_age_seconds",
+            "Time since the volume last matched a snapshot, or +Inf if it has none, by `volume` (cluster-wide).",
+        );
+        for volume in &volumes {
+            let age = volume
+                .snapshot_age(now)
+                .map(|age| age.as_secs().to_string());
+            text.sample(
+                format_args!("{{volume={:?}}}", volume.name),
+                age.as_deref().unwrap_or("+Inf"),
+            );
         }
     }
 

@@ -64,6 +64,7 @@ impl Rpc for ListVolumes {
             node_id: services.me.node.to_string(),
             name,
             in_use,
+            ..VolumeView::default()
         });
         Ok(volumes
             .filter(|volume| !volume.components.is_empty())
@@ -114,7 +115,7 @@ impl Rpc for RemoveVolume {
 }
 
 /// Maps each volume to the components that use it, including removed components.
-pub(super) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
+pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
     let definitions = catalog.read();
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut add = |volume: &str, component: &str| {

@@ -192,7 +192,8 @@ impl LocalArtifacts {
         context: &Context,
     ) -> Result<(), Failure> {
         if seed_volumes && !self.folders.is_empty() {
-            let volumes = context.client.volumes().await?.items;
+            let mut volumes = context.client.volumes().await?.items;
+            volumes.retain(|one| one.node_outage.is_none());
             for (name, dir) in &self.folders {
                 if volumes.iter().any(|one| one.name == *name) {
                     let dir = dir.display();

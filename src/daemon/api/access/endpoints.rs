@@ -95,6 +95,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "queues/{name}/redrive", Admin, Cluster),
     ("GET", "rates", View, Cluster),
     ("GET POST", "rotation", Admin, Cluster),
+    ("GET", "snapshots", View, Cluster),
     ("GET", "sources", View, Cluster),
     ("GET", "sources/{name}", View, Source),
     ("PUT DELETE", "sources/{name}", Deploy, Source),
@@ -107,6 +108,10 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST DELETE", "tokens/{name}", Admin, Cluster),
     ("GET", "version", View, Cluster),
     ("GET", "volumes", View, Cluster),
+    // Like a call ID, an operation ID is random and acts as a capability.
+    ("GET", "volumes/{name}/operations/{id}", Deploy, Cluster),
+    ("PATCH", "volumes/{name}/policy", Deploy, Cluster),
+    ("POST", "volumes/{name}/snapshots", Deploy, Cluster),
     ("DELETE", "volumes/{name}", Admin, Cluster),
     ("POST", "volumes/{name}/accept", Admin, Cluster),
     ("GET", "volumes/{name}/move", View, Cluster),
@@ -131,7 +136,7 @@ fn find(method: &Method, path: &str) -> Option<(&'static str, Role, ResourceScop
             && pattern
                 .split('/')
                 .zip(&parts)
-                .all(|(wanted, part)| wanted == *part || wanted == "{name}")
+                .all(|(wanted, part)| wanted == *part || wanted.starts_with('{'))
     };
     let mut rows = ENDPOINTS.iter();
     let (_, pattern, role, scope) = rows.find(|(methods, pattern, ..)| {
@@ -210,6 +215,7 @@ pub(super) fn authorize(
         "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
         "sources/{name}/run" => (Subject::Source(name), "a run was started"),
         "volumes/{name}" => (Subject::Volume(name), "removed"),
+        "volumes/{name}/snapshots" => (Subject::Volume(name), "a snapshot was requested"),
         "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
         "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
         _ => return Ok(None),

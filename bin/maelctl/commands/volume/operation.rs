@@ -1,0 +1,91 @@
+//! Shows the progress of a volume operation, such as a snapshot or a restore.
+
+use std::time::Duration;
+
+use maelstrom::admin::api::{ErrorCode, OperationState, OperationView};
+use maelstrom::admin::client::ClientError;
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::interrupt;
+use crate::output::transfer_bar;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long transient errors are retried. Covers a restart of the node that serves the API.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Prints an operation's steps and warnings to stderr until it ends. Fails unless it succeeds.
+pub(crate) async fn watch(
+    context: &Context,
+    operation: OperationView,
+) -> Result<OperationView, Failure> {
+    let detach_message = format!("the operation continues on node {}", operation.node);
+    interrupt::detach_on_interrupt(follow(context, operation), &detach_message).await
+}
+
+async fn follow(context: &Context, mut view: OperationView) -> Result<OperationView, Failure> {
+    let (mut phase, mut warnings, mut bar) = (String::new(), 0, None);
+    loop {
+        if view.state == OperationState::Running {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            view = poll(context, &view).await?;
+        }
+        if view.phase != phase || view.warnings.len() > warnings {
+            // Dropping the bar clears its line.
+            bar = None;
+        }
+        for warning in view.warnings.iter().skip(warnings) {
+            context.print_status(&format!("warning: {warning}"));
+        }
+        warnings = view.warnings.len();
+        match view.state {
+            OperationState::Running => {}
+            OperationState::Succeeded => return Ok(view),
+            OperationState::Failed => {
+                return Err(Failure::new(Exit::Failure, view.error.unwrap_or_default()));
+            }
+        }
+        if view.phase != phase {
+            phase.clone_from(&view.phase);
+            context.print_status(&phase);
+        }
+        match &bar {
+            // The bar is first drawn one poll later, when it can estimate a rate.
+            None => bar = Some(transfer_bar(view.total).with_message("copied")),
+            Some(bar) if view.bytes > 0 => bar.set_position(view.bytes),
+            Some(_) => {}
+        }
+    }
+}
+
+/// Fetches an operation's status, retrying transient errors.
+async fn poll(context: &Context, view: &OperationView) -> Result<OperationView, Failure> {
+    let mut cause = "the request timed out".to_owned();
+    let attempts = async {
+        loop {
+            match context.client.operation(view).await {
+                Ok(next) => return Ok(next),
+                Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {
+                    let text = format!("node {} restarted during the operation", view.node);
+                    return Err(outcome_unknown(Exit::Failure, text));
+                }
+                Err(ClientError::Api(error)) if error.code.status().is_client_error() => {
+                    return Err(ClientError::Api(error).into());
+                }
+                Err(error) => cause = Failure::from(error).message().to_owned(),
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let result = tokio::time::timeout(RETRY_TIMEOUT, attempts).await;
+    result.unwrap_or_else(|_| {
+        let text = format!("the result of the operation is unknown: {cause}");
+        Err(outcome_unknown(Exit::Timeout, text))
+    })
+}
+
+fn outcome_unknown(exit: Exit, text: String) -> Failure {
+    Failure::new(exit, text).hint("check `maelctl volume ls`, and repeat the command if necessary")
+}

@@ -1,0 +1,166 @@
+//! `maelctl volume snapshot`, `snapshots` and `set`: takes, lists and configures snapshots.
+
+use std::time::Duration;
+
+use maelstrom::admin::api::{SnapshotPolicyView, SnapshotView};
+use maelstrom::model::snapshot::{PolicyUpdate, RETIRED_RETENTION, SnapshotPolicy};
+use maelstrom::model::units::format_duration;
+
+use super::operation;
+use crate::context::Context;
+use crate::exit::Failure;
+use crate::names;
+use crate::output::{age, bytes, optional};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl volume snapshot pgdata\n",
+    after_help = "Containers that write to the volume are frozen briefly, and their other volumes \
+                  are captured at the same instant. The snapshot is stored on up to two other \
+                  nodes. Maelstrom also takes a snapshot every hour by default."
+)]
+pub(crate) struct TakeArgs {
+    /// Names of the volumes
+    #[arg(required = true, value_name = "VOLUME", add = names::volumes())]
+    volumes: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl volume snapshots\n  maelctl volume snapshots pgdata -o wide\n",
+    after_help = "To restore a specific snapshot, pass its ID to `maelctl volume restore VOLUME \
+                  --at ID`. The snapshots of a deleted volume are kept for 7 days."
+)]
+pub(crate) struct ListArgs {
+    /// Name of the volume (default: all volumes)
+    #[arg(add = names::volumes())]
+    volume: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl volume set pgdata --every 15m --keep 30d\n  maelctl volume set cache --every off\n  maelctl volume set pgdata --command 'pg_basebackup -U postgres -D - -Ft -X fetch -c fast'\n",
+    after_help = "Omitted options keep their values. Without options, the command prints the \
+                  current values. A dump command runs without a shell in the instance that writes \
+                  to the volume. The dump command is stored unencrypted, so let it read passwords \
+                  from the instance's environment."
+)]
+pub(crate) struct SetArgs {
+    /// Name of the volume
+    #[arg(add = names::volumes())]
+    volume: String,
+    /// Interval between automatic snapshots, or `off` (initially 1h)
+    #[arg(long, value_name = "DURATION")]
+    every: Option<String>,
+    /// Retention period of daily and manual snapshots (initially 7d)
+    #[arg(long, value_name = "DURATION")]
+    keep: Option<String>,
+    /// Maximum time for which a snapshot may freeze containers before it fails (initially 2s)
+    #[arg(long, value_name = "DURATION")]
+    max_freeze: Option<String>,
+    /// Dump command to use instead of a freeze. The command must print a tar archive of the
+    /// volume's contents. An empty value removes the command
+    #[arg(long)]
+    command: Option<String>,
+}
+
+pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failure> {
+    let mut captured: Vec<String> = Vec::new();
+    context
+        .each(&args.volumes, async |volume| {
+            // A snapshot includes the volumes that are mounted together.
+            if captured.contains(volume) {
+                return Ok(());
+            }
+            let started = context.client.start_snapshot(volume).await?;
+            let done = operation::watch(context, started).await?;
+            captured.extend_from_slice(&done.volumes);
+            let id = done.snapshot.as_deref().unwrap_or_default();
+            let text = format!("snapshot {id} of {} saved", done.volumes.join(", "));
+            if let Ok(list) = context.client.snapshots(Some(volume)).await
+                && list.items.iter().any(|one| one.id == id && one.stored_on == [done.node.as_str()])
+            {
+                context.print_status(&format!(
+                    "warning: the snapshot is stored only on node {} and will not survive the loss of its disk",
+                    done.node
+                ));
+            }
+            context.show(&done, id, text)
+        })
+        .await
+}
+
+pub(super) async fn list(args: &ListArgs, context: &Context) -> Result<(), Failure> {
+    let list = context.client.snapshots(args.volume.as_deref()).await?;
+    let mut table = context
+        .table(&list.items, |one| &one.id)
+        .column("ID", |one| &one.id)
+        .column("VOLUME", |one| &one.volume)
+        .column("AGE", |one| context.ago(&one.taken))
+        .wide("TAKEN", |one| &one.taken)
+        .column("TRIGGER", |one| one.trigger)
+        .column("SIZE", |one| bytes(one.bytes))
+        .column("FREEZE", |one| optional(one.freeze_ms.map(duration)))
+        .column("STORED ON", locations);
+    if list.items.iter().any(|one| one.expires.is_some()) {
+        table = table.column("EXPIRES IN", |one| {
+            optional(one.expires.as_ref().map(|at| context.until(at)))
+        });
+    }
+    context.list(&list, &table, "no snapshots")
+}
+
+pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
+    let update = PolicyUpdate {
+        every: args.every,
+        keep: args.keep,
+        max_freeze: args.max_freeze,
+        command: args.command,
+    };
+    if let Err((field, error)) = SnapshotPolicy::default().updated(&update) {
+        let flag = field.replace('_', "-");
+        return Err(Failure::usage(format!("--{flag} {error}")));
+    }
+    let policy = context
+        .client
+        .set_snapshot_policy(&args.volume, &update)
+        .await?;
+    let text = format!("snapshots of volume {}: {}", args.volume, describe(&policy));
+    context.show(&policy, &args.volume, text)
+}
+
+/// Points out that the former data of a removed or accepted volume can still be restored.
+pub(super) async fn note_retention(volume: &str, context: &Context) {
+    if let Ok(list) = context.client.snapshots(Some(volume)).await
+        && list.items.first().is_some_and(|one| one.expires.is_some())
+    {
+        let days = RETIRED_RETENTION.as_secs() / 86_400;
+        context.print_status(&format!(
+            "note: existing snapshots are kept for {days} days; see `maelctl volume snapshots {volume}`"
+        ));
+    }
+}
+
+pub(super) fn describe(policy: &SnapshotPolicyView) -> String {
+    let every = policy
+        .every_ms
+        .map_or_else(|| "off".to_owned(), |ms| format!("every {}", duration(ms)));
+    let method = if policy.has_command {
+        "dump command".to_owned()
+    } else {
+        format!("max freeze {}", duration(policy.max_freeze_ms))
+    };
+    format!("{every}, keep {}, {method}", age(policy.keep_ms))
+}
+
+pub(super) fn locations(snapshot: &SnapshotView) -> String {
+    let damaged = snapshot
+        .damaged_on
+        .iter()
+        .map(|at| format!("{at} (damaged)"));
+    Vec::from_iter(snapshot.stored_on.iter().cloned().chain(damaged)).join(",")
+}
+
+fn duration(ms: u64) -> String {
+    format_duration(Duration::from_millis(ms))
+}

@@ -1,0 +1,144 @@
+//! Handlers that take, list and configure volume snapshots, and report volume operations.
+
+use axum::extract::{Path, State};
+
+use super::access::Caller;
+use super::{ApiContext, ApiResult, Context};
+use crate::admin::api::{
+    ApiError, ErrorCode, List, NodeOutage, OperationView, SnapshotPolicyView, SnapshotQuery,
+    SnapshotView,
+};
+use crate::admin::server::{Json, JsonBody, Name, Query};
+use crate::base::id::NodeId;
+use crate::daemon::monitor::volumes::{node_name, outage, snapshot_view};
+use crate::daemon::rpc::snapshots::{GetOperation, StartSnapshot};
+use crate::daemon::rpc::volumes::volume_users;
+use crate::daemon::snapshots::{self, operation};
+use crate::model::snapshot::{PolicyUpdate, Snapshot, Trigger};
+use crate::registry::rows::snapshot_policies;
+
+/// Lists snapshots by volume, newest first, including those of recently deleted volumes.
+#[utoipa::path(
+    get,
+    path = "/v1/snapshots",
+    params(SnapshotQuery),
+    responses((status = 200, body = List<SnapshotView>))
+)]
+pub(super) async fn list_snapshots(
+    State(context): Context,
+    Query(query): Query<SnapshotQuery>,
+) -> ApiResult<List<SnapshotView>> {
+    let caller = Caller::current()?;
+    let mut found: Vec<(String, Snapshot)> = Vec::new();
+    for (volume, history) in context.catalog.read().snapshots.iter() {
+        if query.volume.as_ref().is_none_or(|wanted| wanted == volume) {
+            let visible = history.snapshots.iter().filter(|one| {
+                caller.has(volume) || one.components.iter().any(|user| caller.has(user.as_str()))
+            });
+            found.extend(visible.map(|one| (volume.clone(), one.clone())));
+        }
+    }
+    if let Some(volume) = query.volume.filter(|_| found.is_empty()) {
+        require_volume(&context, &volume)?;
+    }
+    let views = found
+        .iter()
+        .map(|(volume, one)| snapshot_view(&context, volume, one));
+    Ok(context.list(views.collect()))
+}
+
+/// Starts an asynchronous snapshot of a volume and of the volumes that are mounted together with it.
+#[utoipa::path(
+    post,
+    path = "/v1/volumes/{name}/snapshots",
+    responses((status = 200, body = OperationView))
+)]
+pub(super) async fn start_snapshot(
+    State(context): Context,
+    Name(name): Name<String>,
+    _: Query<()>,
+) -> ApiResult<OperationView> {
+    context.may_change_volume(&name)?;
+    require_volume(&context, &name)?;
+    let Some(node) = snapshots::owners(&context.catalog.read()).remove(&name) else {
+        let message = format!("volume {name} has no data that is pinned to one node");
+        let hint = "its component has not started yet, or has a separate volume on each node";
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+    };
+    let request = StartSnapshot {
+        volumes: [name.clone()].into(),
+        trigger: Trigger::Manual,
+    };
+    let started = context.cluster.call(node, &request).await;
+    started
+        .map_err(|_| unreachable(&context, &name, node))?
+        .map(Json)
+}
+
+/// Changes the snapshot settings of a volume, and returns the resulting settings.
+#[utoipa::path(
+    patch,
+    path = "/v1/volumes/{name}/policy",
+    request_body = PolicyUpdate,
+    responses((status = 200, body = SnapshotPolicyView))
+)]
+pub(super) async fn set_snapshot_policy(
+    State(context): Context,
+    Name(name): Name<String>,
+    _: Query<()>,
+    body: JsonBody,
+) -> ApiResult<SnapshotPolicyView> {
+    // This includes the right to exec into the volume's components, which a dump command amounts to.
+    context.may_change_volume(&name)?;
+    require_volume(&context, &name)?;
+    let update: PolicyUpdate = body.read()?;
+    let before = context.catalog.read().snapshot_policies.get(&name);
+    let policy = before
+        .updated(&update)
+        .map_err(|(field, error)| ApiError::invalid(format!("{field} {error}")))?;
+    if policy != before {
+        context.edit(snapshot_policies::put(name, update)).await?;
+    }
+    Ok(Json(policy.into()))
+}
+
+/// Returns the status of a snapshot, restore or other operation on a volume. A node forgets its
+/// operations when it restarts.
+#[utoipa::path(
+    get,
+    path = "/v1/volumes/{name}/operations/{id}",
+    params(("id" = String, Path, description = "The ID of the operation")),
+    responses((status = 200, body = OperationView))
+)]
+pub(super) async fn get_operation(
+    State(context): Context,
+    Path((name, id)): Path<(String, String)>,
+    _: Query<()>,
+) -> ApiResult<OperationView> {
+    let unknown = || ApiError::not_found("operation", &id, std::iter::empty());
+    let node = operation::node_of(&id).ok_or_else(unknown)?;
+    let found = context.cluster.call(node, &GetOperation(id.clone())).await;
+    let found = found.map_err(|_| unreachable(&context, &name, node))?;
+    let found = found.filter(|one| one.volumes.contains(&name));
+    found.map(Json).ok_or_else(unknown)
+}
+
+fn require_volume(context: &ApiContext, name: &str) -> Result<(), ApiError> {
+    let known = volume_users(&context.catalog);
+    if known.contains_key(name) {
+        return Ok(());
+    }
+    Err(ApiError::not_found(
+        "volume",
+        name,
+        known.keys().map(String::as_str),
+    ))
+}
+
+/// The error for a request that the node with a volume did not respond to.
+pub(super) fn unreachable(context: &ApiContext, volume: &str, node: NodeId) -> ApiError {
+    let outage = outage(context, node).unwrap_or(NodeOutage::Unresponsive);
+    let message = format!("node {} is {outage}", node_name(context, volume, node));
+    ApiError::new(ErrorCode::Unavailable, message)
+        .hint("`maelctl volume ls` shows its volumes and their latest snapshots")
+}

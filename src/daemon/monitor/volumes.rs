@@ -1,0 +1,366 @@
+//! Derives the snapshot status of volumes, and their problems, from replicated state. It is
+//! therefore also available while a volume's node is down.
+
+use std::time::Duration;
+
+use crate::admin::api::{NodeOutage, ProtectionState, ProtectionView, SnapshotView, rfc3339};
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::daemon::agent::Services;
+use crate::daemon::snapshots;
+use crate::model::alert::{LocalProblem, ProblemKind};
+use crate::model::snapshot::{
+    Location, Protection, REPLICAS, RETIRED_RETENTION, Replica, Snapshot,
+};
+use crate::model::units::format_duration;
+
+/// The snapshot status of one volume.
+#[derive(Debug)]
+pub(crate) struct VolumeStatus {
+    pub(crate) name: String,
+    pub(crate) node: NodeId,
+    node_name: String,
+    pub(super) outage: Option<NodeOutage>,
+    /// Allocated size when it was last measured.
+    pub(crate) bytes: Option<u64>,
+    protection: Protection,
+    /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
+    snapshot: Option<SnapshotView>,
+}
+
+/// Returns the status of every volume that gets snapshots.
+pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
+    let owners = snapshots::owners(&services.catalog.read());
+    let removed = services.node_bindings.removed.borrow().clone();
+    let status = |(name, node): (String, NodeId)| {
+        let outage = outage(services, node);
+        let counts = |replica: &Replica| match replica.location {
+            Location::Node(at) if removed.contains(&at) => false,
+            at @ (Location::Node(_) | Location::Offsite) => {
+                outage.is_none() || at != Location::Node(node) && !replica.is_damaged
+            }
+        };
+        let (latest, bytes) =
+            services
+                .catalog
+                .read()
+                .snapshots
+                .get(&name)
+                .map_or((None, None), |history| {
+                    let latest = history
+                        .restore_points()
+                        .find(|one| one.retired.is_none() && one.replicas.iter().any(counts))
+                        .cloned();
+                    (latest, history.status.as_ref().and_then(|one| one.bytes))
+                });
+        VolumeStatus {
+            node_name: node_name(services, &name, node),
+            bytes: bytes.or_else(|| latest.as_ref().map(|one| one.bytes)),
+            protection: snapshots::protection(services, &name, node),
+            snapshot: latest.map(|one| snapshot_view(services, &name, &one)),
+            name,
+            node,
+            outage,
+        }
+    };
+    owners.into_iter().map(status).collect()
+}
+
+/// Whether a node is down or removed.
+pub(crate) fn outage(services: &Services, node: NodeId) -> Option<NodeOutage> {
+    if services.node_bindings.removed.borrow().contains(&node) {
+        return Some(NodeOutage::Removed);
+    }
+    let is_live = node == services.me.node || services.cluster.live_peer(node).is_some();
+    (!is_live).then_some(NodeOutage::Down)
+}
+
+/// The name of a volume's node. The node binding remembers it after the node was removed.
+pub(crate) fn node_name(services: &Services, volume: &str, node: NodeId) -> String {
+    let binding = services
+        .catalog
+        .read()
+        .node_bindings
+        .having(volume)
+        .find(|(_, one)| one.node == node);
+    match binding {
+        Some((_, binding)) => services.node_bindings.with(|nodes| nodes.name_of(&binding)),
+        None => services.cluster.name(node),
+    }
+}
+
+pub(crate) fn snapshot_view(
+    services: &Services,
+    volume: &str,
+    snapshot: &Snapshot,
+) -> SnapshotView {
+    let locations = |is_damaged| {
+        let replicas = snapshot
+            .replicas
+            .iter()
+            .filter(|one| one.is_damaged == is_damaged);
+        let names = replicas.filter_map(|one| match one.location {
+            Location::Node(node) => match outage(services, node) {
+                Some(NodeOutage::Removed) => None,
+                // Restoring a cluster marks the replicas on all of its former nodes as damaged.
+                Some(_) if is_damaged => None,
+                _ => Some(services.cluster.name(node)),
+            },
+            Location::Offsite => Some("off-site".to_owned()),
+        });
+        let mut names = Vec::from_iter(names);
+        names.sort();
+        names
+    };
+    SnapshotView {
+        id: snapshot.id.clone(),
+        volume: volume.to_owned(),
+        taken: rfc3339(snapshot.taken),
+        verified: rfc3339(snapshot.verified),
+        trigger: snapshot.trigger,
+        bytes: snapshot.bytes,
+        freeze_ms: snapshot.freeze_ms,
+        stored_on: locations(false),
+        damaged_on: locations(true),
+        expires: snapshot
+            .retired
+            .map(|at| rfc3339(at.after(RETIRED_RETENTION))),
+    }
+}
+
+impl VolumeStatus {
+    pub(crate) fn view(&self, services: &Services) -> ProtectionView {
+        let (state, reason) = self.state();
+        ProtectionView {
+            state,
+            reason,
+            snapshot: self.snapshot.clone(),
+            policy: services
+                .catalog
+                .read()
+                .snapshot_policies
+                .get(&self.name)
+                .into(),
+        }
+    }
+
+    /// The state, and why the volume is not fully protected.
+    pub(super) fn state(&self) -> (ProtectionState, Option<String>) {
+        use ProtectionState as State;
+        let node = &self.node_name;
+        let (state, reason) = match (self.outage, &self.protection) {
+            (Some(_), _) if self.snapshot.is_some() => return (State::Restorable, None),
+            (Some(_), _) => (
+                State::Unprotected,
+                format!("no snapshot is stored outside node {node}"),
+            ),
+            (None, Protection::Protected) => return (State::Protected, None),
+            (None, Protection::Pending) => return (State::Pending, None),
+            (None, Protection::Disabled) => return (State::Off, None),
+            (None, Protection::LocalOnly) => (
+                State::LocalOnly,
+                format!(
+                    "snapshots are stored only on node {node} and will not survive the loss of its \
+                     disk; add a node with restic, or run `maelctl offsite put`"
+                ),
+            ),
+            (None, Protection::Unsupported(why)) => {
+                (State::Unprotected, format!("{why} on node {node}"))
+            }
+            (None, Protection::Failing(error)) => (State::Failing, error.clone()),
+            (None, Protection::Overdue(cause)) => (
+                State::Overdue,
+                cause.clone().unwrap_or_else(|| {
+                    format!("node {node} has completed none for three intervals")
+                }),
+            ),
+        };
+        (state, Some(reason))
+    }
+
+    /// The period whose writes a restore could lose. An unchanged volume needs no new snapshot, so
+    /// this counts from the last comparison.
+    pub(super) fn snapshot_age(&self, now: Wall) -> Option<Duration> {
+        Some(now.since(Wall::parse(&self.snapshot.as_ref()?.verified)?))
+    }
+
+    /// Rounded up to minutes, because every change of a problem's text is written to disk.
+    fn describe_age(&self, now: Wall) -> Option<String> {
+        let minutes = self.snapshot_age(now)?.as_secs().div_ceil(60).max(1);
+        Some(format_duration(Duration::from_secs(minutes * 60)))
+    }
+
+    pub(super) fn problem(&self, now: Wall) -> Option<LocalProblem> {
+        // The node's own problem covers an outage.
+        if self.outage.is_some() {
+            return None;
+        }
+        let reason = self.state().1.unwrap_or_default();
+        let cause = match self.protection {
+            Protection::Disabled => return None,
+            Protection::Failing(_) => format!("The last attempt failed: {reason}"),
+            Protection::Overdue(_) => format!("Snapshots are overdue: {reason}"),
+            // Without earlier snapshots this is a choice of setup, as on a developer's machine.
+            Protection::Unsupported(_) if self.snapshot.is_none() => return None,
+            Protection::Unsupported(_) => format!("Snapshots have stopped: {reason}"),
+            Protection::Protected | Protection::Pending | Protection::LocalOnly => {
+                let SnapshotView {
+                    id,
+                    stored_on,
+                    damaged_on,
+                    ..
+                } = self.snapshot.as_ref()?;
+                if damaged_on.is_empty() || stored_on.len() >= REPLICAS {
+                    return None;
+                }
+                let nodes = damaged_on.join(", ");
+                format!("Snapshot {id} is damaged or missing on {nodes}; check the disk there")
+            }
+        };
+        let text = match self.describe_age(now) {
+            Some(age) => format!("{cause}. The latest snapshot is {age} old."),
+            None => format!("{cause}. The volume has no snapshot."),
+        };
+        Some(LocalProblem {
+            kind: ProblemKind::Snapshot,
+            subject: self.name.clone(),
+            since: now,
+            text,
+        })
+    }
+}
+
+/// Describes how to recover the volumes of a lost node. Returns the text and, if any volume has a
+/// snapshot, the restore command. The command comes first, because notifications are truncated.
+pub(super) fn recovery(lost: &[&VolumeStatus], now: Wall) -> (String, Option<String>) {
+    let (mut names, mut ages, mut without) = (Vec::new(), Vec::new(), Vec::new());
+    for volume in lost {
+        if let Some(age) = volume.describe_age(now) {
+            names.push(volume.name.as_str());
+            ages.push(format!("{} {age}", volume.name));
+        } else {
+            without.push(volume.name.as_str());
+        }
+    }
+    let command = lost.first().filter(|_| !names.is_empty()).map(|first| {
+        if without.is_empty() {
+            format!("maelctl volume restore --from {}", first.node_name)
+        } else {
+            format!("maelctl volume restore {}", names.join(" "))
+        }
+    });
+    let mut text = String::new();
+    if let Some(command) = &command {
+        let ages = ages.join(", ");
+        text = format!(" If the node will not return, run `{command}`. Snapshot age: {ages}.");
+    }
+    if !without.is_empty() {
+        let names = without.join(", ");
+        text.push_str(&format!(" Volumes without a snapshot elsewhere: {names}."));
+    }
+    (text, command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::snapshot::{SnapshotSupport, Trigger};
+
+    const NOW: Wall = Wall(72 * 60_000);
+
+    /// A volume on `n1` that still matched its snapshot 12 minutes ago.
+    fn volume(protection: Protection) -> VolumeStatus {
+        let snapshot = SnapshotView {
+            id: "0a1b2c3d".to_owned(),
+            volume: "data".to_owned(),
+            taken: rfc3339(Wall(0)),
+            verified: rfc3339(Wall(60 * 60_000)),
+            trigger: Trigger::Scheduled,
+            bytes: 1,
+            freeze_ms: None,
+            stored_on: vec!["n2".to_owned()],
+            damaged_on: Vec::new(),
+            expires: None,
+        };
+        VolumeStatus {
+            name: "data".to_owned(),
+            node: NodeId(1),
+            node_name: "n1".to_owned(),
+            outage: None,
+            bytes: None,
+            protection,
+            snapshot: Some(snapshot),
+        }
+    }
+
+    fn text(volume: &VolumeStatus) -> String {
+        volume.problem(NOW).expect("a problem").text
+    }
+
+    #[test]
+    fn failing_and_overdue_snapshots_are_problems_unless_the_node_is_down() {
+        let cause = || "the disk is full".to_owned();
+        for protection in [
+            Protection::Failing(cause()),
+            Protection::Overdue(Some(cause())),
+        ] {
+            let mut volume = volume(protection);
+            assert!(text(&volume).ends_with("the disk is full. The latest snapshot is 12m old."));
+            volume.outage = Some(NodeOutage::Down);
+            assert_eq!(volume.problem(NOW), None);
+        }
+        for protection in [
+            Protection::Disabled,
+            Protection::Pending,
+            Protection::LocalOnly,
+        ] {
+            assert_eq!(volume(protection).problem(NOW), None);
+        }
+    }
+
+    #[test]
+    fn missing_restic_is_a_problem_only_if_the_volume_had_snapshots() {
+        let mut volume = volume(Protection::Unsupported(SnapshotSupport::NoRestic));
+        assert!(text(&volume).contains("not installed on node n1"));
+        volume.snapshot = None;
+        assert_eq!(volume.problem(NOW), None);
+        assert_eq!(volume.state().0, ProtectionState::Unprotected);
+    }
+
+    #[test]
+    fn damaged_replica_is_a_problem_until_it_is_replaced() {
+        let mut volume = volume(Protection::Protected);
+        assert_eq!(volume.problem(NOW), None);
+        volume
+            .snapshot
+            .as_mut()
+            .expect("a snapshot")
+            .damaged_on
+            .push("n3".to_owned());
+        assert!(text(&volume).contains("0a1b2c3d is damaged or missing on n3"));
+        volume
+            .snapshot
+            .as_mut()
+            .expect("a snapshot")
+            .stored_on
+            .push("n4".to_owned());
+        assert_eq!(volume.problem(NOW), None);
+    }
+
+    #[test]
+    fn restore_command_covers_only_volumes_with_a_snapshot() {
+        let data = volume(Protection::Protected);
+        let cache = VolumeStatus {
+            name: "cache".to_owned(),
+            snapshot: None,
+            ..volume(Protection::Disabled)
+        };
+        let (text, _) = recovery(&[&data], NOW);
+        assert!(text.ends_with("`maelctl volume restore --from n1`. Snapshot age: data 12m."));
+        let (text, command) = recovery(&[&cache, &data], NOW);
+        assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
+        assert!(text.ends_with("without a snapshot elsewhere: cache."));
+        assert_eq!(recovery(&[&cache], NOW).1, None);
+        assert_eq!(recovery(&[], NOW), (String::new(), None));
+    }
+}
