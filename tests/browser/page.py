@@ -203,6 +203,7 @@ class Play:
 
     async def other_views(self):
         for path, selector in [('/schedules', 'td .bad'), ('/nodes', 'td :text("serves this page")'),
+                               ('/volumes', ':text("No component has a volume")'),
                                ('/events/checkout', '.entry :text("rolled back")'),
                                ('/logs?grep=space', f'.log :text("{MARKUP}")'),
                                ('/c/backup?at=0m', 'td .bad'), (f'/c/{MARKUP}', f'h1:text("{MARKUP}")')]:

@@ -224,7 +224,7 @@ fn is_dashboard_path(target: &str) -> bool {
         | [
             "",
             "v1",
-            "overview" | "live" | "history" | "logs" | "events",
+            "overview" | "live" | "history" | "logs" | "events" | "volumes",
         ] => true,
         ["", "page", file] => file.split('.').all(is_name),
         ["", "v1", "components", name, "revisions" | "paths"]

@@ -1,9 +1,9 @@
-// The views that list one kind of thing: schedules, queues and nodes.
+// The views that list one kind of thing: schedules, queues, nodes and volumes.
 
-import { cluster, named, now } from './cluster.js';
+import { cluster, fetchJson, named, now, resource } from './cluster.js';
 import { h } from './dom.js';
-import { command, componentLink, emptyView, icon, link, meter, table, titleBar } from './parts.js';
-import { bytes, counted, duration, percent, shell, when, whole } from './words.js';
+import { command, componentLink, emptyView, icon, link, loaded, meter, table, titleBar } from './parts.js';
+import { ago, bytes, counted, duration, percent, shell, when, whole } from './words.js';
 
 /** The open problems of these kinds that concern one of the subjects. */
 function problemsOf(kinds, ...subjects) {
@@ -159,5 +159,42 @@ function nodeCells(node, instances) {
         .map((component, index) => [index > 0 && ', ', h('a', { href: link(['c', component]) }, component)]),
       components.length > 6 && h('span.soft', ` and ${components.length - 6} more`),
     ),
+  ];
+}
+
+export const volumesView = {
+  title: () => 'Volumes',
+  command: () => 'maelctl volume ls',
+  draw() {
+    const volumes = resource('volumes', 5000, async (signal) => (await fetchJson('volumes', {}, signal)).items);
+    const columns = ['Volume', 'Node', '>Size', 'Last snapshot', 'Stored on', 'Protection'];
+    return [
+      titleBar('Volumes'),
+      loaded(volumes, 'No component has a volume yet.', (items) => table('Volumes', columns, items.map(volumeCells))),
+    ];
+  },
+};
+
+function volumeCells(volume) {
+  const { name, node, node_outage, components, missing, moving, stale } = volume;
+  const { state, reason, snapshot } = volume.protection ?? {};
+  const sign = { protected: 'good', failing: 'bad', overdue: 'bad' }[state] ?? 'unknown';
+  const users = components.map((user, index) => [index > 0 && ', ', h('a', { href: link(['c', user]) }, user)]);
+  const fault = node_outage ?? (missing && 'volume is missing');
+  return [
+    [h('b', name), h('p.soft.reason', users)],
+    [
+      node,
+      fault && h('p.bad', icon('bad'), ` ${fault}`),
+      (moving || stale) && h('p.soft', moving ? 'moving' : 'stale copy'),
+    ],
+    volume.bytes !== undefined && bytes(volume.bytes),
+    snapshot ? [ago(Date.parse(snapshot.verified)), h('p.soft', snapshot.id)] : state && h('span.soft', 'none'),
+    snapshot && [snapshot.stored_on.join(', '), snapshot.damaged_on.map((at) => h('p.bad', `${at} (damaged)`))],
+    state && [
+      h('span', { class: sign === 'bad' && 'bad' }, icon(sign), ` ${state.replace('-', ' ')}`),
+      reason && h('p.soft.reason', reason),
+      snapshot && (missing || state === 'restorable') && h('p', command(shell('maelctl', 'volume', 'restore', name))),
+    ],
   ];
 }

@@ -7,7 +7,7 @@ import { cluster, dropUnusedResources, now, redraw, start } from './cluster.js';
 import { componentView } from './component.js';
 import { h, render } from './dom.js';
 import { eventsView, logsView } from './journal.js';
-import { nodesView, queuesView, schedulesView } from './lists.js';
+import { nodesView, queuesView, schedulesView, volumesView } from './lists.js';
 import { nowView } from './now.js';
 import { advice, command, icon, link } from './parts.js';
 import { exactClock, parseTime, shell, when } from './words.js';
@@ -19,6 +19,7 @@ const TABS = [
   ['events', 'Events', eventsView],
   ['logs', 'Logs', logsView],
   ['nodes', 'Nodes', nodesView],
+  ['volumes', 'Volumes', volumesView],
 ];
 
 const element = (selector) => document.querySelector(selector);

@@ -83,6 +83,9 @@ function checks() {
   const failures = total.errors ? `${percent(errorShare(total))} fail` : symptom;
   const idle = has('errors') ? 'no responses now' : 'no requests now';
   const runs = has('missing-run') ? 'a run is missing' : `${failed || 'none'} failed last time`;
+  const volumes = Object.values(overview.volumes);
+  const safe = volumes.filter((state) => state === 'protected' || state === 'restorable').length;
+  const protection = `${safe} of ${counted(volumes.length, 'volume')} protected`;
   return h(
     'ul.checks',
     check(has('node', 'clock'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
@@ -95,6 +98,7 @@ function checks() {
       check(has('failed-run', 'missing-run'), '#/schedules', `${counted(schedules.length, 'schedule')}, ${runs}`),
     queues.length > 0 &&
       check(has('queue', 'dead-letter'), '#/queues', counted(sum(queues, 'waiting'), 'message waits', 'messages wait')),
+    volumes.length > 0 && check(has('snapshot'), '#/volumes', protection, safe < volumes.length),
     check(has('disk'), '#/nodes', has('disk') ? 'a disk is nearly full' : 'disks have room'),
   );
 }

@@ -49,17 +49,14 @@ export function command(text) {
 
 /** An open problem: what, since when, what changed just before, and what to do. */
 export function problemCard(problem, heading) {
-  const { before, commands } = problem;
+  const { before, commands, component, what } = problem;
+  const view = what === 'volume' ? ['volumes'] : component ? ['c', component] : ['nodes'];
   return h(
     'div.problem',
     { key: problem.key, 'data-problem': problem.key },
     h(
       'div',
-      h(
-        heading,
-        icon('bad', 'Problem:'),
-        h('a', { href: link(problem.component ? ['c', problem.component] : ['nodes']) }, problem.title),
-      ),
+      h(heading, icon('bad', 'Problem:'), h('a', { href: link(view) }, problem.title)),
       h('p', 'Since ', h('b', when(problem.since)), `, ${ago(problem.since)}. ${problem.text}`),
       before && h('p', `Just before, at ${when(before.at, exactClock)}: `, h('b', eventSentence(before))),
     ),
