@@ -360,7 +360,10 @@ fn while_down(cluster: &mut Cluster, engine: &mut Engine, change: impl FnOnce(&m
 /// Waits until db fails to start for this reason, then runs the command that the error suggests.
 fn follow_remedy(node: &Daemon, reason: &str) {
     let remedy = ["volume", "accept", "data", "--on", "n0"];
-    let error = format!("{reason} on node n0; run `maelctl {}`", remedy.join(" "));
+    let error = format!(
+        "{reason} on node n0; run `maelctl volume restore data`, or `maelctl {}`",
+        remedy.join(" ")
+    );
     node.until(&error, || {
         node.api("GET", "/v1/components/db", "").1.contains(&error)
     });

@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         String::new()
     } else {
         format!(
-            "; not in it: the data of the volumes {}",
+            "; not in it: the data of the volumes {} (`maelctl offsite` backs up named volumes too)",
             volumes.join(", ")
         )
     };

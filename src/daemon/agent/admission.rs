@@ -81,12 +81,19 @@ impl AdmissionHandle {
         if self.view.can_wait(component) || can_now() {
             return Ok(());
         }
+        let placement = self.view.placement();
+        let mut reason = placement.explain_no_fit(&scheduler::needs(component));
+        if let Some(binding) = &component.home
+            && let Some(volume) = binding.volumes.first()
+            && !self.view.status().nodes.contains_key(&binding.node)
+        {
+            let node = &binding.name;
+            reason =
+                format!("{reason}; if node {node} is lost, run `maelctl volume restore {volume}`");
+        }
         Err(Failure::Nowhere {
             component: component.name.clone(),
-            reason: self
-                .view
-                .placement()
-                .explain_no_fit(&scheduler::needs(component)),
+            reason,
         })
     }
 

@@ -18,13 +18,13 @@ use crate::runtime::{Runtime, RuntimeError, VolumeState};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
     #[error(
-        "volume {volume} is missing on node {node}; run `maelctl volume accept {volume} --on {node}` \
-         after restoring it there, or to continue without its data"
+        "volume {volume} is missing on node {node}; run `maelctl volume restore {volume}`, or \
+         `maelctl volume accept {volume} --on {node}` to continue without its data"
     )]
     Missing { volume: String, node: String },
     #[error(
-        "volume {volume} was removed and recreated on node {node}; run `maelctl volume accept \
-         {volume} --on {node}` after restoring it there, or to continue without its data"
+        "volume {volume} was removed and recreated on node {node}; run `maelctl volume restore \
+         {volume}`, or `maelctl volume accept {volume} --on {node}` to use it as it is"
     )]
     Recreated { volume: String, node: String },
     #[error(

@@ -85,15 +85,15 @@ fn unanswered(
     let name = binding.map(|(_, binding)| node_bindings.with(|places| places.name_of(&binding)));
     let name = name.unwrap_or_else(|| node.to_string());
     let (code, what, hint) = if node_bindings.removed.borrow().contains(&node) {
-        let hint = "let its machine join again, or restore the volume on another node and run \
-                    `maelctl comp set NAME --constraint node=OTHER`";
+        let hint =
+            "let its machine join again, or restore a snapshot with `maelctl volume restore`";
         (ErrorCode::Conflict, "was removed", hint)
     } else if is_alive {
         let hint = "the same command shows whether the move has begun";
         let what = "does not answer";
         (ErrorCode::Timeout, what, hint)
     } else {
-        let hint = "only that node has the data; start it again";
+        let hint = "start that node, or restore a snapshot with `maelctl volume restore`";
         (ErrorCode::Unavailable, "is down", hint)
     };
     let message = format!("volume {volume} is on node {name}, which {what}");

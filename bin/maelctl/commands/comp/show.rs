@@ -38,7 +38,13 @@ fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
         [] => "a constraint names it".to_owned(),
         volumes => format!("it has the volume {}", volumes.join(", ")),
     };
-    let removed = if binding.removed {
+    let removed = if binding.removed && !binding.volumes.is_empty() {
+        format!(
+            "; that node was removed, so the component waits until its machine joins again, or until \
+             you run `maelctl volume restore {}`",
+            binding.volumes.join(" ")
+        )
+    } else if binding.removed {
         format!(
             "; that node was removed, so the component waits until its machine joins again, or until \
              `maelctl comp set {component} --constraint node=OTHER` starts it on another node with \

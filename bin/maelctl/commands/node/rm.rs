@@ -14,8 +14,7 @@ use crate::exit::Failure;
                   existing join tokens. If someone else may have access to the node's disk, also \
                   run `maelctl cluster rotate`. To reuse the machine, join it again with an empty \
                   data directory and a new token. Components whose volumes are on the removed \
-                  machine stay stopped until it rejoins, so that they never start without their \
-                  data."
+                  machine stay stopped until it rejoins or you run `maelctl volume restore`."
 )]
 pub(crate) struct Args {
     /// Names or IDs of the nodes
@@ -42,11 +41,11 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
         };
         context.print_status(&format!(
             "component {name} had its data on {node} (volume {volumes}). It starts nowhere until that \
-             machine joins again with its volumes. To start it on another node, with whatever is \
-             there: `maelctl comp set {name} --constraint node=OTHER`",
+             machine joins again with its volumes. To start it on another node from the latest \
+             snapshot: `maelctl volume restore {volumes}`",
             name = component.name,
             node = binding.node,
-            volumes = binding.volumes.join(", "),
+            volumes = binding.volumes.join(" "),
         ));
     }
     Ok(())

@@ -50,7 +50,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     if finished.state == MoveState::Stalled {
         let text = format!("node {from}, which has volume {volume}, is down");
         let hint =
-            "the move ends when that node is back; `maelctl volume ls` then shows the result";
+            "the move ends when that node is back; if it is lost, run `maelctl volume restore`";
         return Err(Failure::new(Exit::Failure, text).hint(hint));
     }
     if let Some(problem) = &finished.problem {
