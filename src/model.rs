@@ -25,6 +25,7 @@ pub mod schedule;
 pub mod schema;
 pub mod session;
 pub mod shell_words;
+pub mod snapshot;
 pub mod source;
 pub mod suggest;
 pub mod terminal;

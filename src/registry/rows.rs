@@ -35,6 +35,9 @@ pub(crate) mod releases;
 pub(crate) mod revisions;
 pub(crate) mod runs;
 pub(crate) mod settings;
+pub(crate) mod snapshot_keys;
+pub(crate) mod snapshot_policies;
+pub(crate) mod snapshots;
 pub(crate) mod sources;
 pub(crate) mod tls_keys;
 pub(crate) mod tokens;
@@ -169,6 +172,9 @@ kinds! {
     image_volumes: ImageVolumeRows,
     volume_claims: VolumeClaimRows,
     volume_moves: VolumeMoveRows,
+    snapshots: SnapshotRows,
+    snapshot_keys: SnapshotKeyRows,
+    snapshot_policies: SnapshotPolicyRows,
     projects: ProjectRows,
     releases: ReleaseRows,
     alerts: AlertRows,

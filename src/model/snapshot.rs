@@ -1,0 +1,394 @@
+//! Volume snapshots: their settings, the record of each volume's snapshots, the schedule and
+//! retention.
+//!
+//! Only recorded snapshots count. A replica is recorded after restic has stored it completely, and
+//! repositories prune whatever is not recorded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Wall;
+
+mod policy;
+#[cfg(test)]
+mod tests;
+
+pub use policy::{PolicyUpdate, SnapshotPolicy};
+
+/// Number of other nodes that store each snapshot.
+pub const REPLICAS: usize = 2;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// How long the snapshots of a deleted volume are kept.
+pub const RETIRED_RETENTION: Duration = DAY.saturating_mul(7);
+
+/// Number of recent snapshots kept for each [`Trigger`].
+const KEEP_LAST: usize = 3;
+
+/// Maximum number of manual snapshots kept for [`SnapshotPolicy::keep`].
+const MANUAL_MAX: usize = 20;
+
+/// Delay before a volume's first snapshot, so that its application can initialize it.
+const INITIAL_DELAY: Duration = Duration::from_secs(300);
+
+/// Delay before missing replicas are replaced. Doubles with each unsuccessful attempt.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Number of intervals after which a snapshot is overdue.
+const OVERDUE_INTERVALS: u32 = 3;
+
+/// Why a snapshot was taken.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum Trigger {
+    Scheduled,
+    Manual,
+    /// Taken before a migration or an image change.
+    Release,
+    /// Holds the data that a restore or an import replaced.
+    Restore,
+}
+
+/// Where a replica is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Location {
+    Node(NodeId),
+    Offsite,
+}
+
+/// One stored copy of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    pub location: Location,
+    /// The snapshot's ID in the restic repository. Older restic versions report only a prefix.
+    pub restic_id: String,
+    /// Whether the repository failed verification or is missing. Such a replica is a last resort.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
+}
+
+/// A crash-consistent, point-in-time copy of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Eight hex digits, shared by the volumes that were captured together.
+    pub id: String,
+    /// The volume's restore epoch. Ranks the snapshots of a stale copy below current ones.
+    pub epoch: u64,
+    /// Orders the snapshots of an epoch without relying on clocks.
+    pub sequence: u64,
+    pub taken: Wall,
+    /// When the volume was last seen to have exactly this content.
+    pub verified: Wall,
+    /// The node that had the volume.
+    pub node: NodeId,
+    pub trigger: Trigger,
+    /// The components that mounted the volume.
+    pub components: BTreeSet<ComponentName>,
+    /// Allocated size of the volume.
+    pub bytes: u64,
+    /// Size of the volume including the holes of sparse files.
+    pub apparent_bytes: u64,
+    /// How long the volume's writers were frozen. `None` if no freeze was needed.
+    pub freeze_ms: Option<u64>,
+    /// Version of the staging copy. An equal version implies equal content.
+    pub version: u64,
+    /// ID of the key that encrypts the replicas on nodes.
+    pub key: String,
+    pub replicas: Vec<Replica>,
+    /// When the volume was deleted, or its loss was accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retired: Option<Wall>,
+}
+
+impl Snapshot {
+    /// The undamaged replica at a location.
+    pub fn replica(&self, location: Location) -> Option<&Replica> {
+        self.replicas
+            .iter()
+            .find(|replica| replica.location == location && !replica.is_damaged)
+    }
+
+    /// The locations of undamaged replicas that would survive the loss of `node`.
+    pub fn locations_outside(&self, node: NodeId) -> impl Iterator<Item = Location> {
+        self.replicas
+            .iter()
+            .filter(move |replica| !replica.is_damaged && replica.location != Location::Node(node))
+            .map(|replica| replica.location)
+    }
+}
+
+/// The state of a volume's snapshot schedule, written by the node that has the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleStatus {
+    pub node: NodeId,
+    pub epoch: u64,
+    /// When the node first saw the volume in this epoch.
+    pub since: Wall,
+    /// When the last attempt ended. Initially `since`.
+    pub attempted: Wall,
+    /// Allocated size of the volume at that time, if the node could measure it.
+    pub bytes: Option<u64>,
+    /// Why the last attempt stored no snapshot.
+    pub error: Option<String>,
+    /// Why the last attempt stored fewer replicas than it should have.
+    pub warning: Option<String>,
+    /// Consecutive attempts with an error or a warning.
+    pub failures: u32,
+}
+
+impl ScheduleStatus {
+    pub fn new(node: NodeId, epoch: u64, now: Wall) -> Self {
+        Self {
+            node,
+            epoch,
+            since: now,
+            attempted: now,
+            bytes: None,
+            error: None,
+            warning: None,
+            failures: 0,
+        }
+    }
+}
+
+/// Whether a node can take snapshots.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotSupport {
+    #[default]
+    #[strum(to_string = "snapshot support is unknown")]
+    Unknown,
+    #[strum(to_string = "snapshots are supported")]
+    Available,
+    #[strum(to_string = "restic 0.14 or later is not installed")]
+    NoRestic,
+    #[strum(to_string = "maelstromd does not run as root")]
+    NotRoot,
+    #[strum(to_string = "maelstromd does not use a local Docker engine")]
+    NoLocalEngine,
+}
+
+impl SnapshotSupport {
+    pub fn is_unknown(&self) -> bool {
+        *self == Self::Unknown
+    }
+
+    /// Whether the node can store replicas, which requires only restic.
+    pub fn can_store(self) -> bool {
+        !matches!(self, Self::Unknown | Self::NoRestic)
+    }
+}
+
+/// Whether a volume's data would survive the loss of its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Protection {
+    /// A recent snapshot is stored on another node or off-site.
+    Protected,
+    /// The first snapshot is not due yet.
+    Pending,
+    /// Recent snapshots exist, but only on the volume's own node.
+    LocalOnly,
+    /// Snapshots are turned off.
+    Disabled,
+    /// The volume's node cannot take snapshots.
+    Unsupported(SnapshotSupport),
+    /// The last attempt stored no snapshot, for this reason.
+    Failing(String),
+    /// No snapshot has reached another location for three intervals. Holds the cause, if known.
+    Overdue(Option<String>),
+}
+
+/// The recorded snapshots of one volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotHistory {
+    /// Newest first.
+    pub snapshots: Vec<Snapshot>,
+    /// `None` until a node has the volume, and after the volume was deleted.
+    pub status: Option<ScheduleStatus>,
+}
+
+impl SnapshotHistory {
+    /// Merges concurrently written histories, given newest first. The union may bring back an
+    /// expired snapshot until the next write, but never loses one.
+    pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Option<Self> {
+        siblings.into_iter().reduce(|newer, mut merged| {
+            for snapshot in newer.snapshots {
+                merged.insert(snapshot);
+            }
+            let statuses = merged.status.take().into_iter().chain(newer.status);
+            merged.status = statuses.max_by_key(|status| (status.epoch, status.attempted));
+            merged
+        })
+    }
+
+    /// Adds a snapshot, or adds its replicas if it is already recorded.
+    pub fn insert(&mut self, new: Snapshot) {
+        if let Some(known) = self.snapshots.iter_mut().find(|known| known.id == new.id) {
+            let is_replaced = |at| new.replicas.iter().any(|new| new.location == at);
+            known.replicas.retain(|old| !is_replaced(old.location));
+            known.replicas.extend(new.replicas);
+            known.verified = known.verified.max(new.verified);
+            known.retired = known.retired.max(new.retired);
+        } else {
+            self.snapshots.push(new);
+        }
+        self.snapshots.sort_by_key(|snapshot| {
+            let lifetime = snapshot.retired.unwrap_or(Wall(u64::MAX));
+            std::cmp::Reverse((lifetime, snapshot.epoch, snapshot.sequence, snapshot.taken))
+        });
+    }
+
+    pub fn next_sequence(&self) -> u64 {
+        let last = self.snapshots.iter().map(|one| one.sequence).max();
+        last.map_or(1, |last| last.saturating_add(1))
+    }
+
+    /// The snapshots that are eligible without an explicit ID, newest first. Data that a restore
+    /// replaced is excluded, so that repeating a restore does not undo it.
+    pub fn restore_points(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots
+            .iter()
+            .filter(|snapshot| snapshot.trigger != Trigger::Restore)
+    }
+
+    /// The snapshot that a restore uses by default.
+    pub fn latest(&self) -> Option<&Snapshot> {
+        self.restore_points().next()
+    }
+
+    /// The latest snapshot, unless the volume was deleted or restored since.
+    pub fn current(&self, epoch: u64) -> Option<&Snapshot> {
+        self.latest()
+            .filter(|snapshot| snapshot.retired.is_none() && snapshot.epoch == epoch)
+    }
+
+    /// The latest snapshot that can be restored without `node`.
+    pub fn latest_outside(&self, node: NodeId) -> Option<&Snapshot> {
+        self.restore_points()
+            .find(|snapshot| snapshot.locations_outside(node).next().is_some())
+    }
+
+    /// Finds a snapshot by its ID, or the latest one taken up to an RFC 3339 time.
+    pub fn find(&self, at: &str) -> Option<&Snapshot> {
+        match Wall::parse(at) {
+            // Times are displayed in whole seconds.
+            Some(time) => self
+                .restore_points()
+                .find(|snapshot| snapshot.taken.0 / 1000 <= time.0 / 1000),
+            None => self.snapshots.iter().find(|snapshot| snapshot.id == at),
+        }
+    }
+
+    /// Exempts the existing snapshots from rotation for [`RETIRED_RETENTION`], so that a new, empty
+    /// volume of the same name cannot displace them.
+    pub fn retire(&mut self, now: Wall) {
+        self.status = None;
+        for snapshot in &mut self.snapshots {
+            snapshot.retired.get_or_insert(now);
+        }
+    }
+
+    /// Applies the retention policy. Age is relative to the latest snapshot, so nothing expires
+    /// while snapshots fail.
+    pub fn expire(&mut self, policy: &SnapshotPolicy, now: Wall) {
+        let newest = self.latest().map_or(now, |snapshot| snapshot.taken);
+        let days_max = policy.keep.as_secs().div_ceil(DAY.as_secs()) as usize;
+        let (mut counts, mut days) = (BTreeMap::<Trigger, usize>::new(), BTreeSet::new());
+        let (mut most_copies, mut has_offsite) = (0, false);
+        self.snapshots.retain(|snapshot| {
+            if snapshot.replicas.is_empty() {
+                return false;
+            }
+            if let Some(retired) = snapshot.retired {
+                return now.since(retired) < RETIRED_RETENTION;
+            }
+            let count = counts.entry(snapshot.trigger).or_default();
+            *count += 1;
+            let is_recent = newest.since(snapshot.taken) <= policy.keep;
+            let mut keep = match snapshot.trigger {
+                Trigger::Scheduled | Trigger::Release => *count <= KEEP_LAST,
+                Trigger::Manual => *count <= MANUAL_MAX && is_recent,
+                Trigger::Restore => return *count <= KEEP_LAST && is_recent,
+            };
+            let day = snapshot.taken.0 / 1000 / DAY.as_secs();
+            keep |= days.len() <= days_max && days.insert(day);
+            // A snapshot is never displaced by less durable ones.
+            let copies = snapshot.locations_outside(snapshot.node).count();
+            let (copies, is_offsite) = (
+                copies.min(REPLICAS),
+                snapshot.replica(Location::Offsite).is_some(),
+            );
+            keep |= copies > most_copies || is_offsite && !has_offsite;
+            most_copies = most_copies.max(copies);
+            has_offsite |= is_offsite;
+            keep
+        });
+    }
+
+    /// Whether the next scheduled attempt is due.
+    pub fn is_due(&self, every: Duration, is_under_replicated: bool, now: Wall) -> bool {
+        let Some(status) = &self.status else {
+            return false;
+        };
+        let delay = if status.failures > 0 {
+            RETRY_DELAY.saturating_mul(2u32.saturating_pow(status.failures - 1))
+        } else if self.latest().is_none_or(|latest| latest.retired.is_some()) {
+            INITIAL_DELAY
+        } else if is_under_replicated || self.current(status.epoch).is_none() {
+            RETRY_DELAY
+        } else {
+            every
+        };
+        // A clock that was set back must not suspend the schedule.
+        now < status.attempted || now.since(status.attempted) >= delay.min(every)
+    }
+
+    /// Evaluates the protection of the volume on `node`. `others` holds the other known nodes and
+    /// the off-site repository, if there is one.
+    pub fn protection(
+        &self,
+        policy: &SnapshotPolicy,
+        (node, support): (NodeId, SnapshotSupport),
+        others: &BTreeSet<Location>,
+        now: Wall,
+    ) -> Protection {
+        let Some(every) = policy.every else {
+            return Protection::Disabled;
+        };
+        if support != SnapshotSupport::Available && !support.is_unknown() {
+            return Protection::Unsupported(support);
+        }
+        let Some(status) = &self.status else {
+            return Protection::Pending;
+        };
+        if let Some(error) = &status.error {
+            return Protection::Failing(error.clone());
+        }
+        let is_fresh = |at| now.since(at) <= every.saturating_mul(OVERDUE_INTERVALS);
+        let fresh: Vec<&Snapshot> = self
+            .restore_points()
+            .filter(|snapshot| snapshot.retired.is_none() && is_fresh(snapshot.verified))
+            .collect();
+        let mut locations = fresh.iter().flat_map(|one| one.locations_outside(node));
+        // Without a warning, the last attempt had no other location: one has only just been added.
+        let is_alone = others.is_empty() || status.warning.is_none();
+        if locations.any(|location| others.contains(&location)) {
+            Protection::Protected
+        } else if !fresh.is_empty() && (is_alone || is_fresh(status.since)) {
+            Protection::LocalOnly
+        } else if is_fresh(status.since) {
+            Protection::Pending
+        } else {
+            Protection::Overdue(status.warning.clone())
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The snapshot settings of a volume.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::DAY;
+use crate::model::shell_words;
+use crate::model::units::{format_duration, parse_duration};
+use crate::model::validation::ValueError;
+
+const EVERY: RangeInclusive<Duration> = Duration::from_secs(10)..=DAY.saturating_mul(30);
+/// The upper bound keeps a volume's history within one row of the cluster state.
+const KEEP: RangeInclusive<Duration> = DAY..=DAY.saturating_mul(180);
+const MAX_FREEZE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(300);
+const COMMAND_MAX: usize = 4096;
+
+/// When and how a volume's snapshots are taken.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotPolicy {
+    /// Interval between scheduled snapshots. `None` turns automatic snapshots off.
+    pub every: Option<Duration>,
+    /// How long daily and manual snapshots are kept.
+    pub keep: Duration,
+    /// The longest time for which the volume's writers may be frozen.
+    pub max_freeze: Duration,
+    /// A dump command that replaces the freeze. It runs in the instance that writes to the volume,
+    /// without a shell, and prints a tar archive of the volume's content.
+    pub command: Option<String>,
+}
+
+impl Default for SnapshotPolicy {
+    fn default() -> Self {
+        Self {
+            every: Some(Duration::from_secs(3600)),
+            keep: DAY * 7,
+            max_freeze: Duration::from_secs(2),
+            command: None,
+        }
+    }
+}
+
+/// Changes to a volume's snapshot settings. Omitted fields keep their values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct PolicyUpdate {
+    /// Interval between snapshots, such as `15m`, or `off`.
+    pub every: Option<String>,
+    /// How long daily and manual snapshots are kept, such as `30d`.
+    pub keep: Option<String>,
+    /// The longest time for which containers may be frozen, such as `10s`.
+    pub max_freeze: Option<String>,
+    /// A dump command that prints a tar archive of the volume's content. Empty to remove it.
+    pub command: Option<String>,
+}
+
+impl SnapshotPolicy {
+    /// Returns this policy with the changes applied.
+    ///
+    /// # Errors
+    /// The name of the first invalid field, and what is wrong with it.
+    pub fn updated(&self, update: &PolicyUpdate) -> Result<Self, (&'static str, ValueError)> {
+        let mut policy = self.clone();
+        match update.every.as_deref() {
+            Some("off") => policy.every = None,
+            Some(text) => policy.every = Some(duration("every", text, EVERY, ", or off")?),
+            None => {}
+        }
+        if let Some(text) = &update.keep {
+            policy.keep = duration("keep", text, KEEP, "")?;
+        }
+        if let Some(text) = &update.max_freeze {
+            policy.max_freeze = duration("max_freeze", text, MAX_FREEZE, "")?;
+        }
+        match update.command.as_deref().map(str::trim) {
+            Some("") => policy.command = None,
+            Some(text) if text.len() > COMMAND_MAX => {
+                let allowed = format!("at most {COMMAND_MAX} bytes");
+                return Err(("command", ValueError::new("is too long", allowed)));
+            }
+            Some(text) => {
+                shell_words::split(text).map_err(|error| ("command", error))?;
+                policy.command = Some(text.to_owned());
+            }
+            None => {}
+        }
+        Ok(policy)
+    }
+}
+
+fn duration(
+    field: &'static str,
+    text: &str,
+    range: RangeInclusive<Duration>,
+    alternative: &str,
+) -> Result<Duration, (&'static str, ValueError)> {
+    let problem = match parse_duration(text) {
+        Ok(duration) if range.contains(&duration) => return Ok(duration),
+        Ok(_) => "is out of range",
+        Err(_) => "is not a duration",
+    };
+    let [min, max] = [*range.start(), *range.end()].map(format_duration);
+    let allowed = format!("a duration from {min} to {max}{alternative}");
+    Err((field, ValueError::new(problem, allowed)))
+}

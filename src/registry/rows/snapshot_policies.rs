@@ -1,0 +1,67 @@
+//! The snapshot settings of volumes that differ from the defaults. Last writer wins.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, json_row};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::event_kind::EventKind;
+use crate::model::snapshot::{PolicyUpdate, SnapshotPolicy};
+use crate::observe::events::Subject;
+use crate::registry::audit::AuditEntry;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotPolicyRows(BTreeMap<String, SnapshotPolicy>);
+
+impl Rows for SnapshotPolicyRows {
+    const KIND: Kind = Kind(28);
+    type Name = String;
+    type Value = SnapshotPolicy;
+
+    fn read(_: &String, register: &Register) -> Option<SnapshotPolicy> {
+        super::decode_winner(register)
+    }
+
+    fn set(definitions: &mut Definitions, volume: String, policy: Option<SnapshotPolicy>) {
+        super::set(&mut definitions.snapshot_policies.0, volume, policy);
+    }
+}
+
+impl SnapshotPolicyRows {
+    pub(crate) fn get(&self, volume: &str) -> SnapshotPolicy {
+        self.0.get(volume).cloned().unwrap_or_default()
+    }
+
+    /// The write that applies `update`. `None` if it changes nothing.
+    pub(crate) fn updated(
+        &self,
+        volume: &String,
+        update: &PolicyUpdate,
+    ) -> Result<Option<Write>, EditError> {
+        let before = self.get(volume);
+        let policy = before
+            .updated(update)
+            .map_err(|(field, error)| EditError::Rejected(format!("{field}: {error}")))?;
+        let row = (policy != SnapshotPolicy::default()).then(|| json_row(&policy));
+        (policy != before)
+            .then(|| Self::write(volume, row))
+            .transpose()
+    }
+}
+
+/// Restores the defaults, so that a new volume does not inherit the settings of a deleted one.
+pub(crate) fn reset(volume: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let stored = definitions.snapshot_policies.0.get(&volume);
+        let write = stored.map(|_| SnapshotPolicyRows::write(&volume, None));
+        Ok(EditOutcome::of(write.transpose()?))
+    })
+}
+
+pub(crate) fn put(volume: String, update: PolicyUpdate) -> Edit {
+    Edit::new(move |definitions, _| {
+        let write = definitions.snapshot_policies.updated(&volume, &update)?;
+        let (subject, text) = (Subject::Volume(volume), "snapshot settings changed");
+        Ok(EditOutcome::of(write).logged(AuditEntry::new(EventKind::Put, subject, None, text)))
+    })
+}

@@ -1,0 +1,66 @@
+//! The snapshot history of each volume, one row per volume. Concurrent writes merge by union.
+
+use std::collections::BTreeMap;
+
+use super::{Definitions, Rows, json_row};
+use crate::base::time::Wall;
+use crate::crdt::{Kind, Register};
+use crate::model::snapshot::SnapshotHistory;
+use crate::registry::edit::{Edit, EditOutcome};
+
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotRows(BTreeMap<String, SnapshotHistory>);
+
+impl Rows for SnapshotRows {
+    const KIND: Kind = Kind(27);
+    type Name = String;
+    type Value = SnapshotHistory;
+
+    fn read(_: &String, register: &Register) -> Option<SnapshotHistory> {
+        SnapshotHistory::merge(super::decode_siblings(register))
+    }
+
+    fn set(definitions: &mut Definitions, volume: String, history: Option<SnapshotHistory>) {
+        super::set(&mut definitions.snapshots.0, volume, history);
+    }
+}
+
+impl SnapshotRows {
+    pub(crate) fn get(&self, volume: &str) -> Option<&SnapshotHistory> {
+        self.0.get(volume)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &SnapshotHistory)> {
+        self.0.iter()
+    }
+}
+
+/// Atomically changes the histories of `volumes`, and applies their retention policies.
+///
+/// An empty history keeps its row: repositories read a missing row as "not replicated yet", and an
+/// empty one as "expired".
+pub(crate) fn update(
+    volumes: impl IntoIterator<Item = String>,
+    change: impl Fn(&str, &mut SnapshotHistory, Wall) + Send + Sync + 'static,
+) -> Edit {
+    let volumes = Vec::from_iter(volumes);
+    Edit::new(move |definitions, now| {
+        let mut writes = Vec::new();
+        for volume in &volumes {
+            let before = definitions.snapshots.get(volume);
+            let before = before.cloned().unwrap_or_default();
+            let mut history = before.clone();
+            change(volume, &mut history, now);
+            history.expire(&definitions.snapshot_policies.get(volume), now);
+            if history != before {
+                writes.push(SnapshotRows::write(volume, Some(json_row(&history)))?);
+            }
+        }
+        Ok(EditOutcome::of(writes))
+    })
+}
+
+/// Records that a volume's data is gone. See [`SnapshotHistory::retire`].
+pub(crate) fn retire(volume: String) -> Edit {
+    update([volume], |_, history, now| history.retire(now))
+}
