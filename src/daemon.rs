@@ -13,6 +13,7 @@ mod lifecycle;
 mod monitor;
 mod rpc;
 mod servers;
+mod snapshots;
 
 use std::sync::Arc;
 use std::time::Duration;

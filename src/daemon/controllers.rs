@@ -35,10 +35,16 @@ mod labels;
 mod release;
 mod rollout;
 mod rotation;
+mod snapshots;
 mod volumes;
 
 /// Spawns all controllers.
-pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shutdown: &Shutdown) {
+pub(crate) fn start(
+    config: &Config,
+    services: &Arc<Services>,
+    monitor: &Monitor,
+    shutdown: &Shutdown,
+) {
     // The following controllers stop as soon as shutdown or an upgrade begins.
     let runner = ControllerRunner {
         view: Arc::clone(&services.view),
@@ -58,6 +64,11 @@ pub(crate) fn start(config: &Config, services: &Services, monitor: &Monitor, shu
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));
     runner.spawn(volumes::moves::MoveController::new(services));
+    runner.spawn(snapshots::SnapshotController::new(services));
+    runner.spawn(snapshots::repositories::RepositoryController(Arc::clone(
+        services,
+    )));
+    runner.spawn(snapshots::support::SupportController(Arc::clone(services)));
     if config.https.is_some() {
         runner.spawn(acme::AcmeController::new(services, config));
     }

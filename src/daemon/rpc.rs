@@ -15,6 +15,7 @@ pub(crate) mod nodes;
 pub(crate) mod pollers;
 pub(crate) mod releases;
 pub(crate) mod server;
+pub(crate) mod snapshots;
 pub(crate) mod stream;
 pub(crate) mod volume_moves;
 pub(crate) mod volumes;
@@ -110,6 +111,8 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<pollers::ListPollers>(services)
         .route::<pollers::ListQueueErrors>(&services.queue_statuses)
         .route::<releases::GetLockHolder>(&services.catalog)
+        .route::<snapshots::GetOperation>(services)
+        .route::<snapshots::StartSnapshot>(services)
         .route::<volume_moves::GetMove>(services)
         .route::<volume_moves::StartMove>(services)
         .route::<volumes::FindConflict>(&services.volume_guard)

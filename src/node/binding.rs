@@ -204,6 +204,7 @@ mod tests {
                     shares_user: false,
                     exposed: BTreeSet::new(),
                     ran: BTreeMap::new(),
+                    snapshots: Default::default(),
                     problems: Vec::new(),
                     name: (*name).to_owned(),
                     runtime: "docker".into(),

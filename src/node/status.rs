@@ -25,6 +25,7 @@ use crate::model::image::ImageRef;
 use crate::model::instance::InstanceState;
 use crate::model::node_mode::NodeMode;
 use crate::model::node_target::NodeTarget;
+use crate::model::snapshot::SnapshotSupport;
 use crate::observe::outliers::LatencyEstimate;
 use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
@@ -70,6 +71,8 @@ pub struct NodeInfo {
     /// The node's named volumes, truncated to fit in the status row.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SnapshotSupport::is_unknown")]
+    pub snapshots: SnapshotSupport,
     /// Presumed former IDs of this machine: removed nodes whose volumes are here and that never
     /// coexisted with this node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -946,6 +949,7 @@ mod tests {
             shares_user: false,
             exposed: BTreeSet::new(),
             ran: BTreeMap::new(),
+            snapshots: Default::default(),
             problems: Vec::new(),
             name: format!("n{n}"),
             runtime: "process".into(),

@@ -141,6 +141,7 @@ impl Process {
                 secret_id: None,
                 shares_user: false,
                 ran: BTreeMap::new(),
+                snapshots: Default::default(),
                 problems: Vec::new(),
                 exposed: Default::default(),
                 name,

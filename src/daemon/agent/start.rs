@@ -39,6 +39,7 @@ use crate::daemon::config::Config;
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::snapshots::Snapshots;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
@@ -79,6 +80,7 @@ pub(crate) struct Services {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) node_bindings: BindingResolver,
     pub(crate) moves: Arc<VolumeMover>,
+    pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) volume_guard: Arc<VolumeGuard>,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) admission: Arc<dyn Admission>,
@@ -196,6 +198,7 @@ pub(crate) fn start(
             removed: catalog.removed.subscribe(),
         },
         moves: VolumeMover::new(catalog, &view, &*runtime.runtime, shutdown),
+        snapshots: Snapshots::new(config, me.node, catalog, shutdown),
         blobs: ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view),
         catalog: Arc::clone(catalog),
         registry_writer: registry.writer.clone(),
@@ -326,6 +329,7 @@ impl Services {
             logs: Arc::clone(&self.logs),
             moves: Arc::clone(&self.moves),
             name: config.name.clone(),
+            repositories: Arc::clone(&self.snapshots.store),
             sessions: Arc::clone(&self.sessions),
         });
         let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());

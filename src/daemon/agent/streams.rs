@@ -13,6 +13,7 @@ use crate::base::telemetry;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::logs;
 use crate::daemon::rpc::stream::StreamRequest;
+use crate::daemon::snapshots::store::RepositoryStore;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::{
     Forwarder, IncomingRpc, OpenStreamFuture, PeerStream, PeerStreamOpener, StreamHandoff,
@@ -63,6 +64,7 @@ pub(crate) struct PeerStreamServer {
     pub(crate) logs: Arc<LogStore>,
     pub(crate) moves: Arc<VolumeMover>,
     pub(crate) name: NodeName,
+    pub(crate) repositories: Arc<RepositoryStore>,
     pub(crate) sessions: Arc<ExecSessions>,
 }
 
@@ -120,6 +122,11 @@ async fn handle_stream_request(
         }
         Some(StreamRequest::Volumes(offer)) => {
             moves::target::serve(Arc::clone(&server.moves), offer, stream, abandoned).await;
+        }
+        Some(StreamRequest::Repository(request)) => {
+            Arc::clone(&server.repositories)
+                .serve(request, stream)
+                .await;
         }
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
         Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,

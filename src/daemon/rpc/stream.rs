@@ -14,6 +14,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::logs::LogRequest;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::wire;
+use crate::daemon::snapshots::session::SessionRequest;
 use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::session::Exec;
@@ -35,6 +36,8 @@ pub(crate) enum StreamRequest {
     Blob(Digest),
     /// Requests that the node fetch and retain an artifact's blobs.
     KeepBlobs(Artifact),
+    /// Opens a session with a snapshot repository.
+    Repository(SessionRequest),
 }
 
 /// A request to run a command in an instance on the receiving node.

@@ -1,0 +1,395 @@
+//! Takes a snapshot: updates the staging copies, uploads them, and records each replica.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::operation::Progress;
+use super::{SnapshotError, VolumeLock, dump, offsite, replicas};
+use crate::base::clock::Clock;
+use crate::base::time::millis;
+use crate::daemon::agent::Services;
+use crate::model::event_kind::EventKind;
+use crate::model::snapshot::{Location, REPLICAS, ScheduleStatus, Snapshot, Trigger};
+use crate::model::volume_move::VolumeAccess;
+use crate::observe::events::Subject;
+use crate::registry::rows::{snapshot_keys, snapshots};
+use crate::runtime::docker::CopyError;
+use crate::runtime::volume::Staged;
+use crate::transport::token::Secret;
+
+/// Number of nodes tried per snapshot, which bounds the time lost if the fault is local.
+const NODES_TRIED_MAX: usize = REPLICAS + 3;
+
+/// The record and the staging directory of each volume of a snapshot.
+type Captured = BTreeMap<String, (Snapshot, PathBuf)>;
+
+/// Updates the staging copies of the locked volumes. Volumes without a dump command share one
+/// instant. Skips volumes that were never created, or that another volume driver stores.
+pub(crate) async fn stage(
+    services: &Services,
+    lock: &VolumeLock,
+    progress: &Progress,
+) -> Result<BTreeMap<String, Staged>, SnapshotError> {
+    let copier = super::copier(services)?;
+    copier.check_access()?;
+    let (mut staged, mut frozen, mut budgets) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut skipped = None;
+    for volume in &lock.volumes {
+        let last_move = services.catalog.read().volume_moves.get(volume).cloned();
+        let access = last_move.map(|last| last.access(services.me.node));
+        if access == Some(VolumeAccess::Stale) {
+            return Err(SnapshotError::Stale(volume.clone()));
+        }
+        services.volume_guard.check_not_missing(volume).await?;
+        match copier.has(volume).await {
+            Ok(true) => {}
+            Ok(false) => {
+                skipped = Some(SnapshotError::NotCreated(volume.clone()));
+                continue;
+            }
+            Err(error @ CopyError::CustomDriver(_)) => {
+                progress.warn(error.to_string());
+                record_attempt(services, [volume.clone()], Some(error.to_string()), None).await;
+                skipped = Some(error.into());
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        let policy = services.catalog.read().snapshot_policies.get(volume);
+        let is_stopped = access == Some(VolumeAccess::Paused);
+        if let Some(command) = policy.command.as_ref().filter(|_| !is_stopped)
+            && let Some(component) = dump::writer(services, volume)
+        {
+            let copied = progress.phase(format!("dumping {volume}"), None);
+            let dumped = dump::stage(services, volume, component, command, copied);
+            staged.insert(volume.clone(), Box::pin(dumped).await?);
+        } else {
+            frozen.push(volume.clone());
+            budgets.push(policy.max_freeze);
+        }
+    }
+    // The volumes share their writers, so raising the budget of one has to apply to all.
+    if let Some(budget) = budgets.into_iter().max() {
+        let copied = progress.phase(format!("staging {}", frozen.join(", ")), None);
+        staged.extend(copier.stage(&frozen, budget, copied).await?);
+    }
+    match skipped {
+        Some(error) if staged.is_empty() => Err(error),
+        Some(_) | None => Ok(staged),
+    }
+}
+
+/// Takes a snapshot of the locked volumes, and returns its ID. A scheduled snapshot of unchanged
+/// volumes only replaces missing replicas of the previous one.
+///
+/// # Errors
+/// No replica was stored. A manual snapshot also fails if it could not leave this node although the
+/// cluster has others.
+pub(crate) async fn create(
+    services: &Services,
+    lock: &VolumeLock,
+    trigger: Trigger,
+    progress: &Progress,
+) -> Result<String, SnapshotError> {
+    let attempt = async {
+        let captured = capture(services, lock, trigger, progress).await?;
+        let replication = replicate(services, &captured, trigger, progress).await?;
+        Ok::<_, SnapshotError>((captured, replication))
+    };
+    let (captured, replication) = match Box::pin(attempt).await {
+        Ok(stored) => stored,
+        Err(error) => {
+            note(
+                services,
+                lock,
+                EventKind::Failed,
+                &format!("snapshot failed: {error}"),
+            );
+            // Recording the failure of a pre-release snapshot would let a plain retry of the release
+            // proceed without one, since its plan would show the volume as unprotected.
+            if matches!(trigger, Trigger::Scheduled | Trigger::Manual) {
+                record_attempt(
+                    services,
+                    lock.volumes.clone(),
+                    Some(error.to_string()),
+                    None,
+                )
+                .await;
+            }
+            return Err(error);
+        }
+    };
+    let warning = (!replication.problems.is_empty()).then(|| replication.problems.join("; "));
+    let id = captured.values().next().map(|(one, _)| one.id.clone());
+    let id = id.unwrap_or_default();
+    progress.set_snapshot(&id);
+    record_attempt(
+        services,
+        Vec::from_iter(captured.into_keys()),
+        None,
+        warning.clone(),
+    )
+    .await;
+    if trigger != Trigger::Scheduled {
+        note(
+            services,
+            lock,
+            EventKind::Action,
+            &format!("snapshot {id} taken ({trigger})"),
+        );
+    }
+    match warning {
+        Some(causes) if trigger == Trigger::Manual && !replication.is_remote => {
+            return Err(SnapshotError::LocalOnly { id, causes });
+        }
+        Some(causes) => progress.warn(format!("snapshot {id} is under-replicated: {causes}")),
+        None => {}
+    }
+    Ok(id)
+}
+
+async fn capture(
+    services: &Services,
+    lock: &VolumeLock,
+    trigger: Trigger,
+    progress: &Progress,
+) -> Result<Captured, SnapshotError> {
+    services.snapshots.restic().await?;
+    let catalog = Arc::clone(&services.catalog);
+    let ensure_key = snapshot_keys::ensure(catalog, fastrand::u64(..), Secret::generate()?);
+    services.registry_writer.edit(ensure_key).await?;
+    // Read the epochs first: if a restore elsewhere wins meanwhile, this snapshot must rank as stale.
+    let mut epochs = BTreeMap::new();
+    for volume in &lock.volumes {
+        epochs.insert(volume.clone(), observe(services, volume).await?);
+    }
+    let staged = stage(services, lock, progress).await?;
+
+    let (definitions, now) = (services.catalog.read(), Clock::wall());
+    let key = definitions.snapshot_keys.current();
+    let key = key.ok_or(SnapshotError::Key)?;
+    let id = format!("{:08x}", fastrand::u32(..));
+    let (mut new, mut unchanged) = (Captured::new(), Captured::new());
+    for (volume, staged) in staged {
+        let epoch = epochs.get(&volume).copied().unwrap_or_default();
+        let history = definitions.snapshots.get(&volume);
+        let current = history.and_then(|history| history.current(epoch));
+        if let Some(current) = current.filter(|current| current.version == staged.version) {
+            let mut current = current.clone();
+            current.verified = now;
+            unchanged.insert(volume.clone(), (current, staged.dir.clone()));
+        }
+        let mut components = definitions.users(&volume);
+        if components.is_empty() {
+            // The data still belongs to the removed components.
+            components.extend(current.into_iter().flat_map(|one| one.components.clone()));
+        }
+        let snapshot = Snapshot {
+            id: id.clone(),
+            epoch,
+            sequence: history.map_or(1, |history| history.next_sequence()),
+            taken: now,
+            verified: now,
+            node: services.me.node,
+            trigger,
+            components,
+            bytes: staged.usage.bytes,
+            apparent_bytes: staged.usage.apparent_bytes,
+            freeze_ms: staged.freeze.map(millis),
+            version: staged.version,
+            key: key.clone(),
+            replicas: Vec::new(),
+            retired: None,
+        };
+        new.insert(volume, (snapshot, staged.dir));
+    }
+    if trigger == Trigger::Scheduled && unchanged.len() == new.len() {
+        return Ok(unchanged);
+    }
+    Ok(new)
+}
+
+/// The result of storing at least one replica.
+struct Replication {
+    /// Whether a replica would survive the loss of this node.
+    is_remote: bool,
+    /// Why replicas are missing.
+    problems: Vec<String>,
+}
+
+async fn replicate(
+    services: &Services,
+    captured: &Captured,
+    trigger: Trigger,
+    progress: &Progress,
+) -> Result<Replication, SnapshotError> {
+    let first = captured.keys().next().map_or("", String::as_str);
+    let mut candidates = replicas::candidates(services, first);
+    let live = services.cluster.live_nodes();
+    let mut unavailable = &live | &services.cluster.down_nodes();
+    unavailable.retain(|node| *node != services.me.node && !candidates.contains(node));
+    candidates.truncate(NODES_TRIED_MAX);
+    let mut upload = Upload {
+        services,
+        captured,
+        progress,
+        problems: Vec::new(),
+    };
+    let mut peers = 0;
+    for node in candidates {
+        if peers < REPLICAS && upload.store(Location::Node(node)).await {
+            peers += 1;
+        }
+    }
+    if peers == REPLICAS {
+        upload.problems.clear();
+    } else {
+        for node in unavailable.into_iter().take(REPLICAS) {
+            let cause = if live.contains(&node) {
+                "does not have restic 0.14 or later"
+            } else {
+                "is down"
+            };
+            let name = services.cluster.name(node);
+            upload.problems.push(format!("node {name} {cause}"));
+        }
+    }
+    // A local replica still protects against a bad migration or an operator's mistake.
+    let is_local = peers == 0 && upload.store(Location::Node(services.me.node)).await;
+    // A release or a restore does not wait for the off-site upload; the schedule catches up.
+    let is_urgent = matches!(trigger, Trigger::Release | Trigger::Restore);
+    let is_offsite = !(is_urgent && (peers > 0 || is_local))
+        && offsite::repository(services).is_some()
+        && upload.store(Location::Offsite).await;
+    let (is_remote, problems) = (peers > 0 || is_offsite, upload.problems);
+    if !is_remote && !is_local {
+        return Err(SnapshotError::NotStored(problems.join("; ")));
+    }
+    Ok(Replication {
+        is_remote,
+        problems,
+    })
+}
+
+struct Upload<'a> {
+    services: &'a Services,
+    captured: &'a Captured,
+    progress: &'a Progress,
+    problems: Vec<String>,
+}
+
+impl Upload<'_> {
+    /// Returns whether the location has the snapshot afterwards.
+    async fn store(&mut self, location: Location) -> bool {
+        let Err(error) = Box::pin(self.try_store(location)).await else {
+            return true;
+        };
+        let location = replicas::describe(self.services, location);
+        tracing::warn!(%error, location, "cannot store a snapshot");
+        self.problems.push(format!("{location}: {error}"));
+        false
+    }
+
+    /// Uploads all volumes and then records them in one edit, so that every recorded location can
+    /// restore the whole group.
+    async fn try_store(&self, location: Location) -> Result<(), SnapshotError> {
+        let (services, mut records) = (self.services, BTreeMap::new());
+        for (volume, (snapshot, dir)) in self.captured {
+            let mut record = snapshot.clone();
+            record.replicas.clear();
+            if snapshot.replica(location).is_none() {
+                let upload =
+                    replicas::upload(services, volume, snapshot, dir, location, self.progress);
+                record.replicas.push(upload.await?);
+            }
+            records.insert(volume.clone(), record);
+        }
+        let volumes = Vec::from_iter(records.keys().cloned());
+        let edit = snapshots::update(volumes, move |volume, history, now| {
+            let Some(mut record) = records.get(volume).cloned() else {
+                return;
+            };
+            match &mut history.status {
+                Some(status) => status.bytes = Some(record.bytes),
+                // The volume was deleted during the upload.
+                None => record.retired = Some(now),
+            }
+            history.insert(record);
+        });
+        services.registry_writer.edit(edit).await?;
+        Ok(())
+    }
+}
+
+/// Starts the schedule of a volume that is new on this node or was restored. Returns its epoch.
+pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64, SnapshotError> {
+    let me = services.me.node;
+    let (epoch, has_arrived) = {
+        let definitions = services.catalog.read();
+        let last_move = definitions.volume_moves.get(volume);
+        let epoch = super::epoch(&definitions, volume);
+        if last_move.is_some_and(|last| last.access(me) == VolumeAccess::Stale) {
+            return Err(SnapshotError::Stale(volume.clone()));
+        }
+        if super::is_ambiguous(&definitions, volume) {
+            return Err(SnapshotError::Ambiguous(volume.clone()));
+        }
+        let history = definitions.snapshots.get(volume);
+        let status = history.and_then(|history| history.status.as_ref());
+        if status.is_some_and(|status| (status.node, status.epoch) == (me, epoch)) {
+            return Ok(epoch);
+        }
+        (epoch, last_move.is_some_and(|last| last.holder() == me))
+    };
+    let usage = super::copier(services)?.usage(volume).await;
+    let bytes = usage.as_ref().ok().map(|usage| usage.bytes);
+    let error = usage
+        .err()
+        .filter(|error| matches!(error, CopyError::CustomDriver(_)));
+    let error = error.map(|error| error.to_string());
+    let edit = snapshots::update([volume.clone()], move |_, history, now| {
+        // The component was pinned here without its data, so this is a different volume.
+        if !has_arrived && history.status.as_ref().is_some_and(|old| old.node != me) {
+            history.retire(now);
+        }
+        history.status = Some(ScheduleStatus {
+            bytes,
+            error: error.clone(),
+            ..ScheduleStatus::new(me, epoch, now)
+        });
+    });
+    services.registry_writer.edit(edit).await?;
+    Ok(epoch)
+}
+
+async fn record_attempt(
+    services: &Services,
+    volumes: impl IntoIterator<Item = String>,
+    error: Option<String>,
+    warning: Option<String>,
+) {
+    let me = services.me.node;
+    let edit = snapshots::update(volumes, move |_, history, now| {
+        let Some(status) = history.status.as_mut().filter(|status| status.node == me) else {
+            return;
+        };
+        status.failures = if error.is_some() || warning.is_some() {
+            status.failures.saturating_add(1)
+        } else {
+            0
+        };
+        (status.attempted, status.error, status.warning) = (now, error.clone(), warning.clone());
+    });
+    if let Err(error) = services.registry_writer.edit(edit).await {
+        tracing::warn!(%error, "cannot record the result of a snapshot");
+    }
+}
+
+fn note(services: &Services, lock: &VolumeLock, kind: EventKind, text: &str) {
+    for volume in &lock.volumes {
+        let component = services.catalog.read().users(volume).pop_first();
+        let (subject, events) = (Subject::Volume(volume.clone()), &services.event_log);
+        events.note(kind, subject, component.as_ref(), text);
+    }
+}

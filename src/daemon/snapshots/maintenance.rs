@@ -1,0 +1,303 @@
+//! Prunes and verifies the repositories on this node, and records which replicas are damaged.
+//!
+//! A repository that fails verification is quarantined, not deleted: it may hold the last copy of an
+//! older snapshot. The next backup starts a new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::SnapshotError;
+use super::restic::{Repository, ResticError};
+use super::session::StoreError;
+use super::store::{Requested, TEMP_DIR, blocking, files};
+use crate::base::clock::Clock;
+use crate::base::time::Wall;
+use crate::daemon::agent::Services;
+use crate::model::event_kind::EventKind;
+use crate::model::snapshot::Location;
+use crate::observe::events::Subject;
+use crate::registry::rows::{snapshot_keys, snapshots};
+use crate::runtime::volume::disk_space;
+
+const VERIFY_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The file whose modification time is that of a repository's last verification.
+const VERIFIED_STAMP: &str = "verified";
+
+/// How long the newest snapshot may remain unrecorded. Covers the upload of the other volumes of
+/// its group, and a partition that delays the record.
+const RECORD_GRACE: Duration = Duration::from_secs(24 * 3600);
+
+/// A repository on this node's disk.
+struct LocalRepository {
+    dir: PathBuf,
+    /// Restic IDs, with the time at which each was stored.
+    snapshots: BTreeMap<String, Wall>,
+    verified: Wall,
+}
+
+impl LocalRepository {
+    fn is_quarantined(&self) -> bool {
+        self.dir.extension().is_some()
+    }
+
+    fn open(&self, services: &Services) -> Result<Repository, SnapshotError> {
+        let key = self.dir.file_name().unwrap_or_default().to_string_lossy();
+        let password = snapshot_keys::password(&services.catalog, &key.into_owned());
+        Ok(Repository {
+            url: format!("local:{}", self.dir.display()),
+            password: password.ok_or(SnapshotError::Key)?,
+            env: BTreeMap::new(),
+        })
+    }
+}
+
+/// The restic IDs of the replicas that the cluster state expects on this node.
+pub(crate) fn recorded(services: &Services, volume: &str) -> BTreeSet<String> {
+    let definitions = services.catalog.read();
+    let history = definitions.snapshots.get(volume).into_iter();
+    history
+        .flat_map(|history| &history.snapshots)
+        .flat_map(|snapshot| &snapshot.replicas)
+        .filter(|replica| replica.location == Location::Node(services.me.node))
+        .map(|replica| replica.restic_id.clone())
+        .collect()
+}
+
+/// Maintains the repositories of one volume.
+///
+/// # Errors
+/// [`StoreError::Busy`] if a session is using them.
+pub(crate) async fn run(
+    services: &Services,
+    volume: &str,
+    requested: &mut Requested,
+) -> Result<(), SnapshotError> {
+    let parent = services.snapshots.store.root.join(volume);
+    // Read the records before the disk, or a snapshot stored in between would appear to be missing.
+    let expected = recorded(services, volume);
+    for local in scan(&parent).await? {
+        let is_due = requested.verify || Clock::wall().since(local.verified) > VERIFY_INTERVAL;
+        if is_due && !local.is_quarantined() && !local.snapshots.is_empty() {
+            verify(services, volume, &parent, local).await?;
+        }
+    }
+    requested.verify = false;
+    let found = scan(&parent).await?;
+    if !expected.is_empty() {
+        record_health(services, volume, expected, &found).await?;
+    }
+    if found.is_empty() {
+        requested.prune = false;
+        return Ok(());
+    }
+    let lock = lock_exclusive(&parent).await?;
+    let dir = parent.clone();
+    let spare = blocking(move || disk_space(&dir)).await?.spare;
+    if spare == 0 && !requested.prune {
+        evict(services, volume).await?;
+    }
+    let (expected, found) = (recorded(services, volume), scan(&parent).await?);
+    let stored = found.iter().flat_map(|local| local.snapshots.clone());
+    let garbage = garbage(&stored.collect(), &expected, Clock::wall());
+    for local in found {
+        let ids = local.snapshots.keys().filter(|id| garbage.contains(*id));
+        let ids: Vec<String> = ids.cloned().collect();
+        if ids.len() == local.snapshots.len() {
+            blocking(move || fs::remove_dir_all(local.dir)).await?;
+        } else if !local.is_quarantined() && (requested.prune || !ids.is_empty()) {
+            // Stays set if the prune is interrupted, since its snapshots are already forgotten.
+            requested.prune = true;
+            let pruned = prune(services, local, ids, spare, &lock).await;
+            requested.verify = matches!(pruned, Err(SnapshotError::Restic(_)));
+            pruned?;
+        }
+    }
+    requested.prune = false;
+    Ok(())
+}
+
+async fn lock_exclusive(parent: &Path) -> Result<File, StoreError> {
+    let parent = parent.to_owned();
+    let lock = blocking(move || File::open(parent)).await?;
+    lock.try_lock().map_err(|_| StoreError::Busy)?;
+    Ok(lock)
+}
+
+async fn scan(parent: &Path) -> io::Result<Vec<LocalRepository>> {
+    let modified = |file: Metadata| {
+        let millis = file.mtime().saturating_mul(1000) + file.mtime_nsec() / 1_000_000;
+        Wall(millis.try_into().unwrap_or_default())
+    };
+    let parent = parent.to_owned();
+    blocking(move || {
+        let mut found = Vec::new();
+        if !parent.try_exists()? {
+            return Ok(found);
+        }
+        for entry in fs::read_dir(parent)? {
+            let dir = entry?.path();
+            let snapshots = files(&dir.join("snapshots"))?.into_iter();
+            let stamp = fs::metadata(dir.join(VERIFIED_STAMP));
+            let stamp = stamp.or_else(|_| fs::metadata(dir.join("config")));
+            found.push(LocalRepository {
+                snapshots: snapshots.map(|(id, file)| (id, modified(file))).collect(),
+                verified: stamp.map(modified).unwrap_or_default(),
+                dir,
+            });
+        }
+        Ok(found)
+    })
+    .await
+}
+
+/// The stored snapshots that have expired or will never be recorded. Backups of a volume are
+/// sequential, so only those after the last recorded one can still be waiting for their record.
+fn garbage(
+    stored: &BTreeMap<String, Wall>,
+    recorded: &BTreeSet<String>,
+    now: Wall,
+) -> BTreeSet<String> {
+    let (kept, others): (Vec<_>, Vec<_>) = stored
+        .iter()
+        .partition(|(id, _)| recorded.iter().any(|prefix| id.starts_with(prefix)));
+    let last = kept.iter().map(|(_, at)| **at).max().unwrap_or_default();
+    others
+        .into_iter()
+        .filter(|(_, at)| **at < last || now.since(**at) > RECORD_GRACE)
+        .map(|(id, _)| id.clone())
+        .collect()
+}
+
+/// Reads all data of a repository, and quarantines it if any is damaged. Backups may continue
+/// meanwhile, because they only append.
+async fn verify(
+    services: &Services,
+    volume: &str,
+    parent: &Path,
+    local: LocalRepository,
+) -> Result<(), SnapshotError> {
+    let (restic, repository) = (services.snapshots.restic().await?, local.open(services)?);
+    let args = ["check", "--read-data", "--no-lock", "--quiet"];
+    let dir = local.dir;
+    let cause = match restic.run(&repository, &args).await {
+        Ok(_) => return Ok(blocking(move || fs::write(dir.join(VERIFIED_STAMP), "")).await?),
+        Err(cause @ (ResticError::Failed(_) | ResticError::Stalled(_))) => cause,
+        Err(error) => return Err(error.into()),
+    };
+    let _lock = lock_exclusive(parent).await?;
+    let quarantine = dir.with_extension(format!("damaged-{}", Clock::wall().0));
+    blocking(move || fs::rename(dir, quarantine)).await?;
+    let text = format!("snapshot repository is damaged and will be rebuilt: {cause}");
+    tracing::warn!(volume, "{text}");
+    let subject = Subject::Volume(volume.to_owned());
+    let events = &services.event_log;
+    events.note(EventKind::Failed, subject, None, &text);
+    Ok(())
+}
+
+/// Marks the `expected` replicas as damaged unless they are in a healthy repository.
+async fn record_health(
+    services: &Services,
+    volume: &str,
+    expected: BTreeSet<String>,
+    found: &[LocalRepository],
+) -> Result<(), SnapshotError> {
+    let healthy: Vec<String> = found
+        .iter()
+        .filter(|local| !local.is_quarantined())
+        .flat_map(|local| local.snapshots.keys().cloned())
+        .collect();
+    let here = Location::Node(services.me.node);
+    let edit = snapshots::update([volume.to_owned()], move |_, history, _| {
+        let snapshots = history.snapshots.iter_mut();
+        for replica in snapshots.flat_map(|snapshot| &mut snapshot.replicas) {
+            if replica.location == here && expected.contains(&replica.restic_id) {
+                replica.is_damaged = !healthy.iter().any(|id| id.starts_with(&replica.restic_id));
+            }
+        }
+    });
+    services.registry_writer.edit(edit).await?;
+    Ok(())
+}
+
+/// Gives up older replicas because applications need the disk. Keeps this node's newest replica,
+/// and every snapshot's last one.
+async fn evict(services: &Services, volume: &str) -> Result<(), SnapshotError> {
+    let (me, mut reachable) = (services.me.node, BTreeSet::from([Location::Offsite]));
+    let here = Location::Node(me);
+    reachable.extend(
+        services
+            .cluster
+            .live_nodes()
+            .into_iter()
+            .map(Location::Node),
+    );
+    let edit = snapshots::update([volume.to_owned()], move |_, history, _| {
+        let snapshots = history.snapshots.iter_mut();
+        for snapshot in snapshots.filter(|one| one.replica(here).is_some()).skip(1) {
+            if snapshot
+                .locations_outside(me)
+                .any(|at| reachable.contains(&at))
+            {
+                snapshot.replicas.retain(|replica| replica.location != here);
+            }
+        }
+    });
+    if services.registry_writer.edit(edit).await?.changed {
+        let text = "older snapshot replicas were evicted because the disk is nearly full";
+        let subject = Subject::Volume(volume.to_owned());
+        let events = &services.event_log;
+        events.note(EventKind::Pruned, subject, None, text);
+    }
+    Ok(())
+}
+
+async fn prune(
+    services: &Services,
+    local: LocalRepository,
+    ids: Vec<String>,
+    spare: u64,
+    lock: &File,
+) -> Result<(), SnapshotError> {
+    let (restic, repository) = (services.snapshots.restic().await?, local.open(services)?);
+    // Equivalent to `restic unlock --remove-all` and `restic forget`, but needs no free space.
+    blocking(move || {
+        for dir in ["locks", TEMP_DIR].map(|name| local.dir.join(name)) {
+            for (name, _) in files(&dir)? {
+                fs::remove_file(dir.join(name))?;
+            }
+        }
+        let dir = local.dir.join("snapshots");
+        ids.iter()
+            .try_for_each(|id| fs::remove_file(dir.join(id)))?;
+        File::open(dir)?.sync_all()
+    })
+    .await?;
+    let repack = format!("--max-repack-size={}", spare / 2);
+    let args = ["prune", "--quiet", "--max-unused=20%", &repack];
+    // restic inherits the lock, so it stays held if the daemon is killed.
+    let prune = restic.run_with_stdin(&repository, &args, lock.try_clone()?.into());
+    tokio::select! {
+        result = prune => Ok(result.map(drop)?),
+        () = services.snapshots.store.preempt.notified() => Err(StoreError::Busy.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_that_awaits_its_record_is_not_pruned() {
+        let stored = [("expired", 1), ("recorded", 2), ("uploaded", 3)];
+        let stored = stored.map(|(id, at)| (id.to_owned(), Wall(at))).into();
+        let pruned = |now| Vec::from_iter(garbage(&stored, &["rec".to_owned()].into(), now));
+        assert_eq!(pruned(Wall(4)), ["expired"]);
+        assert_eq!(pruned(Wall(4).after(RECORD_GRACE)), ["expired", "uploaded"]);
+    }
+}

@@ -1,0 +1,170 @@
+//! Long-running operations whose progress clients poll. They continue if the client disconnects.
+
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::api::{ApiError, ErrorCode, OperationState, OperationView};
+use crate::base::id::NodeId;
+use crate::base::telemetry;
+use crate::runtime::volume::ByteCounter;
+
+/// Maximum number of running operations per node.
+const RUNNING_MAX: usize = 32;
+
+/// Number of operations remembered, so that clients can still read their results.
+const RETAINED: usize = 256;
+
+/// The handle through which an operation reports its progress.
+#[derive(Debug, Clone)]
+pub(crate) struct Progress {
+    view: Arc<Mutex<OperationView>>,
+    bytes: ByteCounter,
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        let view = OperationView {
+            id: String::new(),
+            node: String::new(),
+            volumes: Vec::new(),
+            state: OperationState::Running,
+            phase: "waiting".to_owned(),
+            bytes: 0,
+            total: None,
+            snapshot: None,
+            warnings: Vec::new(),
+            error: None,
+        };
+        Self {
+            view: Arc::new(Mutex::new(view)),
+            bytes: ByteCounter::default(),
+        }
+    }
+}
+
+impl Progress {
+    /// Begins a step, and returns its byte counter.
+    pub(crate) fn phase(&self, description: impl Into<String>, total: Option<u64>) -> ByteCounter {
+        let mut view = self.view.lock();
+        (view.phase, view.total) = (description.into(), total);
+        self.bytes.store(0, Ordering::Relaxed);
+        Arc::clone(&self.bytes)
+    }
+
+    pub(crate) fn warn(&self, warning: impl Into<String>) {
+        let warning = warning.into();
+        tracing::warn!("{warning}");
+        self.view.lock().warnings.push(warning);
+    }
+
+    pub(super) fn set_snapshot(&self, id: &str) {
+        self.view.lock().snapshot = Some(id.to_owned());
+    }
+
+    pub(crate) fn view(&self) -> OperationView {
+        let mut view = self.view.lock().clone();
+        let bytes = self.bytes.load(Ordering::Relaxed);
+        view.bytes = view.total.map_or(bytes, |total| bytes.min(total));
+        view
+    }
+
+    fn is_running(&self) -> bool {
+        self.view.lock().state == OperationState::Running
+    }
+}
+
+/// This node's running and recent operations.
+#[derive(Debug)]
+pub(crate) struct Operations {
+    node: NodeId,
+    name: String,
+    stop: CancellationToken,
+    all: Mutex<VecDeque<Progress>>,
+}
+
+/// The node that runs the operation with this ID.
+pub(crate) fn node_of(id: &str) -> Option<NodeId> {
+    id.rsplit_once('-')?.0.parse().ok()
+}
+
+impl Operations {
+    pub(super) fn new(node: NodeId, name: String, stop: CancellationToken) -> Self {
+        let all = Mutex::default();
+        Self {
+            node,
+            name,
+            stop,
+            all,
+        }
+    }
+
+    /// Runs `work` in the background. It is dropped when shutdown or an upgrade begins.
+    pub(crate) fn spawn<F, E>(
+        &self,
+        volumes: impl IntoIterator<Item = String>,
+        work: impl FnOnce(Progress) -> F,
+    ) -> Result<OperationView, ApiError>
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + Send + 'static,
+    {
+        let progress = Progress::default();
+        {
+            let mut view = progress.view.lock();
+            view.id = format!("{}-{:016x}", self.node, fastrand::u64(..));
+            (view.node, view.volumes) = (self.name.clone(), Vec::from_iter(volumes));
+        }
+        self.register(&progress)?;
+        let (started, work) = (progress.view(), Box::pin(work(progress.clone())));
+        let work = self.stop.clone().run_until_cancelled_owned(work);
+        let task = telemetry::spawn("volume operation", work);
+        // A second task records the result, so that a panic also ends the operation.
+        telemetry::spawn("volume operation result", async move {
+            let result = task.await;
+            let mut view = progress.view.lock();
+            view.error = match result {
+                Ok(Some(result)) => result.err().map(|error| error.to_string()),
+                Ok(None) => Some(format!(
+                    "interrupted by a shutdown or upgrade of node {}; try again",
+                    view.node
+                )),
+                Err(_) => Some("internal error; see the log of maelstromd".to_owned()),
+            };
+            view.state = if view.error.is_some() {
+                OperationState::Failed
+            } else {
+                OperationState::Succeeded
+            };
+        });
+        Ok(started)
+    }
+
+    fn register(&self, progress: &Progress) -> Result<(), ApiError> {
+        let mut all = self.all.lock();
+        if all.iter().filter(|one| one.is_running()).count() >= RUNNING_MAX {
+            let message = format!(
+                "node {} is already running {RUNNING_MAX} volume operations",
+                self.name
+            );
+            return Err(ApiError::new(ErrorCode::Busy, message));
+        }
+        if all.len() >= RETAINED
+            && let Some(oldest) = all.iter().position(|one| !one.is_running())
+        {
+            all.remove(oldest);
+        }
+        all.push_back(progress.clone());
+        Ok(())
+    }
+
+    pub(crate) fn get(&self, id: &str) -> Option<OperationView> {
+        let all = self.all.lock();
+        let found = all.iter().find(|one| one.view.lock().id == id);
+        found.map(Progress::view)
+    }
+}

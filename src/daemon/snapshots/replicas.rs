@@ -1,0 +1,228 @@
+//! Chooses the nodes that store a snapshot, and transfers single replicas.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::gateway::Gateway;
+use super::operation::Progress;
+use super::session::{Mode, SessionRequest};
+use super::store::blocking;
+use super::{SnapshotError, offsite};
+use crate::base::id::NodeId;
+use crate::daemon::agent::Services;
+use crate::model::snapshot::{Location, REPLICAS, Replica, Snapshot};
+use crate::placement::rendezvous::{Key, ranked};
+use crate::runtime::volume::{disk_space, punch_holes};
+
+/// The node label that names a failure domain.
+const ZONE_LABEL: &str = "zone";
+
+/// The live peers that can store a volume's snapshots, best first. Prefers other zones, then nodes
+/// that need only an incremental backup, then the rendezvous order.
+pub(super) fn candidates(services: &Services, volume: &str) -> Vec<NodeId> {
+    let (me, live) = (services.me.node, services.cluster.live_nodes());
+    let latest = {
+        let definitions = services.catalog.read();
+        let history = definitions.snapshots.get(volume);
+        history.and_then(|history| history.latest_outside(me).cloned())
+    };
+    let status = services.view.status();
+    let can_store = |node: &NodeId| {
+        let info = status.nodes.get(node);
+        *node != me && info.is_some_and(|info| info.snapshots.can_store())
+    };
+    let key = Key::controller("snapshots", volume);
+    let mut nodes = ranked(&key, live.into_iter().filter(can_store));
+    nodes.sort_by_key(|node| {
+        let lacks = |snapshot: &Snapshot| snapshot.replica(Location::Node(*node)).is_none();
+        latest.as_ref().is_none_or(lacks)
+    });
+    let zone = |node| status.nodes.get(&node)?.labels.get(ZONE_LABEL);
+    let mut zones = BTreeSet::from([zone(me)]);
+    let (mut best, rest): (Vec<_>, Vec<_>) = nodes
+        .into_iter()
+        .partition(|node| zones.insert(zone(*node)));
+    best.extend(rest);
+    best
+}
+
+/// The nodes and the off-site repository that count as storage. A node that is down counts until it
+/// is removed, so that a reboot does not cause a full copy to another node.
+pub(super) fn known_locations(services: &Services) -> BTreeSet<Location> {
+    let nodes = &services.cluster.live_nodes() | &services.cluster.down_nodes();
+    let offsite = offsite::readable_repository(services).map(|_| Location::Offsite);
+    nodes
+        .into_iter()
+        .map(Location::Node)
+        .chain(offsite)
+        .collect()
+}
+
+/// Whether a snapshot of a local volume lacks a replica that could be created now.
+pub(crate) fn is_under_replicated(services: &Services, volume: &str, snapshot: &Snapshot) -> bool {
+    let lacks = |location| snapshot.replica(location).is_none();
+    let known = known_locations(services);
+    let outside = snapshot.locations_outside(services.me.node);
+    let on_peers = outside.filter(|at| *at != Location::Offsite && known.contains(at));
+    let mut candidates = candidates(services, volume).into_iter().map(Location::Node);
+    on_peers.count() < REPLICAS && candidates.any(lacks)
+        || lacks(Location::Offsite) && offsite::repository(services).is_some()
+        || known.iter().copied().all(lacks)
+}
+
+pub(super) fn describe(services: &Services, location: Location) -> String {
+    match location {
+        Location::Node(node) => format!("node {}", services.cluster.name(node)),
+        Location::Offsite => "the off-site repository".to_owned(),
+    }
+}
+
+/// Stores the staging copy in `dir` at one location.
+pub(super) async fn upload(
+    services: &Services,
+    volume: &str,
+    snapshot: &Snapshot,
+    dir: &Path,
+    location: Location,
+    progress: &Progress,
+) -> Result<Replica, SnapshotError> {
+    let restic = services.snapshots.restic().await?;
+    let phase = format!("uploading {volume} to {}", describe(services, location));
+    let bytes = progress.phase(phase, Some(snapshot.apparent_bytes));
+    let tags = format!("--tag=volume={volume},snapshot={}", snapshot.id);
+    let args = [tags.as_str(), "data"];
+    let restic_id = match location {
+        Location::Offsite => {
+            let repository = offsite::repository(services).ok_or(SnapshotError::NoOffsite)?;
+            restic.backup(&repository, dir, &args, bytes).await?
+        }
+        Location::Node(node) => {
+            let epoch = snapshot.epoch;
+            let request = session(volume, snapshot, Mode::Backup { epoch });
+            let backup = async {
+                let mut gateway = Gateway::open(services, node, request).await?;
+                let repository = gateway.repository.clone();
+                if !gateway.is_initialized().await? {
+                    gateway.serve(restic.init(&repository)).await?;
+                }
+                let backup = restic.backup(&repository, dir, &args, bytes);
+                gateway.serve(backup).await
+            };
+            while_alive(services, node, Box::pin(backup)).await?
+        }
+    };
+    Ok(Replica {
+        location,
+        restic_id,
+        is_damaged: false,
+    })
+}
+
+/// Restores a snapshot into `dir/data` from the first replica that works. restic authenticates all
+/// data that it reads.
+pub(crate) async fn download(
+    services: &Services,
+    volume: &str,
+    snapshot: &Snapshot,
+    dir: &Path,
+    progress: &Progress,
+) -> Result<(), SnapshotError> {
+    let restic = services.snapshots.restic().await?;
+    let fills_holes = snapshot.apparent_bytes > snapshot.bytes && !restic.restores_sparse();
+    let needed = if fills_holes {
+        snapshot.apparent_bytes
+    } else {
+        snapshot.bytes
+    };
+    let path = dir.to_owned();
+    let spare = blocking(move || disk_space(&path)).await?.spare;
+    if needed > spare {
+        return Err(SnapshotError::NoSpace { needed, spare });
+    }
+    let (here, live) = (
+        Location::Node(services.me.node),
+        services.cluster.live_nodes(),
+    );
+    let mut replicas = snapshot.replicas.clone();
+    replicas.sort_by_key(|one| {
+        let is_down = matches!(one.location, Location::Node(node) if !live.contains(&node));
+        (is_down, one.is_damaged, one.location != here, one.location)
+    });
+    let mut failures: Vec<String> = Vec::new();
+    for replica in replicas {
+        let tree = dir.join("data");
+        let fetch = fetch(services, volume, snapshot, &replica, dir, progress);
+        let Err(error) = Box::pin(fetch).await else {
+            if fills_holes {
+                blocking(move || punch_holes(&tree)).await?;
+            }
+            for failure in failures {
+                progress.warn(format!(
+                    "used another replica of {volume}, because of {failure}"
+                ));
+            }
+            return Ok(());
+        };
+        failures.push(format!("{}: {error}", describe(services, replica.location)));
+        let discard = move || {
+            tree.exists()
+                .then(|| std::fs::remove_dir_all(tree))
+                .transpose()
+        };
+        blocking(discard).await?;
+    }
+    Err(SnapshotError::Unreadable {
+        volume: volume.to_owned(),
+        causes: failures.join("; "),
+    })
+}
+
+async fn fetch(
+    services: &Services,
+    volume: &str,
+    snapshot: &Snapshot,
+    replica: &Replica,
+    dir: &Path,
+    progress: &Progress,
+) -> Result<(), SnapshotError> {
+    let (restic, id) = (services.snapshots.restic().await?, &replica.restic_id);
+    let phase = format!(
+        "restoring {volume} from {}",
+        describe(services, replica.location)
+    );
+    let bytes = progress.phase(phase, Some(snapshot.bytes));
+    let Location::Node(node) = replica.location else {
+        let repository = offsite::readable_repository(services).ok_or(SnapshotError::NoOffsite)?;
+        return Ok(restic.restore(&repository, id, dir, bytes).await?);
+    };
+    let restic_id = id.clone();
+    let request = session(volume, snapshot, Mode::Restore { restic_id });
+    let restore = async {
+        let mut gateway = Gateway::open(services, node, request).await?;
+        let repository = gateway.repository.clone();
+        gateway
+            .serve(restic.restore(&repository, id, dir, bytes))
+            .await
+    };
+    while_alive(services, node, restore).await
+}
+
+fn session(volume: &str, snapshot: &Snapshot, mode: Mode) -> SessionRequest {
+    SessionRequest {
+        volume: volume.to_owned(),
+        key: snapshot.key.clone(),
+        mode,
+    }
+}
+
+/// Fails as soon as `node` is down, well before its stream would.
+async fn while_alive<T>(
+    services: &Services,
+    node: NodeId,
+    work: impl Future<Output = Result<T, SnapshotError>>,
+) -> Result<T, SnapshotError> {
+    tokio::select! {
+        result = work => result,
+        () = services.moves.gone(node) => Err(SnapshotError::NodeDown),
+    }
+}

@@ -1,0 +1,160 @@
+//! The protocol with which a node accesses a repository on another node.
+//!
+//! A session is one peer stream. The server first answers the [`SessionRequest`], and then each
+//! [`FileRequest`] in order. It holds the repository's lock for as long as the stream lasts, so no
+//! prune can run between two requests of a session. A message is a JSON header and a payload, each
+//! with a length prefix.
+
+use std::io;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::restic::STALL_TIMEOUT;
+use crate::model::units::round_bytes;
+use crate::proxy::PeerStream;
+
+/// Maximum payload in bytes: restic's largest pack size. Ours are about 8 MiB.
+pub(super) const PAYLOAD_MAX: usize = 128 << 20;
+
+/// Bytes that must be transferred within the stall timeout.
+const CHUNK: usize = 256 << 10;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SessionRequest {
+    pub(super) volume: String,
+    pub(super) key: String,
+    pub(super) mode: Mode,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Mode {
+    /// Appends to the repository. The restore epoch acts as a fencing token.
+    Backup { epoch: u64 },
+    /// Reads the repository that has this snapshot, even a quarantined one.
+    Restore { restic_id: String },
+}
+
+/// The directories of a restic repository.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::AsRefStr, strum::EnumString,
+)]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum FileKind {
+    Data,
+    Index,
+    Keys,
+    Snapshots,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum RepositoryFile {
+    Config,
+    /// A file that is named after the SHA-256 of its content.
+    Hashed(FileKind, [u8; 32]),
+}
+
+/// There is no request that deletes or changes a file: repositories are append-only.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum FileRequest {
+    /// Returns the file's size, and up to `length` bytes as the payload.
+    Read {
+        file: RepositoryFile,
+        offset: u64,
+        length: u64,
+    },
+    /// Durably stores the payload.
+    Write(RepositoryFile),
+    /// Returns names and sizes in the format of restic's REST API v2.
+    List(FileKind),
+    /// Schedules a verification, because restic failed on this repository.
+    Verify,
+}
+
+/// A response header: the size of the file, if the request concerns one.
+pub(super) type Response = Result<u64, StoreError>;
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum StoreError {
+    #[error("the snapshot is not in the repository")]
+    NotFound,
+    #[error("the disk is too full; its remaining space is reserved for applications")]
+    DiskFull,
+    #[error(
+        "snapshots have reached their quota of {}, a quarter of the disk; lower `maelctl volume set --keep`",
+        round_bytes(*.0)
+    )]
+    QuotaExceeded(u64),
+    #[error("the volume has been restored since, so this copy is stale")]
+    StaleEpoch,
+    #[error("the repository is being pruned")]
+    Busy,
+    #[error("the request is invalid")]
+    Invalid,
+    #[error("checksum mismatch")]
+    Checksum,
+    #[error("{0}")]
+    Io(String),
+}
+
+impl From<io::Error> for StoreError {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::NotFound {
+            return Self::NotFound;
+        }
+        Self::Io(error.to_string())
+    }
+}
+
+async fn timed<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(STALL_TIMEOUT, work).await?
+}
+
+pub(super) async fn send(
+    stream: &mut PeerStream,
+    header: &(impl Serialize + Sync),
+    payload: &[u8],
+) -> io::Result<()> {
+    let header = serde_json::to_vec(header)?;
+    for part in [header.as_slice(), payload] {
+        timed(stream.send.write_u64(part.len() as u64)).await?;
+        for chunk in part.chunks(CHUNK) {
+            timed(stream.send.write_all(chunk)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits for the next request. There is no deadline, because restic may scan unchanged files for a
+/// long time; the client ends the session if restic stalls.
+pub(super) async fn read_request(stream: &mut PeerStream) -> io::Result<(FileRequest, Vec<u8>)> {
+    let length = stream.receive.read_u64().await?;
+    read_message(stream, length).await
+}
+
+pub(super) async fn read_response(stream: &mut PeerStream) -> io::Result<(Response, Vec<u8>)> {
+    let length = timed(stream.receive.read_u64()).await?;
+    read_message(stream, length).await
+}
+
+async fn read_message<T: DeserializeOwned>(
+    stream: &mut PeerStream,
+    header_length: u64,
+) -> io::Result<(T, Vec<u8>)> {
+    let header = read_part(stream, header_length).await?;
+    let length = timed(stream.receive.read_u64()).await?;
+    let payload = read_part(stream, length).await?;
+    Ok((serde_json::from_slice(&header)?, payload))
+}
+
+async fn read_part(stream: &mut PeerStream, length: u64) -> io::Result<Vec<u8>> {
+    if length > PAYLOAD_MAX as u64 {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    let mut part = vec![0; length as usize];
+    for chunk in part.chunks_mut(CHUNK) {
+        timed(stream.receive.read_exact(chunk)).await?;
+    }
+    Ok(part)
+}

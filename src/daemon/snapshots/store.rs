@@ -1,0 +1,355 @@
+//! The restic repositories that this node stores, in `DATA_DIR/snapshots/VOLUME/KEY`.
+//!
+//! Sessions hold a shared `flock` on the volume's directory and pruning holds an exclusive one. Unlike
+//! restic's lock files, it cannot go stale, and it also covers two daemons during an upgrade.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use tokio::sync::Notify;
+
+use super::session::{
+    self, FileKind, FileRequest, Mode, PAYLOAD_MAX, RepositoryFile, SessionRequest, StoreError,
+};
+use crate::base::disk::on_disk;
+use crate::proxy::PeerStream;
+use crate::registry::catalog::Catalog;
+use crate::runtime::volume::{DiskSpace, disk_space};
+
+/// Repositories take at most this fraction of the disk.
+const QUOTA_DIVISOR: u64 = 4;
+
+/// How long a session waits for a prune. Below the client's stall timeout.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(50);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Directory for files that are being written, inside each repository.
+pub(super) const TEMP_DIR: &str = "tmp";
+
+/// Unscheduled maintenance that a session has made necessary.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Requested {
+    /// A backup failed and left unreferenced data.
+    pub(super) prune: bool,
+    pub(super) verify: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct RepositoryStore {
+    pub(super) root: PathBuf,
+    catalog: Arc<Catalog>,
+    /// Total size of the repositories, measured when a backup begins and updated as it writes.
+    used: AtomicU64,
+    requested: Mutex<BTreeMap<String, Requested>>,
+    /// Interrupts a prune in favor of a restore.
+    pub(super) preempt: Notify,
+}
+
+impl RepositoryStore {
+    pub(super) fn new(data_dir: &Path, catalog: &Arc<Catalog>) -> Arc<Self> {
+        Arc::new(Self {
+            root: data_dir.join("snapshots"),
+            catalog: Arc::clone(catalog),
+            used: AtomicU64::new(0),
+            requested: Mutex::default(),
+            preempt: Notify::new(),
+        })
+    }
+
+    /// Adds the maintenance requested for a volume since the last call to `pending`.
+    pub(crate) fn take_requested(&self, volume: &str, pending: &mut Requested) {
+        let new = self.requested.lock().remove(volume).unwrap_or_default();
+        pending.prune |= new.prune;
+        pending.verify |= new.verify;
+    }
+
+    /// Serves a session until the client ends it.
+    pub(crate) async fn serve(self: Arc<Self>, request: SessionRequest, mut stream: PeerStream) {
+        let mut needed = Requested::default();
+        if let Err(error) = self.run(&request, &mut stream, &mut needed).await {
+            tracing::debug!(%error, volume = request.volume, "repository session ended");
+        }
+        self.take_requested(&request.volume, &mut needed);
+        if needed != Requested::default() {
+            self.requested.lock().insert(request.volume, needed);
+        }
+    }
+
+    async fn run(
+        self: &Arc<Self>,
+        request: &SessionRequest,
+        stream: &mut PeerStream,
+        needed: &mut Requested,
+    ) -> io::Result<()> {
+        let (_lock, dir) = match self.open(request).await {
+            Ok(opened) => opened,
+            Err(error) => {
+                needed.verify = error == StoreError::NotFound;
+                return respond(stream, Err(error)).await;
+            }
+        };
+        respond(stream, Ok((0, Vec::new()))).await?;
+        loop {
+            let (next, payload) = session::read_request(stream).await?;
+            let (dir, store) = (dir.clone(), Arc::clone(self));
+            let result = match next {
+                FileRequest::Read {
+                    file,
+                    offset,
+                    length,
+                } => blocking(move || read(&dir, &file, offset, length)).await,
+                FileRequest::List(kind) => blocking(move || list(&dir, kind)).await,
+                FileRequest::Write(_) if matches!(request.mode, Mode::Restore { .. }) => {
+                    Err(StoreError::Invalid)
+                }
+                FileRequest::Write(file) => {
+                    // The snapshot file is the last one that a backup writes.
+                    needed.prune = !matches!(file, RepositoryFile::Hashed(FileKind::Snapshots, _));
+                    let write = move || {
+                        reserve(&store.used, disk_space(&dir)?, payload.len() as u64)?;
+                        write(&dir, &file, &payload)
+                    };
+                    blocking(write).await.map(|()| (0, Vec::new()))
+                }
+                FileRequest::Verify => {
+                    needed.verify = true;
+                    Ok((0, Vec::new()))
+                }
+            };
+            needed.verify |= matches!(result, Err(StoreError::Checksum | StoreError::Io(_)));
+            respond(stream, result).await?;
+        }
+    }
+
+    /// Locks the volume's repositories, and returns the directory of the requested one.
+    async fn open(
+        self: &Arc<Self>,
+        request: &SessionRequest,
+    ) -> Result<(File, PathBuf), StoreError> {
+        let SessionRequest { volume, key, mode } = request.clone();
+        let is_name = |name: &str| name.starts_with(char::is_alphanumeric) && !name.contains('/');
+        if !is_name(&volume) || !is_name(&key) {
+            return Err(StoreError::Invalid);
+        }
+        let current = super::epoch(&self.catalog.read(), &volume);
+        if matches!(mode, Mode::Backup { epoch } if epoch < current) {
+            return Err(StoreError::StaleEpoch);
+        }
+        let (parent, dir) = (self.root.join(&volume), self.root.join(&volume));
+        let lock = blocking(move || create_dir(&dir).and_then(|()| File::open(dir))).await?;
+        let acquire = async {
+            loop {
+                match lock.try_lock_shared() {
+                    Err(TryLockError::WouldBlock) => {}
+                    result => return result.map_err(io::Error::from),
+                }
+                if matches!(mode, Mode::Restore { .. }) {
+                    self.preempt.notify_waiters();
+                }
+                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+            }
+        };
+        let acquired = tokio::time::timeout(LOCK_TIMEOUT, acquire).await;
+        acquired.map_err(|_| StoreError::Busy)??;
+        let store = Arc::clone(self);
+        let dir = blocking(move || match mode {
+            Mode::Backup { .. } => {
+                let used = files(&store.root)?.iter().map(|(_, file)| file.len()).sum();
+                store.used.store(used, Ordering::Relaxed);
+                prepare(parent.join(key))
+            }
+            Mode::Restore { restic_id } => find(&parent, &restic_id),
+        });
+        Ok((lock, dir.await?))
+    }
+}
+
+async fn respond(
+    stream: &mut PeerStream,
+    result: Result<(u64, Vec<u8>), StoreError>,
+) -> io::Result<()> {
+    let (header, payload): (session::Response, _) = match result {
+        Ok((size, payload)) => (Ok(size), payload),
+        Err(error) => (Err(error), Vec::new()),
+    };
+    session::send(stream, &header, &payload).await
+}
+
+/// Runs fallible file IO on the blocking pool.
+pub(super) async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
+    let panicked = || Err(io::Error::other("internal error; see the log of maelstromd").into());
+    on_disk(work).await.unwrap_or_else(panicked)
+}
+
+/// Durably creates a directory and its ancestors.
+fn create_dir(dir: &Path) -> io::Result<()> {
+    let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else {
+        return Ok(());
+    };
+    create_dir(parent)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    File::open(parent)?.sync_all()
+}
+
+/// Creates the directories of a repository.
+fn prepare(dir: PathBuf) -> io::Result<PathBuf> {
+    // An interrupted `restic init` leaves a key, which would make the next one fail.
+    if dir.exists() && !dir.join("config").exists() && files(&dir.join("data"))?.is_empty() {
+        fs::remove_dir_all(&dir)?;
+    }
+    for name in ["data", "index", "keys", "snapshots", "locks", TEMP_DIR] {
+        create_dir(&dir.join(name))?;
+    }
+    Ok(dir)
+}
+
+/// Finds the repository that has a snapshot.
+fn find(parent: &Path, restic_id: &str) -> io::Result<PathBuf> {
+    for entry in fs::read_dir(parent)? {
+        let dir = entry?.path();
+        let snapshots = files(&dir.join("snapshots"))?;
+        if snapshots.iter().any(|(id, _)| id.starts_with(restic_id)) {
+            return Ok(dir);
+        }
+    }
+    Err(io::ErrorKind::NotFound.into())
+}
+
+/// Recursively lists the files under `dir` by base name. Tolerates concurrent deletion.
+pub(super) fn files(dir: &Path) -> io::Result<Vec<(String, Metadata)>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        match entry.metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Ok(metadata) if metadata.is_dir() => found.extend(files(&entry.path())?),
+            metadata => found.push((entry.file_name().to_string_lossy().into_owned(), metadata?)),
+        }
+    }
+    Ok(found)
+}
+
+/// The path of a file in restic's default layout.
+fn path(dir: &Path, file: &RepositoryFile) -> PathBuf {
+    let RepositoryFile::Hashed(kind, hash) = file else {
+        return dir.join("config");
+    };
+    let (mut path, name) = (dir.join(kind.as_ref()), hex::encode(hash));
+    if *kind == FileKind::Data {
+        path.push(&name[..2]);
+    }
+    path.join(name)
+}
+
+fn list(dir: &Path, kind: FileKind) -> Result<(u64, Vec<u8>), StoreError> {
+    let entries: serde_json::Value = files(&dir.join(kind.as_ref()))?
+        .into_iter()
+        .map(|(name, file)| serde_json::json!({"name": name, "size": file.len()}))
+        .collect();
+    Ok((0, entries.to_string().into_bytes()))
+}
+
+fn read(
+    dir: &Path,
+    name: &RepositoryFile,
+    offset: u64,
+    length: u64,
+) -> Result<(u64, Vec<u8>), StoreError> {
+    let mut file = match File::open(path(dir, name)) {
+        // restic would retry a missing pack for a minute before another replica is tried.
+        Err(error) if length > 0 => return Err(StoreError::Io(error.to_string())),
+        file => file?,
+    };
+    let size = file.metadata()?.len();
+    let length = length.min(size.saturating_sub(offset));
+    let mut bytes = vec![0; length.min(PAYLOAD_MAX as u64) as usize];
+    file.seek(SeekFrom::Start(offset))?;
+    file.read_exact(&mut bytes)?;
+    if length == size {
+        check_hash(name, &bytes)?;
+    }
+    Ok((size, bytes))
+}
+
+fn check_hash(file: &RepositoryFile, content: &[u8]) -> Result<(), StoreError> {
+    if let RepositoryFile::Hashed(_, hash) = file
+        && digest(&SHA256, content).as_ref() != hash
+    {
+        return Err(StoreError::Checksum);
+    }
+    Ok(())
+}
+
+/// Accounts for `bytes` that are about to be written.
+fn reserve(used: &AtomicU64, space: DiskSpace, bytes: u64) -> Result<(), StoreError> {
+    let quota = space.total / QUOTA_DIVISOR;
+    if bytes > space.spare {
+        Err(StoreError::DiskFull)
+    } else if used.fetch_add(bytes, Ordering::Relaxed) + bytes > quota {
+        Err(StoreError::QuotaExceeded(quota))
+    } else {
+        Ok(())
+    }
+}
+
+fn write(dir: &Path, file: &RepositoryFile, content: &[u8]) -> Result<(), StoreError> {
+    check_hash(file, content)?;
+    let path = path(dir, file);
+    // Replacing any other file is harmless, because its name determines its content.
+    if *file == RepositoryFile::Config && path.exists() {
+        return Err(StoreError::Invalid);
+    }
+    let parent = path.parent().unwrap_or(dir);
+    create_dir(parent)?;
+    let mut temp = tempfile::NamedTempFile::new_in(dir.join(TEMP_DIR))?;
+    temp.write_all(content)?;
+    temp.as_file().sync_all()?;
+    temp.persist(&path).map_err(io::Error::from)?;
+    Ok(File::open(parent)?.sync_all()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_files_cannot_be_changed() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = prepare(temp.path().join("volume/key")).unwrap();
+        let hash = digest(&SHA256, b"good").as_ref().try_into().unwrap();
+        for (file, error) in [
+            (
+                RepositoryFile::Hashed(FileKind::Data, hash),
+                StoreError::Checksum,
+            ),
+            (RepositoryFile::Config, StoreError::Invalid),
+        ] {
+            write(&dir, &file, b"good").unwrap();
+            assert_eq!(write(&dir, &file, b"evil"), Err(error));
+            assert_eq!(read(&dir, &file, 1, u64::MAX), Ok((4, b"ood".to_vec())));
+        }
+    }
+
+    #[test]
+    fn writes_stop_at_the_quota_and_at_the_reserve() {
+        let used = AtomicU64::new(0);
+        let attempt = |spare, bytes| reserve(&used, DiskSpace { total: 400, spare }, bytes);
+        assert_eq!(attempt(50, 60), Err(StoreError::DiskFull));
+        assert_eq!(attempt(300, 60), Ok(()));
+        assert_eq!(attempt(240, 60), Err(StoreError::QuotaExceeded(100)));
+    }
+}
