@@ -32,6 +32,7 @@ pub mod terminal;
 pub mod units;
 pub mod validation;
 pub mod volume_move;
+pub mod volume_restore;
 
 pub use component::Component;
 pub use source::Source;

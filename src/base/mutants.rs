@@ -88,6 +88,12 @@ bugs! {
     OldCopyUsed = "old-copy-used";
     /// Placement follows the node name instead of the node that has the volume.
     NamesDecide = "names-decide";
+    /// A booting node starts volume writers before it has synced with a majority.
+    NoBootGate = "no-boot-gate";
+    /// Moves by a volume's former owner win over a concurrent restore.
+    MoveBeatsRestore = "move-beats-restore";
+    /// A restore commits although another one has superseded it.
+    SupersededRestore = "superseded-restore";
 }
 
 impl fmt::Display for Mutant {

@@ -77,6 +77,8 @@ impl Kind {
     pub const TLS_KEY: Self = Self(21);
     /// The secrets of the cluster.
     pub const KEYRING: Self = Self(22);
+    /// The highest restore epoch proposed for a volume.
+    pub const RESTORE_PROPOSAL: Self = Self(31);
     /// A node's events in flight and waiting for one component, reported to one peer.
     pub const DEMAND: Self = Self(40);
     /// A node's bake-time counters for one component, reported to the node elected to evaluate them.
@@ -106,6 +108,7 @@ impl fmt::Display for Kind {
             Self::CERTIFICATE => f.pad("certificate"),
             Self::TLS_KEY => f.pad("TLS key"),
             Self::KEYRING => f.pad("keyring"),
+            Self::RESTORE_PROPOSAL => f.pad("restore proposal"),
             Self::DEMAND => f.pad("demand"),
             Self::BAKE => f.pad("trial"),
             Self(other) => write!(f, "kind-{other}"),

@@ -4,6 +4,9 @@
 //! the volume. The *target* accepts data only after its copy is marked stale, and uses the copy
 //! only after seeing the move complete. Safety does not depend on replication delay, so a move
 //! needs neither a quorum nor a clock.
+//!
+//! A restore takes a volume without its owner's consent. It starts a new *epoch*, which wins over
+//! all moves of earlier epochs; see [`super::volume_restore`].
 
 use std::collections::BTreeSet;
 
@@ -12,9 +15,12 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::NodeId;
 use crate::base::mutants::{self, Mutant};
 
-/// The last move of one volume.
+/// The last move or restore of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeMove {
+    /// The restore epoch: 0 until the first restore. Every restore raises it, and moves keep it.
+    #[serde(default)]
+    pub epoch: u64,
     /// Sequence number, increasing with each move of the volume.
     pub number: u64,
     pub from: NodeId,
@@ -25,6 +31,9 @@ pub struct VolumeMove {
     pub problem: Option<String>,
     /// The nodes that hold or once held a stale or partial copy.
     pub stale: BTreeSet<NodeId>,
+    /// The stale nodes that a restore could not fence, so that they may have continued to write.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub diverged: BTreeSet<NodeId>,
 }
 
 /// Stages of a move, in chronological order.
@@ -47,7 +56,8 @@ pub enum Stage {
 pub enum VolumeAccess {
     #[default]
     Open,
-    /// Temporarily denied while the volume is copied from this node. Events are queued meanwhile.
+    /// Temporarily denied while the volume is copied from this node or restored in place. Events
+    /// are queued meanwhile.
     Paused,
     /// Denied, because the current data is on another node.
     Stale,
@@ -63,11 +73,77 @@ pub enum MovePreconditionError {
 }
 
 impl VolumeMove {
-    /// Resolves concurrently written siblings. The most advanced one wins.
+    /// Resolves concurrently written siblings. The most advanced one of the highest epoch wins, and
+    /// every copy of an earlier epoch is stale.
     pub fn read<'a>(siblings: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let siblings = siblings.into_iter();
         let moves = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
-        moves.max_by_key(|one| (one.number, one.stage))
+        let mut moves = Vec::from_iter(moves);
+        moves.sort_by_key(|one| (one.epoch, one.number, one.stage, one.to));
+        if mutants::is(Mutant::MoveBeatsRestore) {
+            moves.sort_by_key(|one| one.number.saturating_sub(one.epoch));
+        }
+        let mut winner = moves.pop()?;
+        for loser in &moves {
+            if loser.epoch != winner.epoch {
+                winner.diverged.insert(loser.holder());
+                winner.fence(loser);
+            }
+        }
+        Some(winner)
+    }
+
+    /// The record of a restore on node `to` of a volume that `from` owned. `is_reachable` tells
+    /// whether `from` will learn of it right away.
+    pub fn restored(
+        last: Option<&Self>,
+        epoch: u64,
+        from: NodeId,
+        to: NodeId,
+        is_reachable: bool,
+    ) -> Self {
+        let former = (from != to).then_some(from);
+        let mut next = Self {
+            epoch,
+            // Transfers identify their move by its number, so it must not repeat one that the
+            // former owner uses concurrently.
+            number: epoch,
+            from,
+            to,
+            stage: Stage::Done,
+            problem: None,
+            stale: former.into_iter().collect(),
+            diverged: former.filter(|_| !is_reachable).into_iter().collect(),
+        };
+        if let Some(last) = last {
+            next.fence(last);
+        }
+        next
+    }
+
+    /// Marks all copies of an earlier epoch as stale.
+    fn fence(&mut self, earlier: &Self) {
+        self.stale.extend(&earlier.stale);
+        self.stale.insert(earlier.holder());
+        self.diverged.extend(&earlier.diverged);
+        let holder = self.holder();
+        self.stale.remove(&holder);
+        self.diverged.remove(&holder);
+    }
+
+    /// Pauses the volume on its owner for an in-place restore. This is a move from `node` to
+    /// itself, so it is aborted like any other after a crash.
+    ///
+    /// # Errors
+    /// As for [`Self::begin`].
+    pub fn pause(last: Option<&Self>, node: NodeId) -> Result<Self, MovePreconditionError> {
+        if let Some(last) = last.filter(|last| last.is_moved_by(node) && last.to == node) {
+            return Ok(last.clone());
+        }
+        Ok(Self {
+            stage: Stage::Copying,
+            ..Self::begin(last, node, node)?
+        })
     }
 
     /// Starts the move that follows `last`. Only node `from` may write it.
@@ -85,12 +161,14 @@ impl VolumeMove {
                 Err(MovePreconditionError::Elsewhere)
             }
             Some(_) | None => Ok(Self {
+                epoch: last.map_or(0, |last| last.epoch),
                 number: last.map_or(0, |last| last.number).saturating_add(1),
                 from,
                 to,
                 stage: Stage::Preparing,
                 problem: None,
                 stale: last.map(|last| last.stale.clone()).unwrap_or_default(),
+                diverged: last.map(|last| last.diverged.clone()).unwrap_or_default(),
             }),
         }
     }
@@ -104,6 +182,7 @@ impl VolumeMove {
             Stage::Preparing => {
                 next.stage = Stage::Copying;
                 next.stale.insert(self.to);
+                next.diverged.remove(&self.to);
             }
             Stage::Copying => {
                 next.stage = Stage::Done;
@@ -207,5 +286,39 @@ mod tests {
         let (done, failed) = (copying().advanced(), copying().failed("node removed"));
         let rows = [&failed, &done, &copying()].map(|one| serde_json::to_vec(one).expect("JSON"));
         assert_eq!(VolumeMove::read(rows.iter().map(Vec::as_slice)), Some(done));
+    }
+
+    fn merged(siblings: [&VolumeMove; 2]) -> VolumeMove {
+        let rows = siblings.map(|one| serde_json::to_vec(one).expect("JSON"));
+        let rows = rows.iter().map(Vec::as_slice);
+        let winner = VolumeMove::read(rows.clone());
+        assert_eq!(winner, VolumeMove::read(rows.rev()));
+        winner.expect("a winner")
+    }
+
+    #[test]
+    fn restore_wins_over_any_number_of_moves_and_fences_their_targets() {
+        let mut last = copying().advanced();
+        for to in (3..6).map(NodeId) {
+            let next = VolumeMove::begin(Some(&last), last.holder(), to);
+            last = next.expect("possible").advanced().advanced();
+        }
+        let winner = merged([&last, &VolumeMove::restored(None, 1, A, B, false)]);
+        assert_eq!(winner.holder(), B);
+        assert_eq!(winner.stale, [1, 3, 4, 5].map(NodeId).into());
+        assert_eq!(winner.diverged, [A, NodeId(5)].into());
+    }
+
+    #[test]
+    fn loser_of_two_restores_is_stale_until_the_volume_moves_there() {
+        let loser = VolumeMove::restored(None, 1, A, B, true);
+        let winner = merged([&loser, &VolumeMove::restored(None, 2, A, A, true)]);
+        assert_eq!(winner.access(A), VolumeAccess::Open);
+        assert_eq!(winner.access(B), VolumeAccess::Stale);
+        assert!(VolumeMove::pause(Some(&winner), B).is_err());
+        let moved = VolumeMove::begin(Some(&winner), A, B).expect("possible");
+        let moved = merged([&loser, &moved.advanced().advanced()]);
+        assert_eq!((moved.epoch, moved.access(B)), (2, VolumeAccess::Open));
+        assert!(moved.diverged.is_empty());
     }
 }

@@ -44,6 +44,7 @@ pub(crate) mod tokens;
 pub(crate) mod used_tickets;
 pub(crate) mod volume_claims;
 pub(crate) mod volume_moves;
+pub(crate) mod volume_restores;
 
 /// The format of the rows that this version writes.
 const ROW_FORMAT: u16 = 1;
@@ -172,6 +173,7 @@ kinds! {
     image_volumes: ImageVolumeRows,
     volume_claims: VolumeClaimRows,
     volume_moves: VolumeMoveRows,
+    volume_restores: RestoreProposalRows,
     snapshots: SnapshotRows,
     snapshot_keys: SnapshotKeyRows,
     snapshot_policies: SnapshotPolicyRows,

@@ -107,6 +107,30 @@ pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditErro
 /// Name infix of rows that record the location of volumes a component no longer mounts.
 const FORMER_VOLUMES_INFIX: &str = "-former-";
 
+/// Name prefix of rows that record the location of a restored volume that no component's binding
+/// lists, such as a clone.
+const UNATTACHED_PREFIX: &str = "unattached-volume-former-";
+
+/// Whether a row belongs to no component.
+pub(crate) fn is_unattached(row: &ComponentName) -> bool {
+    row.as_str().starts_with(UNATTACHED_PREFIX)
+}
+
+/// Builds the write that pins the future users of `volume` to a node.
+pub(super) fn unattached(volume: &str, node: NodeId, name: &str) -> Result<Write, EditError> {
+    let row = format!("{UNATTACHED_PREFIX}{:016x}", hash64(volume.as_bytes()));
+    let row = row.parse::<ComponentName>();
+    let row = row.map_err(|error| EditError::Rejected(error.to_string()))?;
+    let binding = NodeBinding {
+        node,
+        name: name.to_owned(),
+        named: None,
+        volumes: [volume.to_owned()].into(),
+        paths: BTreeSet::new(),
+    };
+    write(&row, Some(&binding))
+}
+
 /// Extracts the component name from a row name.
 pub(crate) fn component_of(row: &ComponentName) -> &str {
     let name = row.as_str();

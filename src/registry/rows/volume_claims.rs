@@ -78,6 +78,12 @@ impl VolumeClaimRows {
         claims.map(|claim| claim.volume.clone()).collect()
     }
 
+    /// The nodes that have claimed a volume of this name.
+    pub(super) fn claimants(&self, volume: &str) -> BTreeSet<NodeId> {
+        let claims = self.0.values().filter(|claim| claim.volume == volume);
+        claims.map(|claim| claim.node).collect()
+    }
+
     /// Builds the writes that transfer the claims on `volumes` from node `from` to node `to`. Skips
     /// volumes that `to` has already claimed.
     pub(crate) fn transfer<'a>(

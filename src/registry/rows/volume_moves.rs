@@ -185,13 +185,18 @@ pub(super) fn revived(
         let mut next = last.failed("its node was removed");
         next.number = next.number.saturating_add(1);
         next.stale.remove(&binding.node);
+        next.diverged.remove(&binding.node);
         writes.push(write(volume, &next)?);
     }
     Ok(writes)
 }
 
 /// Builds the writes that rebind a volume group to another node.
-fn rebind(group: &VolumeGroup, node: NodeId, name: &str) -> Result<Vec<Write>, EditError> {
+pub(super) fn rebind(
+    group: &VolumeGroup,
+    node: NodeId,
+    name: &str,
+) -> Result<Vec<Write>, EditError> {
     let writes = group.node_bindings.iter().map(|(row, binding)| {
         let binding = NodeBinding {
             node,
@@ -203,6 +208,6 @@ fn rebind(group: &VolumeGroup, node: NodeId, name: &str) -> Result<Vec<Write>, E
     writes.collect()
 }
 
-fn write(volume: &String, last: &VolumeMove) -> Result<Write, EditError> {
+pub(super) fn write(volume: &String, last: &VolumeMove) -> Result<Write, EditError> {
     VolumeMoveRows::write(volume, Some(json_row(last)))
 }

@@ -1,0 +1,127 @@
+//! Restore proposals, and the edits with which a restore takes over volumes.
+//!
+//! `model::volume_restore` describes the protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Definitions, Rows, json_row, node_bindings, values, volume_claims, volume_moves};
+use crate::base::id::NodeId;
+use crate::crdt::{Kind, Register};
+use crate::model::volume_move::VolumeMove;
+use crate::model::volume_restore::{
+    Epochs, RestoreQuorum, Superseded, VolumeEpochs, read_proposal,
+};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::runtime::VolumeState;
+
+/// The highest proposed epoch of each volume. A row outlives its volume, like the snapshots that
+/// refer to its epochs.
+#[derive(Debug, Default)]
+pub(crate) struct RestoreProposalRows(BTreeMap<String, u64>);
+
+impl Rows for RestoreProposalRows {
+    const KIND: Kind = Kind::RESTORE_PROPOSAL;
+    type Name = String;
+    type Value = u64;
+
+    fn read(_: &String, register: &Register) -> Option<u64> {
+        read_proposal(values(register))
+    }
+
+    fn set(definitions: &mut Definitions, volume: String, epoch: Option<u64>) {
+        super::set(&mut definitions.volume_restores.0, volume, epoch);
+    }
+}
+
+pub(crate) fn epochs(definitions: &Definitions, volumes: &BTreeSet<String>) -> VolumeEpochs {
+    let of = |volume: &String| Epochs {
+        proposed: definitions
+            .volume_restores
+            .0
+            .get(volume)
+            .copied()
+            .unwrap_or(0),
+        committed: definitions
+            .volume_moves
+            .get(volume)
+            .map_or(0, |last| last.epoch),
+    };
+    volumes
+        .iter()
+        .map(|volume| (volume.clone(), of(volume)))
+        .collect()
+}
+
+/// The nodes that use a volume of this name. Removed nodes count only if there are no others. Empty
+/// for a new name.
+pub(crate) fn owners(definitions: &Definitions, volume: &str) -> BTreeSet<NodeId> {
+    let mut nodes = definitions.group([volume.to_owned()]).nodes();
+    if nodes.is_empty() {
+        nodes = definitions.volume_claims.claimants(volume);
+    }
+    let remaining = &nodes - &definitions.nodes.removed();
+    if remaining.is_empty() {
+        nodes
+    } else {
+        remaining
+    }
+}
+
+/// Proposes the epoch of a restore. A higher proposal is kept, and supersedes the restore.
+pub(crate) fn propose(quorum: &RestoreQuorum) -> Edit {
+    let (volumes, epoch) = (quorum.volumes(), quorum.epoch());
+    Edit::new(move |definitions, _| {
+        let writes = (epochs(definitions, &volumes).into_iter())
+            .filter(|(_, known)| known.proposed < epoch)
+            .map(|(volume, _)| RestoreProposalRows::write(&volume, Some(json_row(&epoch))));
+        Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
+    })
+}
+
+/// Stops the instances that mount `volumes` on the local node `me`, until [`commit`] or
+/// [`volume_moves::repair`].
+pub(crate) fn pause(volumes: BTreeSet<String>, me: NodeId) -> Edit {
+    Edit::new(move |definitions, _| {
+        let writes = volumes.iter().map(|volume| {
+            let paused = VolumeMove::pause(definitions.volume_moves.get(volume), me)
+                .map_err(|reason| EditError::Rejected(format!("volume {volume} {reason}")))?;
+            volume_moves::write(volume, &paused)
+        });
+        Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
+    })
+}
+
+/// Makes the local node `me`, which is called `name`, the owner of the restored volumes. Bindings
+/// keep their `node=` constraint, as after a move. Former owners outside `reachable` may diverge.
+pub(crate) fn commit(
+    quorum: &RestoreQuorum,
+    me: NodeId,
+    name: String,
+    reachable: BTreeSet<NodeId>,
+) -> Edit {
+    let quorum = quorum.clone();
+    Edit::new(move |definitions, _| {
+        let volumes = quorum.volumes();
+        if let Some(volume) = quorum.restored_meanwhile(&epochs(definitions, &volumes)) {
+            return Err(EditError::Rejected(Superseded(volume.clone()).to_string()));
+        }
+        let mut writes = volume_moves::rebind(&definitions.group(volumes.clone()), me, &name)?;
+        for volume in &volumes {
+            let from = owners(definitions, volume)
+                .into_iter()
+                .find(|node| *node != me);
+            if let Some(from) = from {
+                writes.extend(definitions.volume_claims.without(from, volume)?);
+            }
+            let (last, from) = (definitions.volume_moves.get(volume), from.unwrap_or(me));
+            let next =
+                VolumeMove::restored(last, quorum.epoch(), from, me, reachable.contains(&from));
+            writes.push(volume_moves::write(volume, &next)?);
+            writes.push(volume_claims::write(me, volume, VolumeState::Marked)?);
+            if definitions.node_bindings.having(volume).next().is_none() {
+                writes.push(node_bindings::unattached(volume, me, &name)?);
+            }
+        }
+        Ok(EditOutcome::of(writes))
+    })
+}
