@@ -288,6 +288,11 @@ impl Activation {
         if self.is_rollout_held() && ready(true) > 0 {
             return Some("its turn in the rollout".to_owned());
         }
+        if self.target.count > 0 && self.is_fenced() {
+            return Some(
+                "a sync with a majority of the nodes, or `maelctl node unfence`".to_owned(),
+            );
+        }
         if self.target.count > 0 && !self.has_lease(now) {
             return Some(
                 "the votes of more than half of the nodes, which a strict singleton needs"

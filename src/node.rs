@@ -11,6 +11,7 @@
 
 mod balancing;
 pub mod binding;
+mod boot_gate;
 mod bootstrap;
 pub mod instances;
 mod known;
@@ -40,6 +41,7 @@ use crate::crdt::{Key, Kind, PeerChange, Row};
 use crate::gossip::{DisconnectReason, Event, Membership, PacketError, Peer, State};
 use crate::model::Component;
 use crate::model::node_mode::NodeMode;
+use crate::model::volume_restore::BootGate;
 use crate::placement::assignments::{Assignments, Output as Assignment};
 use crate::placement::lease::{LeaseRequest, LeaseResponse, SingletonLeases};
 use crate::placement::scheduler::SchedulingSpec;
@@ -140,6 +142,8 @@ pub enum Output {
     Source(Assignment),
     /// The first placement plan has been computed, so the node can serve requests.
     Planned,
+    /// The boot gate has changed.
+    BootGate(BootGate),
     /// This node stalled for the given time, and resynchronizes with peers before resuming event
     /// sources.
     Stalled(Duration),
@@ -179,6 +183,8 @@ pub struct Node {
     known: KnownNodes,
     /// Next time at which a departed node stops being a voter.
     next_voter_check: Option<Mono>,
+    /// This node, and the peers whose cluster state it has fetched since it started.
+    synced: BTreeSet<NodeId>,
     status_sync: StatusSync,
     view: Arc<ClusterView>,
     calls: BTreeMap<u64, (NodeId, PendingRpc)>,
@@ -252,6 +258,7 @@ impl Node {
             membership,
             known,
             next_voter_check: None,
+            synced: [me.node].into(),
             status_sync: StatusSync::new(me.start, rng.child("status")),
             view: Arc::new(ClusterView::new(me.node)),
             calls: BTreeMap::new(),
@@ -277,6 +284,7 @@ impl Node {
             outputs: VecDeque::new(),
         };
         node.set_info(info);
+        node.close_boot_gate();
         node
     }
 
@@ -543,6 +551,10 @@ impl Node {
         let access = component.access(self.view.me());
         if access != component.overrides.access {
             Arc::make_mut(&mut component).overrides.access = access;
+        }
+        let gate = self.view.boot_gate();
+        if gate != BootGate::Open && component.has_pinned_volume() {
+            Arc::make_mut(&mut component).overrides.gate = gate;
         }
         Some((component, fingerprint))
     }

@@ -14,6 +14,7 @@ use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
 use crate::model::failure::{Failure, Phase};
 use crate::model::volume_move::VolumeAccess;
+use crate::model::volume_restore::BootGate;
 
 impl Activation {
     pub(super) fn reconcile(
@@ -38,6 +39,8 @@ impl Activation {
             self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
         } else if self.component.overrides.access != VolumeAccess::Open {
             self.drain_where(now.mono, &StopReason::VolumeMoves, out, |_| true);
+        } else if !self.draining && self.component.overrides.gate != BootGate::Open {
+            self.hold_at_gate(now.mono, out);
         } else if !self.draining {
             self.scale_up(now, headroom, rng, out);
             self.replace(now.mono, out);
@@ -51,6 +54,26 @@ impl Activation {
         self.update_lease_request(out);
         self.publish();
         self.schedule_load_check(now.mono);
+    }
+
+    /// Keeps adopted instances serving while the boot gate is closed. None is stopped, because it
+    /// could not be replaced.
+    fn hold_at_gate(&mut self, now: Mono, out: &mut Vec<Effect>) {
+        self.thaw(out);
+        self.check(now, out);
+        if self.is_fenced() {
+            let failure = Failure::Nowhere {
+                component: self.component.name.clone(),
+                reason: BootGate::REASON.to_owned(),
+            };
+            self.reject_all(&failure, out);
+        }
+    }
+
+    /// Whether the boot gate keeps the component from serving.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.component.overrides.gate == BootGate::Fenced
+            && self.instances.values().all(Instance::is_terminating)
     }
 
     /// The deadline for the next call to `handle` with [`super::ActivationInput::Tick`].

@@ -66,7 +66,7 @@ impl Activation {
     }
 
     /// Thaws enough instances for the current load and the warm minimum.
-    fn thaw(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn thaw(&mut self, out: &mut Vec<Effect>) {
         let want = self.needed_awake();
         let mut awake = self.count(|instance| instance.is_awake() && !instance.is_unhealthy());
         let bound = self.queue.bound(self.overload.order);

@@ -16,7 +16,7 @@ pub(super) enum StopReason {
     Removed,
     /// An operator stopped the instance or its component.
     OperatorRequest,
-    /// An operator is moving the instance's volume to another node.
+    /// An operator is moving or restoring the instance's volume.
     VolumeMoves,
     /// Replaced by an instance of the current definition.
     Replaced,
@@ -71,7 +71,7 @@ impl fmt::Display for StopReason {
         match self {
             Self::Removed => f.write_str("component removed"),
             Self::OperatorRequest => f.write_str("an operator stopped it"),
-            Self::VolumeMoves => f.write_str("its volume moves to another node"),
+            Self::VolumeMoves => f.write_str("its volume is being moved or restored"),
             Self::Replaced => f.write_str("replaced by the current revision"),
             Self::Unhealthy => f.write_str("replaced, because its health checks fail"),
             Self::NoMemoryForReplacement => {

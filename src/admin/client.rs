@@ -433,6 +433,11 @@ impl Client {
             .await
     }
 
+    /// Lets a node use its volumes without having synced with a majority.
+    pub async fn unfence_node(&self, name: &str) -> Result<NodeView, ClientError> {
+        self.post(&["nodes", name, "unfence"], &()).await
+    }
+
     pub async fn set_mode(
         &self,
         name: &str,

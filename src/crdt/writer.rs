@@ -159,6 +159,13 @@ impl<R> Writer<R> {
         self.failed_commit.is_some() || self.is_committing || self.replica.must_commit()
     }
 
+    /// The peers with which this node has fully caught up since startup. `None` while some of their
+    /// rows have not been reported in [`Output::Merged`].
+    #[must_use]
+    pub fn synced_peers(&self) -> Option<BTreeSet<NodeId>> {
+        (!self.is_blocked() && self.result.is_none()).then(|| self.replica.heard().collect())
+    }
+
     /// Applies an edit atomically in memory and returns the changed keys. The receipt is returned
     /// in [`Output::Acknowledge`] or [`Output::Undone`], even for a no-op, because the existing
     /// value may come from an uncommitted edit.

@@ -213,6 +213,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(nodes::drain_node))
         .routes(routes!(nodes::cordon_node))
         .routes(routes!(nodes::uncordon_node))
+        .routes(routes!(nodes::unfence_node))
         .routes(routes!(instances::list_instances))
         .routes(routes!(instances::stop_instance))
         .routes(routes!(exec::exec))

@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub(crate) mod disks;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
+mod fencing;
 pub(crate) mod files;
 mod health;
 mod local;

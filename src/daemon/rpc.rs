@@ -8,6 +8,7 @@ pub(crate) mod blobs;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod cron;
+pub(crate) mod fencing;
 pub(crate) mod instances;
 pub(crate) mod logs;
 pub(crate) mod monitor;
@@ -97,6 +98,9 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<cron::GetRuns>(&services.catalog)
         .route::<cron::GrantRun>(&services.cron_store)
         .route::<cron::WarmUp>(&services.cron_store)
+        .route::<fencing::FindExistingVolume>(services)
+        .route::<fencing::GetEpochs>(&services.catalog)
+        .route::<fencing::Unfence>(services)
         .route::<instances::FindJob>(&services.jobs)
         .route::<instances::GetCounters>(&services.view)
         .route::<instances::ListInstances>(services)

@@ -56,6 +56,10 @@ pub enum ProblemKind {
     Snapshot,
     /// A node is down, or was stopped and not removed.
     Node,
+    /// A node does not use its volumes, because it has not synced with a majority since it started.
+    Fenced,
+    /// A node has a copy of a volume that was restored elsewhere while the node was unreachable.
+    DivergedVolume,
     /// The disk of a node is nearly full.
     Disk,
     /// A node's clock is skewed relative to its peers.

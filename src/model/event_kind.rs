@@ -67,6 +67,8 @@ pub enum EventKind {
     Cordon,
     /// A node was returned to normal operation.
     Uncordon,
+    /// A node does not use its volumes, because they were or may have been restored elsewhere.
+    Fenced,
     /// A node pruned logs early because of disk pressure.
     Pruned,
     /// A process listens on the wildcard address and is reachable from other hosts.

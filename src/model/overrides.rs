@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::time::Wall;
 use crate::model::volume_move::VolumeAccess;
+use crate::model::volume_restore::BootGate;
 
 /// Operator overrides for one component. They persist across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -19,6 +20,9 @@ pub struct OperatorOverrides {
     /// This node's volume access, derived locally from volume moves.
     #[serde(skip)]
     pub access: VolumeAccess,
+    /// This node's boot gate, if it applies to the component.
+    #[serde(skip)]
+    pub gate: BootGate,
 }
 
 impl OperatorOverrides {

@@ -24,6 +24,8 @@ const COEXISTING_NODES_MAX: usize = 4096;
 pub struct KnownNodes {
     /// Known peers that have not left the cluster.
     pub others: BTreeSet<NodeId>,
+    /// Peers that have left gracefully and were not removed, so they may return with their volumes.
+    pub stopped: BTreeSet<NodeId>,
     /// Voters for singleton leases: this node, its peers, and departed nodes until their votes
     /// expire.
     pub voters: BTreeSet<NodeId>,
@@ -41,6 +43,16 @@ pub struct KnownNodes {
 }
 
 impl KnownNodes {
+    /// The nodes that count for the quorum of restores and of the boot gate, including `me`. Unlike
+    /// the voters, they do not shrink when a node is shut down.
+    pub fn members(&self, me: NodeId) -> BTreeSet<NodeId> {
+        self.others
+            .union(&self.stopped)
+            .copied()
+            .chain([me])
+            .collect()
+    }
+
     /// Whether this node may grant the at-most-once run scheduled at `planned`.
     pub fn may_grant(&self, planned: Wall, now: Wall) -> bool {
         // Ignore `grants_after` if it is implausibly far in the future, which means that it was
@@ -57,10 +69,12 @@ impl KnownNodes {
             let (node, expires) = (member.peer.node, member.since.after(VOTE_DURATION));
             if member.state != State::Left {
                 self.others.insert(node);
+                self.stopped.remove(&node);
                 self.voters.insert(node);
                 continue;
             }
             self.others.remove(&node);
+            self.stopped.insert(node);
             if expires < now {
                 self.voters.remove(&node);
             } else if self.voters.contains(&node) {
@@ -68,6 +82,7 @@ impl KnownNodes {
             }
         }
         self.others.retain(|node| !membership.is_banned(*node));
+        self.stopped.retain(|node| !membership.is_banned(*node));
         self.voters.retain(|node| !membership.is_banned(*node));
         next.map(|due| Mono(due.0 + 1))
     }
@@ -143,6 +158,7 @@ mod tests {
         assert_eq!(nodes(&known.voters), [1, 2, 3, 4], "{text}");
         assert_eq!(known.update(&after, next.expect("they expire")), None);
         assert_eq!(nodes(&known.voters), [1, 2, 4]);
+        assert_eq!(nodes(&known.members(NodeId(1))), [1, 2, 3, 4]);
     }
 
     #[test]

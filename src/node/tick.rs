@@ -51,11 +51,12 @@ impl Node {
                 self.run_membership(now),
                 self.run_instances(now),
                 self.run_scheduler(now),
+                self.run_boot_gate(now),
                 self.run_assignments(now),
                 self.run_leases(now),
                 self.drain_bound_instances(),
             ];
-            if made_progress == [false; 6] {
+            if made_progress == [false; 7] {
                 return self.run_status_sync(now);
             }
         }

@@ -11,6 +11,7 @@ use crate::activation::endpoints::Endpoint;
 use crate::base::id::NodeId;
 use crate::base::time::{Mono, Now};
 use crate::model::Component;
+use crate::model::volume_restore::BootGate;
 use crate::placement::PlacementSnapshot;
 use crate::placement::controller::ElectionView;
 use crate::placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
@@ -28,6 +29,7 @@ pub struct ClusterView {
     /// Time since which the view has been up to date, and the last tick. `None` while
     /// resynchronizing.
     current: RwLock<Option<(Mono, Now)>>,
+    boot_gate: RwLock<BootGate>,
 }
 
 impl ClusterView {
@@ -37,6 +39,7 @@ impl ClusterView {
             status: RwLock::default(),
             placement: ArcSwap::default(),
             current: RwLock::default(),
+            boot_gate: RwLock::default(),
         }
     }
 
@@ -88,6 +91,15 @@ impl ClusterView {
         let mut current = self.current.write();
         let since = current.map_or(now.mono, |(since, _)| since);
         *current = is_current.then_some((since, now));
+    }
+
+    /// Whether this node may start instances on its volumes.
+    pub fn boot_gate(&self) -> BootGate {
+        *self.boot_gate.read()
+    }
+
+    pub(super) fn set_boot_gate(&self, gate: BootGate) {
+        *self.boot_gate.write() = gate;
     }
 
     /// The nodes, and the load that is planned on them.

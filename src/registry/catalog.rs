@@ -52,6 +52,9 @@ pub(crate) struct Catalog {
     /// Nodes whose permanent removal is durable.
     pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) modes: watch::Sender<NodeModes>,
+    /// The peers whose rows this node has fetched since it started. Updated only while it has a
+    /// subscriber, and after those rows were announced.
+    pub(crate) synced: watch::Sender<BTreeSet<NodeId>>,
     changes: watch::Sender<u64>,
     /// Components whose definition or settings changed, for the node task.
     changed: Mutex<BTreeSet<ComponentName>>,
@@ -77,6 +80,7 @@ impl Catalog {
             table: Arc::new(ArcSwap::from_pointee(Table::default())),
             endpoint_sets: Arc::default(),
             cluster_key,
+            synced: watch::Sender::default(),
             changes: watch::Sender::new(0),
             changed: Mutex::default(),
             has_changed: Notify::new(),

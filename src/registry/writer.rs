@@ -250,6 +250,7 @@ impl WriterThread {
             }
             self.drain_outputs();
             self.restore();
+            self.report_synced();
             let RouteBuildState { stale, built, took } = self.routes;
             let is_delay_over = self.clock.mono().since(built) >= took * ROUTE_REBUILD_DELAY_FACTOR;
             if stale && (requests.is_empty() || is_delay_over) {
@@ -380,6 +381,15 @@ impl WriterThread {
     fn report_disk(&self) {
         let is_healthy = self.writer.disk_works();
         (self.disk).send_if_modified(|known| std::mem::replace(known, is_healthy) != is_healthy);
+    }
+
+    fn report_synced(&self) {
+        let synced = &self.catalog.synced;
+        if !synced.is_closed()
+            && let Some(peers) = self.writer.synced_peers()
+        {
+            synced.send_if_modified(|known| std::mem::replace(known, peers) != *known);
+        }
     }
 
     fn route(&mut self) {

@@ -15,7 +15,7 @@ use crate::support::workstation::{assert_has, outcome};
 /// Admin-only endpoints. Deliberately duplicated here so that a one-line change cannot lower a
 /// required role.
 const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET backup, PUT certificates/x, \
-    DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, \
+    DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, POST nodes/x/unfence, \
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
     POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \
     POST volumes/x/accept";
@@ -77,7 +77,8 @@ fn each_endpoint_enforces_its_minimum_role() {
             );
             let least = match only_admin.iter().position(|one| *one == line) {
                 Some(at) => (only_admin.swap_remove(at), 2).1,
-                None => usize::from(method != "get" || line == "GET calls/x"),
+                None if ["GET calls/x", "GET volumes/x/operations/{id}"].contains(&&*line) => 1,
+                None => usize::from(method != "get"),
             };
             for (role, token) in tokens.iter().enumerate() {
                 // Add an unknown query parameter, so that authorized requests are rejected before

@@ -11,6 +11,7 @@ mod ls;
 mod mode;
 mod rm;
 mod show;
+mod unfence;
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -42,6 +43,8 @@ pub(crate) enum NodeCommand {
     /// Mark drained or cordoned nodes as schedulable again
     #[command(before_help = "Examples:\n  maelctl node uncordon node2\n")]
     Uncordon(mode::NodeSelector),
+    /// Let a node use its volumes without a majority of the nodes
+    Unfence(unfence::Args),
 }
 
 pub(crate) async fn run(command: NodeCommand, context: &Context) -> Result<(), Failure> {
@@ -54,5 +57,6 @@ pub(crate) async fn run(command: NodeCommand, context: &Context) -> Result<(), F
         NodeCommand::Drain(args) => mode::drain(&args, context).await,
         NodeCommand::Cordon(args) => mode::run(&args, NodeMode::Cordoned, context).await,
         NodeCommand::Uncordon(args) => mode::run(&args, NodeMode::Active, context).await,
+        NodeCommand::Unfence(args) => unfence::run(&args, context).await,
     }
 }

@@ -88,7 +88,7 @@ function checks() {
   const protection = `${safe} of ${counted(volumes.length, 'volume')} protected`;
   return h(
     'ul.checks',
-    check(has('node', 'clock'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
+    check(has('node', 'clock', 'fenced'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
     check(
       has('errors', 'slow', 'overloaded'),
       '#/',

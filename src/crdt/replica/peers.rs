@@ -76,6 +76,12 @@ impl Replica {
         }
     }
 
+    /// The peers with which this node has fully caught up at least once since startup.
+    pub(in crate::crdt) fn heard(&self) -> impl Iterator<Item = NodeId> {
+        let peers = self.peers.iter();
+        peers.filter_map(|(node, peer)| peer.is_heard.then_some(*node))
+    }
+
     /// The last time this node was verified in sync with every known member.
     pub(super) fn synced(&mut self) -> Wall {
         let equal = self

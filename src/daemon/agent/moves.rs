@@ -84,7 +84,7 @@ impl VolumeMover {
         volumes.contains(volume).then_some(*bytes)
     }
 
-    async fn acquire_lock(&self) -> Result<OwnedMutexGuard<()>, MoveError> {
+    pub(crate) async fn acquire_lock(&self) -> Result<OwnedMutexGuard<()>, MoveError> {
         let move_lock =
             tokio::time::timeout(LOCK_TIMEOUT, Arc::clone(&self.move_lock).lock_owned());
         move_lock.await.map_err(|_| MoveError::Busy)

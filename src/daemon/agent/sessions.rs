@@ -28,6 +28,7 @@ use crate::model::session::{
     CHUNK, Exec, FRAME_HEADER_LEN, Frame, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
 };
 use crate::model::volume_move::VolumeAccess;
+use crate::model::volume_restore::BootGate;
 use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest};
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::{Catalog, SettingError};
@@ -60,6 +61,8 @@ enum SessionError {
     UnknownComponent,
     #[error("its volume is moving to another node; try again after the move")]
     VolumeMoving,
+    #[error("{}", BootGate::REASON)]
+    Fenced,
     #[error("its image has volumes, and it has never run: `maelctl start {0} --wait` creates them")]
     UndeclaredVolumes(ComponentName),
     #[error("its instances have just moved; try again")]
@@ -180,6 +183,9 @@ impl ExecSessions {
     ) -> Result<RunningCommand, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
             let spec = self.spec(id)?.into_temporary()?;
+            if self.volume_guard.is_fenced(&spec.component).await {
+                return Err(SessionError::Fenced);
+            }
             self.check_volumes(&request.component)?;
             self.volume_guard.check(&spec.component).await?;
             let started = self.runtime.start(&spec, Arc::new(|_| {})).await;

@@ -173,7 +173,7 @@ pub(crate) fn start(
         SourceLogs::sink(&runtime.logs, &event_log, &config.name, clock),
         shutdown.jobs.clone(),
     );
-    let guard = VolumeGuard::new(me.node, config.name.as_str(), &runtime.runtime, catalog);
+    let guard = VolumeGuard::new(&view, config.name.as_str(), &runtime.runtime, catalog);
     let services = Services {
         sessions: ExecSessions::new(
             &runtime.runtime,
@@ -302,6 +302,7 @@ impl Services {
                 definitions: self.catalog.changes(),
                 removed: self.catalog.removed.subscribe(),
                 modes: self.catalog.modes.subscribe(),
+                synced: self.catalog.synced.subscribe(),
                 disk: inbox.disk,
             },
             catalog: Arc::clone(&self.catalog),

@@ -27,6 +27,7 @@ use crate::daemon::cluster::{Cluster, Discovery};
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::model::node_mode::NodeMode;
+use crate::model::volume_restore::BootGate;
 use crate::node::instances::ResourceTotals;
 use crate::node::status::NodeInfo;
 use crate::node::{KnownNodes, Node, NodeResponse};
@@ -83,6 +84,8 @@ pub(crate) enum Message {
     UpdateInfo(NodeInfoUpdate),
     /// Begins or ends the automatic drain of a node whose disk is full.
     DiskPressure(bool),
+    /// Opens the boot gate without a majority.
+    Unfence { done: oneshot::Sender<()> },
     /// Queries the status of one or all components.
     GetStatus {
         component: Option<ComponentName>,
@@ -171,6 +174,8 @@ pub(crate) struct RegistryWatch {
     /// The nodes that were removed for good.
     pub(crate) removed: watch::Receiver<BTreeSet<NodeId>>,
     pub(crate) modes: watch::Receiver<NodeModes>,
+    /// The peers whose rows this node has fetched since it started.
+    pub(crate) synced: watch::Receiver<BTreeSet<NodeId>>,
     /// Whether the last write to disk succeeded.
     pub(crate) disk: watch::Receiver<bool>,
 }
@@ -285,6 +290,7 @@ impl NodeTask {
             }
             Ok(()) = registry_watch.removed.changed() => self.ban_removed(),
             Ok(()) = registry_watch.modes.changed() => self.set_mode(),
+            Ok(()) = registry_watch.synced.changed() => self.handle_synced(),
             Ok(()) = registry_watch.disk.changed() => self.handle_disk(),
             () = tokio::time::sleep(REGISTRY_RETRY), if !self.registry_changes.is_empty() => {}
             _ = maintenance.tick() => self.maintain(),
@@ -416,6 +422,10 @@ impl NodeTask {
                 let _ =
                     reply.send(explanation.map(|explanation| PlacementPlan { explanation, owner }));
             }
+            Message::Unfence { done } => {
+                self.node.unfence(now);
+                let _ = done.send(());
+            }
             Message::KeepInstances => self.node.keep_instances(),
             Message::DiskPressure(has_pressure) => {
                 self.has_disk_pressure = has_pressure;
@@ -443,6 +453,15 @@ impl NodeTask {
         }
         if self.node.set_mode(set.mode, set.keeps_bound) {
             tracing::info!(mode = %set.mode, "the mode of this node has changed");
+        }
+    }
+
+    fn handle_synced(&mut self) {
+        let synced = &mut self.context.registry_watch.synced;
+        self.node.handle_synced(synced.borrow_and_update().clone());
+        if self.node.view().boot_gate() == BootGate::Open {
+            // Unsubscribe, which saves the registry writer a pass over all peers per batch.
+            *synced = watch::channel(BTreeSet::new()).1;
         }
     }
 

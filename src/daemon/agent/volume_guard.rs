@@ -5,14 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::failure::Phase;
+use crate::model::volume_restore::BootGate;
+use crate::node::ClusterView;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::volume_claims;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::{Runtime, RuntimeError, VolumeState};
+
+/// Poll interval for the boot gate.
+const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason a volume must not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -54,23 +60,36 @@ impl From<MountError> for RuntimeError {
 pub(crate) struct VolumeGuard {
     node: NodeId,
     node_name: String,
+    view: Arc<ClusterView>,
     runtime: Arc<dyn Runtime>,
     catalog: Arc<Catalog>,
 }
 
 impl VolumeGuard {
     pub(super) fn new(
-        node: NodeId,
+        view: &Arc<ClusterView>,
         node_name: &str,
         runtime: &Arc<dyn Runtime>,
         catalog: &Arc<Catalog>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            node,
+            node: view.me(),
+            view: Arc::clone(view),
             node_name: node_name.to_owned(),
             runtime: Arc::clone(runtime),
             catalog: Arc::clone(catalog),
         })
+    }
+
+    /// Whether the boot gate denies a start that bypasses the node task. Waits while the node syncs.
+    pub(super) async fn is_fenced(&self, component: &Component) -> bool {
+        if !component.has_pinned_volume() {
+            return false;
+        }
+        while self.view.boot_gate() == BootGate::Syncing {
+            tokio::time::sleep(GATE_POLL_INTERVAL).await;
+        }
+        self.view.boot_gate() == BootGate::Fenced
     }
 
     /// Checks the volumes of a component before an instance starts.

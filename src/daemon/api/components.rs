@@ -24,8 +24,11 @@ use crate::daemon::agent::task::ComponentStatus;
 use crate::daemon::rpc::instances::PurgeAssets;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
+use crate::model::alert::ProblemKind;
 use crate::model::component::{Kind, NodeBinding, ServiceDependency};
+use crate::model::failure::Phase;
 use crate::model::units::format_duration;
+use crate::node::status::StatusView;
 use crate::placement::scheduler;
 use crate::registry::image_digest::pin;
 use crate::registry::rollout_view;
@@ -502,6 +505,9 @@ impl ApiContext {
                 });
             }
         }
+        if instances.is_empty() {
+            problem = fencing_problem(&cluster, &entry.value).or(problem);
+        }
         let nodes = cluster.nodes.values();
         let exposed =
             nodes.filter(|info| entry.value.uses_host_network() && info.exposed.contains(name));
@@ -571,4 +577,20 @@ impl ApiContext {
         let at = rfc3339(other.dot.at.wall());
         format!("{what} {at} on {}", self.cluster.name(other.dot.by))
     }
+}
+
+/// Describes the boot gate of a component's node, if that keeps it from starting.
+fn fencing_problem(status: &StatusView, component: &Component) -> Option<StartFailureView> {
+    let node = status.nodes.get(&component.home.as_ref()?.node)?;
+    let fenced = node
+        .problems
+        .iter()
+        .find(|one| one.kind == ProblemKind::Fenced)?;
+    component.has_pinned_volume().then(|| StartFailureView {
+        message: format!("node {} is fenced. {}", node.name, fenced.text),
+        phase: Phase::Start,
+        at: rfc3339(fenced.since),
+        log: Vec::new(),
+        retry_in_ms: None,
+    })
 }

@@ -8,6 +8,7 @@ use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::id::{NodeId, NodeName};
 use crate::crdt::replica::ReplicationLag;
 use crate::daemon::cluster::Members;
+use crate::daemon::rpc::fencing::Unfence;
 use crate::daemon::rpc::nodes::DescribeNode;
 use crate::gossip::{Member, State as MemberState};
 use crate::model::node_mode::NodeMode;
@@ -118,6 +119,23 @@ pub(super) async fn cordon_node(
     Query(query): Query<ModeQuery>,
 ) -> ApiResult<NodeView> {
     set_mode(&context, &name, NodeMode::Cordoned, query).await
+}
+
+/// Lets a node use its volumes although it has not synced with a majority since it started.
+#[utoipa::path(post, path = "/v1/nodes/{name}/unfence", responses((status = 200, body = NodeView)))]
+pub(super) async fn unfence_node(
+    State(context): Context,
+    Name(name): Name<NodeName>,
+    _: Query<()>,
+) -> ApiResult<NodeView> {
+    let (node, _) = find_node(&context, &name).await?;
+    if let Err(error) = context.cluster.call(id(&node)?, &Unfence).await {
+        let message = format!("cannot unfence node {name}: {error}");
+        return Err(
+            ApiError::new(ErrorCode::Unavailable, message).hint("run the command on that node")
+        );
+    }
+    Ok(Json(node))
 }
 
 /// Marks a node as schedulable again.

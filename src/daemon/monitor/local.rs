@@ -189,6 +189,7 @@ impl Monitor {
         let spikes: Vec<LocalProblem> = self.recorder.lock().spikes().map(spike).collect();
         let (queues, disks) = (self.own_queues(), self.disks());
         let outliers = self.outlier_problems();
+        let fencing = self.fencing_problems();
         let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disks, self.clock.now());
         for (name, detector) in &local.outages {
@@ -200,6 +201,7 @@ impl Monitor {
                 text,
             }));
         }
+        found.extend(fencing);
         found.extend(spikes);
         found.extend(outliers);
         // An outage replaces the error spike with which it began.
@@ -233,6 +235,7 @@ impl Monitor {
         if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
             (local.reported, local.reported_at) = (found, now);
             opened.iter().for_each(|problem| self.log_spike(problem));
+            opened.iter().for_each(|problem| self.log_fencing(problem));
         }
     }
 

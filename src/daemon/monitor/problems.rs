@@ -476,6 +476,22 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             "The certificate of {} needs attention",
             &[CERTIFICATES],
         ),
+        ProblemKind::Fenced => (
+            "node",
+            "Node {} is fenced",
+            &[
+                NODES,
+                [
+                    "maelctl node unfence {}",
+                    "only if its volumes were not restored elsewhere",
+                ],
+            ],
+        ),
+        ProblemKind::DivergedVolume => (
+            "node",
+            "Node {} has a diverged copy of a volume",
+            &[["maelctl volume ls", "see all copies"]],
+        ),
         ProblemKind::Node => ("node", "Node {} is down", &[NODES, REMOVE]),
         ProblemKind::Disk => ("node", "The disk of node {} is nearly full", &[NODES]),
         ProblemKind::Clock => ("node", "The clock of node {} is wrong", &[NODES]),

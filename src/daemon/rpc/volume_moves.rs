@@ -66,6 +66,9 @@ async fn begin_move(
     let last = services.catalog.read().volume_moves.get(name).cloned();
     let target = services.node_bindings.name(to);
     match last.filter(|last| last.is_in_progress()) {
+        Some(last) if last.from == last.to => {
+            return Err(refused("it is being restored".to_owned()));
+        }
         Some(last) if last.to == to => {}
         Some(last) => {
             let other = services.node_bindings.name(last.to);

@@ -32,7 +32,7 @@ impl Rpc for ListVolumes {
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
         let found = services.runtime.volume_uses().await;
         let mut volumes = found.map_err(RpcError::remote)?;
-        let mut users = volume_users(&services.catalog);
+        let users = volume_users(&services.catalog);
         let claimed = if services.runtime.copier().is_some() {
             services.catalog.read().volume_claims.on(services.me.node)
         } else {
@@ -55,11 +55,7 @@ impl Rpc for ListVolumes {
             moving: moves.get(&name).is_some_and(|last| last.is_in_progress()),
             missing: absent.contains(&name) || recreated.contains(&name),
             recreated: recreated.contains(&name),
-            components: users
-                .remove(&name)
-                .unwrap_or_default()
-                .into_iter()
-                .collect(),
+            components: users.get(&name).into_iter().flatten().cloned().collect(),
             node: services.cluster.name(services.me.node),
             node_id: services.me.node.to_string(),
             name,
@@ -67,7 +63,7 @@ impl Rpc for ListVolumes {
             ..VolumeView::default()
         });
         Ok(volumes
-            .filter(|volume| !volume.components.is_empty())
+            .filter(|volume| users.contains_key(&volume.name))
             .collect())
     }
 }
@@ -114,10 +110,16 @@ impl Rpc for RemoveVolume {
     }
 }
 
-/// Maps each volume to the components that use it, including removed components.
+/// Maps each volume to the components that use it, including removed components. A clone or an
+/// import may have none.
 pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
     let definitions = catalog.read();
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let (unattached, bindings): (Vec<_>, Vec<_>) =
+        (definitions.node_bindings.iter()).partition(|(row, _)| node_bindings::is_unattached(row));
+    for volume in unattached.iter().flat_map(|(_, binding)| &binding.volumes) {
+        users.entry(volume.clone()).or_default();
+    }
     let mut add = |volume: &str, component: &str| {
         let users = users.entry(volume.to_owned()).or_default();
         users.insert(component.to_owned());
@@ -125,7 +127,7 @@ pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<Strin
     for (name, volume) in definitions.image_volumes.iter() {
         add(&volume.source, name.as_str());
     }
-    for (name, binding) in definitions.node_bindings.iter() {
+    for (name, binding) in bindings {
         for volume in &binding.volumes {
             add(volume, node_bindings::component_of(name));
         }

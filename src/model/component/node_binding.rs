@@ -122,6 +122,15 @@ impl Component {
         shared.any(|volume| binding.volumes.contains(&volume.source))
     }
 
+    /// Whether the component uses a volume that exists on only one node, and that a restore could
+    /// therefore take from that node.
+    pub fn has_pinned_volume(&self) -> bool {
+        match &self.home {
+            Some(binding) => !binding.volumes.is_empty() || !self.writable_volumes().is_empty(),
+            None => !self.kept_volumes().is_empty(),
+        }
+    }
+
     /// Returns whether `node` may mount this component's volumes.
     pub fn access(&self, node: NodeId) -> VolumeAccess {
         let all = self.moves.iter().map(|last| last.access(node));

@@ -48,6 +48,8 @@ pub(crate) enum MoveError {
     TargetStopping,
     #[error("the other node has given up")]
     Abandoned,
+    #[error("a restore on another node has superseded this operation")]
+    Superseded,
     #[error("the move failed, see the log of maelstromd")]
     Panicked,
     #[error("the connection was lost ({0})")]

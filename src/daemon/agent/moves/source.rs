@@ -166,13 +166,20 @@ impl Services {
 
     /// Waits until the volumes have no writers. Instances are checked first, because one that was
     /// starting before the move may have no container yet.
-    async fn until_unused(&self, numbers: &MoveSequenceNumbers) -> Result<(), MoveError> {
+    pub(crate) async fn until_unused(
+        &self,
+        numbers: &MoveSequenceNumbers,
+    ) -> Result<(), MoveError> {
         let stopped = async {
             loop {
                 let group = self.catalog.read().group(numbers.keys().cloned());
                 let mut instances = 0;
                 for name in group.components.into_keys() {
                     instances += self.count_instances(name).await?;
+                }
+                let is_current = |last: &VolumeMove, number| last.number == number;
+                if !self.catalog.read().volume_moves.all(numbers, is_current) {
+                    return Err(MoveError::Superseded);
                 }
                 let may_read = |last: &_, _| VolumeMove::may_read(last, instances);
                 if self.catalog.read().volume_moves.all(numbers, may_read) {

@@ -205,6 +205,9 @@ impl NodeTask {
                     let _ = planned.send(());
                 }
             }
+            Output::BootGate(gate) => {
+                tracing::info!(?gate, "the boot gate for volumes has changed")
+            }
             Output::Stalled(time) => {
                 self.timers.last_stall_end = Some(self.context.clock.mono());
                 tracing::warn!(
@@ -341,7 +344,8 @@ impl NodeTask {
         let left = all
             .iter()
             .filter(|member| member.state == State::Left)
-            .map(|member| member.peer.node);
+            .map(|member| member.peer.node)
+            .chain(self.node.known().stopped.iter().copied());
         for node in left.filter(|node| !membership.is_banned(*node)) {
             stopped.entry(node).or_insert_with(|| node.to_string());
         }

@@ -1,0 +1,24 @@
+//! `maelctl node unfence`: overrides the boot gate of a node.
+
+use crate::cli;
+use crate::context::Context;
+use crate::exit::Failure;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl node unfence node1\n",
+    after_help = "In a cluster of three or more nodes, a node that boots starts no components with \
+                  volumes until it has synced with a majority. This command lifts that restriction \
+                  until the daemon restarts. If a volume was restored on another node in the \
+                  meantime, writes to this node's copy are no longer served once the nodes reconnect."
+)]
+pub(crate) struct Args {
+    /// Name or ID of the node
+    #[arg(value_parser = cli::name)]
+    name: String,
+}
+
+pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let node = context.client.unfence_node(&args.name).await?;
+    context.show(&node, &node.name, format!("node {} unfenced", node.name))
+}

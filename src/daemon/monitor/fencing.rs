@@ -1,0 +1,65 @@
+//! Reports this node's closed boot gate and its diverged volume copies.
+
+use super::Monitor;
+use crate::base::clock::Clock;
+use crate::model::alert::{LocalProblem, ProblemKind};
+use crate::model::event_kind::EventKind;
+use crate::model::volume_restore::BootGate;
+use crate::observe::events::Subject;
+
+impl Monitor {
+    pub(super) fn fencing_problems(&self) -> Vec<LocalProblem> {
+        let (me, node) = (self.view.me(), &self.name);
+        let problem = |kind, text| LocalProblem {
+            kind,
+            subject: node.to_string(),
+            since: Clock::wall(),
+            text,
+        };
+        let volumes = self
+            .view
+            .status()
+            .nodes
+            .get(&me)
+            .map(|info| info.volumes.clone());
+        let (definitions, mut problems) = (self.catalog.read(), Vec::new());
+        if self.view.boot_gate() == BootGate::Fenced
+            && (definitions.node_bindings.by_node().contains_key(&me)
+                || !definitions.volume_claims.on(me).is_empty())
+        {
+            let text = format!(
+                "It starts no components with volumes until it has synced with a majority of the \
+                 nodes. Start them, or run `maelctl node unfence {node}`."
+            );
+            problems.push(problem(ProblemKind::Fenced, text));
+        }
+        let diverged = Vec::from_iter(volumes.into_iter().flatten().filter(|volume| {
+            let last = definitions.volume_moves.get(volume);
+            last.is_some_and(|last| last.diverged.contains(&me))
+        }));
+        if let Some(first) = diverged.first() {
+            let text = format!(
+                "Its diverged copy of volume {} may have writes that the restored volume lacks. Save \
+                 what you need, then run `maelctl volume rm {first} --on {node}`.",
+                diverged.join(", ")
+            );
+            problems.push(problem(ProblemKind::DivergedVolume, text));
+        }
+        problems
+    }
+
+    /// Logs a newly opened problem if it concerns fencing.
+    pub(super) fn log_fencing(&self, problem: &LocalProblem) {
+        if matches!(
+            problem.kind,
+            ProblemKind::Fenced | ProblemKind::DivergedVolume
+        ) {
+            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node needs attention");
+            let (subject, text) = (
+                Subject::Node(problem.subject.clone()),
+                problem.text.trim_end_matches('.'),
+            );
+            self.event_log.note(EventKind::Fenced, subject, None, text);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Decides when a booting node opens its [`BootGate`].
+//!
+//! A restore is acknowledged once a majority has it, so a node that has synced with any majority
+//! since it started knows of every restore that was acknowledged while it was down.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Node, Output};
+use crate::activation::ActivationInput;
+use crate::base::id::NodeId;
+use crate::base::mutants::{self, Mutant};
+use crate::base::time::Now;
+use crate::model::volume_move::VolumeAccess;
+use crate::model::volume_restore::{BootGate, is_majority};
+
+/// The smallest cluster with a boot gate. With two nodes, neither could boot without the other.
+const GATED_MEMBERS_MIN: usize = 3;
+
+/// Time for which events wait for the sync. It normally takes milliseconds, or one anti-entropy
+/// interval if a frame is lost.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Node {
+    /// Sets the peers whose cluster state this node has fetched since it started. Their changes
+    /// must be passed to [`Self::handle_changed`] before the next [`Self::settle`].
+    pub fn handle_synced(&mut self, peers: BTreeSet<NodeId>) {
+        self.synced = peers;
+        self.synced.insert(self.me);
+    }
+
+    /// Opens the boot gate on an operator's request.
+    pub fn unfence(&mut self, now: Now) {
+        self.set_boot_gate(BootGate::Open, now);
+    }
+
+    pub(super) fn close_boot_gate(&self) {
+        if mutants::is(Mutant::NoBootGate) {
+            return;
+        }
+        if self.known.members(self.me).len() >= GATED_MEMBERS_MIN {
+            self.view.set_boot_gate(BootGate::Syncing);
+        }
+    }
+
+    pub(super) fn run_boot_gate(&mut self, now: Now) -> bool {
+        // Wait for the plan, because earlier targets may rest on outdated node bindings.
+        let is_planned = self.has_planned && self.changes.components.is_empty();
+        if !is_planned || self.view.boot_gate() == BootGate::Open {
+            return false;
+        }
+        if is_majority(&self.synced, &self.known.members(self.me)) {
+            return self.set_boot_gate(BootGate::Open, now);
+        }
+        now.mono.since(self.started) >= SYNC_TIMEOUT && self.set_boot_gate(BootGate::Fenced, now)
+    }
+
+    /// Returns whether the gate changed.
+    fn set_boot_gate(&mut self, gate: BootGate, now: Now) -> bool {
+        if self.view.boot_gate() == gate {
+            return false;
+        }
+        self.view.set_boot_gate(gate);
+        self.outputs.push_back(Output::BootGate(gate));
+        let gated: Vec<_> = (self.instances.iter())
+            .filter(|one| one.component().overrides.gate != BootGate::Open)
+            .map(|one| (one.component().name.clone(), one.waiting()))
+            .collect();
+        for (name, waiting) in gated {
+            if waiting > 0
+                && let Some((mut component, fingerprint)) = self.component(&name)
+                && component.home.iter().any(|binding| binding.node != self.me)
+            {
+                // Queued events would start an instance here, even though the sync has revealed
+                // another binding. Stale access forwards them.
+                Arc::make_mut(&mut component).overrides.access = VolumeAccess::Stale;
+                self.handle_input(&name, ActivationInput::Define(component, fingerprint), now);
+            }
+            self.define(&name, now);
+            self.publish_load(&name, now.mono);
+        }
+        true
+    }
+}
