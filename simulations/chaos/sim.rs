@@ -11,6 +11,7 @@ pub mod oracle;
 pub mod process;
 pub mod queue;
 pub mod request;
+pub mod restore;
 pub mod rollout;
 pub mod schedule;
 pub mod script;

@@ -287,6 +287,7 @@ impl Simulation {
                 return self.fail("all comes to rest when the faults are over", reason);
             }
         }
+        self.check_restores_hold();
         self.probe();
         // Give the probe requests time to complete: a component whose starts failed during the
         // faults may still be in backoff.
@@ -381,6 +382,9 @@ impl Simulation {
             }
             if !process.sending.is_empty() {
                 return Err(format!("host {host} still sends a volume"));
+            }
+            if !process.restoring.is_empty() {
+                return Err(format!("host {host} still restores a volume"));
             }
             if machine.hangs.is_some() {
                 return Err(format!("the disk of host {host} hangs"));

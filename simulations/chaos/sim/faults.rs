@@ -244,6 +244,14 @@ impl Simulation {
                 to,
                 takes_ms,
             } => self.move_volume(&component(index), to, Duration::from_millis(takes_ms)),
+            ScriptAction::RestoreVolume {
+                component: index,
+                to,
+                takes_ms,
+                is_forced,
+            } => {
+                self.restore_volume(&component(index), to, after(takes_ms), is_forced);
+            }
             ScriptAction::Note { host, key, is_put } => {
                 // Simulate up to three concurrent clients whose edits share a commit.
                 let key = Key::new(OPAQUE_KIND, &key.to_string()).expect("a name");
@@ -674,8 +682,9 @@ impl Simulation {
             names: &names,
             removed: &BTreeSet::new(),
         };
-        let binding =
-            serde_json::to_value(directory.initial_binding(&component)?).expect("plain data");
+        let mut binding = directory.initial_binding(&component)?;
+        binding.volumes.insert(name.to_string());
+        let binding = serde_json::to_value(binding).expect("plain data");
         let key = Key::new(Kind::NODE_BINDING, name.as_str()).expect("a name");
         Some(Some((key, Some(row(&binding)))))
     }

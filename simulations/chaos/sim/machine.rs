@@ -245,6 +245,7 @@ impl Simulation {
     pub fn started(&mut self, host: Host, instance: Instance) {
         self.count_cold(host, &instance.component);
         let name = &instance.component;
+        self.check_fencing(host, name);
         self.write_volume(host, name);
         if instance.strict {
             let others = self

@@ -34,6 +34,7 @@ use maelstrom::source::cron::RunHistory;
 
 use super::queue::Poller;
 use super::request::{ForwardedRequest, Permit, Request};
+use super::restore::Restore;
 use super::schedule::ScheduleWorker;
 use super::volume::VolumeTransfer;
 use crate::registry::model::Writer;
@@ -91,6 +92,9 @@ pub struct Process {
     pub bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
     pub moves: BTreeMap<ComponentName, Arc<VolumeMove>>,
     pub sending: BTreeMap<ComponentName, VolumeTransfer>,
+    pub restoring: BTreeMap<ComponentName, Restore>,
+    /// The size of the cluster as this process knew it when it started.
+    pub initial_members: usize,
     pub rollout_tracker: RolloutTracker,
     pub rollouts: WorkQueue<ComponentName>,
     pub sources: BTreeMap<SourceName, Source>,
@@ -134,6 +138,7 @@ impl Process {
             name,
         } = state;
         let (components, endpoint_sets) = (Arc::<ComponentCatalog>::default(), Arc::default());
+        let initial_members = known.members(me.node).len();
         let start = NodeParams {
             me,
             info: NodeInfo {
@@ -183,6 +188,8 @@ impl Process {
             bindings: BTreeMap::new(),
             moves: BTreeMap::new(),
             sending: BTreeMap::new(),
+            restoring: BTreeMap::new(),
+            initial_members,
             rollout_tracker: RolloutTracker::default(),
             rollouts: WorkQueue::new(DEFAULT_BACKOFF),
             sources: BTreeMap::new(),

@@ -255,6 +255,13 @@ pub enum ScriptAction {
         to: usize,
         takes_ms: u64,
     },
+    /// An operator restores a component's volume on a host. The download takes `takes_ms`.
+    RestoreVolume {
+        component: usize,
+        to: usize,
+        takes_ms: u64,
+        is_forced: bool,
+    },
     /// Writes or deletes an opaque row, to exercise the registry itself.
     Note {
         host: usize,
@@ -432,6 +439,10 @@ impl Script {
         let is_rollback = |step: &Step| matches!(step.act, ScriptAction::Rollback { .. });
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_moves(&config, hosts, end, &mut rng));
+        }
+        let mut rng = root.child("restores");
+        if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
+            steps.extend(draw_restores(&config, hosts, end, &mut rng));
         }
         steps.sort_by_key(|step| step.at_ms);
         Self {
@@ -774,6 +785,60 @@ fn draw_moves(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
         };
         let at_ms = at_ms + rng.below(takes_ms + 500);
         steps.push(Step { at_ms, act: action });
+    }
+    steps
+}
+
+/// Generates restores for the node-bound component, if any. Each races with a second restore, a
+/// move, a crash of its target, or a former owner that is partitioned and may reboot.
+fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
+    let mut components = config.components.iter().enumerate();
+    let Some((component, mut owner)) = components.find_map(|(at, one)| Some((at, one.home?)))
+    else {
+        return Vec::new();
+    };
+    let (mut steps, mut at_ms) = (Vec::new(), FAULTS_START_MS + rng.below(8_000));
+    while at_ms < end_ms {
+        let [to, other] = [(); 2].map(|()| rng.below(hosts as u64) as usize);
+        let (takes_ms, is_forced) = (rng.below(3_000), rng.below(4) == 0);
+        let restore = |to| ScriptAction::RestoreVolume {
+            component,
+            to,
+            takes_ms,
+            is_forced,
+        };
+        let split = |side| ScriptAction::Split {
+            side,
+            one_way: false,
+        };
+        let relocate = ScriptAction::MoveVolume {
+            component,
+            to: other,
+            takes_ms,
+        };
+        let back_ms = 50 + rng.below(20_000);
+        let races = match rng.below(6) {
+            0 => vec![restore(other)],
+            1 => vec![split(vec![other]), restore(other)],
+            2 => vec![split(vec![owner, other]), relocate],
+            3 => vec![ScriptAction::Kill { host: to, back_ms }],
+            _ => vec![
+                split(vec![owner]),
+                ScriptAction::Power {
+                    host: owner,
+                    back_ms,
+                },
+            ],
+        };
+        steps.push(Step {
+            at_ms,
+            act: restore(to),
+        });
+        for act in races {
+            let at_ms = (at_ms + rng.below(takes_ms + 500)).min(end_ms - 1);
+            steps.push(Step { at_ms, act });
+        }
+        (owner, at_ms) = (to, at_ms + 1_000 + rng.below(25_000));
     }
     steps
 }

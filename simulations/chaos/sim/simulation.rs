@@ -67,6 +67,8 @@ pub enum SimTask {
     Rollouts,
     /// The source node advances a volume move.
     AdvanceMove(ComponentName),
+    /// The target node advances a volume restore.
+    AdvanceRestore(ComponentName),
     NoBody(u64),
     Overdue(u64),
     ScheduleTick(SourceName),
@@ -496,6 +498,7 @@ impl Simulation {
             SimTask::Housekeeping => self.housekeeping(host),
             SimTask::Rollouts => self.watch_rollouts(host),
             SimTask::AdvanceMove(name) => self.continue_move(host, &name),
+            SimTask::AdvanceRestore(name) => self.continue_restore(host, &name),
             SimTask::Retry => self.tick(host),
             SimTask::Input(name, input) | SimTask::Runtime(name, input) => {
                 if let Some(process) = self.process(host) {

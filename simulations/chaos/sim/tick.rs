@@ -9,6 +9,7 @@ use maelstrom::base::time::{Mono, Now};
 use maelstrom::gossip::Event;
 use maelstrom::model::component::Kind as ComponentKind;
 use maelstrom::model::failure::Phase;
+use maelstrom::model::volume_restore::BootGate;
 use maelstrom::node::Output;
 use maelstrom::placement::assignments::Output as Assignment;
 use maelstrom::placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
@@ -59,6 +60,11 @@ impl Simulation {
             let Some(process) = self.process(host) else {
                 return;
             };
+            if process.node.view().boot_gate() != BootGate::Open
+                && let Some(peers) = process.writer.synced_peers()
+            {
+                process.node.handle_synced(peers);
+            }
             process.node.settle(now);
             let start = process.start;
             // Look up the process again for each output, because executing the previous output may
@@ -126,6 +132,11 @@ impl Simulation {
             }
             Output::Source(assignment) => self.assigned(host, assignment, now),
             Output::Planned => process.is_serving = true,
+            Output::BootGate(gate) => {
+                self.note(host, || format!("boot gate: {gate:?}"));
+                self.coverage
+                    .count("fenced at boot", u64::from(gate == BootGate::Fenced));
+            }
             Output::Stalled(_) => self.coverage.note("stood still"),
             Output::Livelock => self.fail(
                 "every turn comes to an end",

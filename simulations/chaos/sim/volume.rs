@@ -1,6 +1,6 @@
 //! Simulates volumes of node-bound components and their moves. Each such component has one volume
 //! of the same name. Instances write to the local copy on start and exit; writing to a stale copy
-//! fails the run.
+//! fails the run. Each restore epoch has its own history of writes; see `restore`.
 //!
 //! The stages follow `src/daemon/node/moves/`. The stream is not simulated: data flows whenever
 //! both nodes are up and connected.
@@ -16,11 +16,12 @@ use maelstrom::model::volume_move::{Stage, VolumeMove};
 use serde_json::json;
 
 use super::faults::row;
+use super::restore::CommittedRestore;
 use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
 
 /// Interval at which the source node advances a volume move.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Overall timeout of a volume move, modeling the daemon's timeouts.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,10 +29,20 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The copies of one volume.
 #[derive(Debug)]
 pub struct Volume {
-    /// Total number of writes.
-    writes: u64,
-    /// Number of writes in each complete copy.
-    copies: BTreeMap<Host, u64>,
+    /// Total number of writes in each restore epoch.
+    writes: BTreeMap<u64, u64>,
+    /// The complete copies.
+    pub copies: BTreeMap<Host, VolumeCopy>,
+    /// The committed restores by epoch.
+    pub restores: BTreeMap<u64, CommittedRestore>,
+}
+
+/// The content of one copy of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct VolumeCopy {
+    pub epoch: u64,
+    /// Number of writes since the epoch began.
+    pub writes: u64,
 }
 
 /// An outgoing volume move.
@@ -42,8 +53,8 @@ pub struct VolumeTransfer {
     until: Mono,
     /// Remaining copy time.
     left: Duration,
-    /// Number of writes in the source copy when the transfer started reading it. `None` until then.
-    read: Option<u64>,
+    /// The source copy when the transfer started reading it. `None` until then.
+    read: Option<VolumeCopy>,
 }
 
 impl Simulation {
@@ -52,9 +63,14 @@ impl Simulation {
         let Some(volume) = self.volume(name) else {
             return;
         };
-        let (has, writes) = (volume.copies.get(&host).copied(), volume.writes);
-        volume.writes += 1;
-        volume.copies.insert(host, writes + 1);
+        let has = volume.copies.get(&host).map(|copy| copy.writes);
+        let copy = volume.copies.entry(host).or_default();
+        let total = volume.writes.entry(copy.epoch).or_default();
+        let writes = *total;
+        (*total, copy.writes) = (writes + 1, writes + 1);
+        if volume.restores.keys().any(|epoch| *epoch > copy.epoch) {
+            self.coverage.note("former owner wrote after a restore");
+        }
         // Before the first write there is no data, so any host is valid.
         if writes > 0 && has != Some(writes) {
             let text = format!("{name} runs on host {host}, which has {has:?} of {writes} writes");
@@ -62,11 +78,12 @@ impl Simulation {
         }
     }
 
-    fn volume(&mut self, name: &ComponentName) -> Option<&mut Volume> {
-        let replicas = [(self.shape(name)?.home?, 0)].into();
+    pub fn volume(&mut self, name: &ComponentName) -> Option<&mut Volume> {
+        let replicas = [(self.shape(name)?.home?, VolumeCopy::default())].into();
         let volume = self.volumes.entry(name.clone());
         Some(volume.or_insert(Volume {
-            writes: 0,
+            writes: BTreeMap::new(),
+            restores: BTreeMap::new(),
             copies: replicas,
         }))
     }
@@ -88,6 +105,8 @@ impl Simulation {
             let last = process.moves.get(name).map(|last| &**last);
             let first = VolumeMove::begin(last, process.id, target).ok();
             if let Some(first) = first.filter(|_| is_bound_node)
+                && !process.restoring.contains_key(name)
+                && !process.sending.contains_key(name)
                 && self.write_move(host, name, &first)
                 && let Some(process) = self.process(host)
             {
@@ -136,7 +155,10 @@ impl Simulation {
         let to = self.at[&last.to];
         let target = self.machines[to].process.as_ref();
         let target = target.filter(|target| target.start == transfer.receiver)?;
-        if self.net.now() > transfer.until {
+        let is_superseded = !last.is_moved_by(self.machines[host].id);
+        // The target refuses while it restores the volume or still uses a stale copy.
+        let is_busy = target.restoring.contains_key(name) || self.writers(to, name) > 0;
+        if self.net.now() > transfer.until || is_superseded || is_busy {
             return None;
         }
         let is_connected = self.reaches(host, to) && self.reaches(to, host);
@@ -147,9 +169,7 @@ impl Simulation {
             let continues = !is_prepared || self.write_move(host, name, &last.advanced());
             return continues.then_some(transfer);
         }
-        let instances = self.machines[host].instances.values();
-        let instances = instances.filter(|one| one.component == *name).count();
-        if transfer.read.is_none() && last.may_read(instances) {
+        if transfer.read.is_none() && last.may_read(self.writers(host, name)) {
             transfer.read = self.volume(name)?.copies.get(&host).copied();
         }
         let may_write = known.is_some_and(|known| known.may_write(last.to, last.number));
@@ -168,6 +188,12 @@ impl Simulation {
         None
     }
 
+    /// The number of instances on a host that mount the component's volume.
+    pub fn writers(&self, host: Host, name: &ComponentName) -> usize {
+        let instances = self.machines[host].instances.values();
+        instances.filter(|one| one.component == *name).count()
+    }
+
     /// Fails this node's abandoned moves and corrects node bindings.
     pub fn repair_moves(&mut self, host: Host) {
         let Some(process) = self.process(host) else {
@@ -176,7 +202,9 @@ impl Simulation {
         let mut edits = Vec::new();
         for (name, last) in &process.moves {
             let binding = process.bindings.get(name);
-            if last.is_moved_by(process.id) && !process.sending.contains_key(name) {
+            let is_running =
+                process.sending.contains_key(name) || process.restoring.contains_key(name);
+            if last.is_moved_by(process.id) && !is_running {
                 edits.push((name.clone(), last.failed("given up")));
             } else if binding.is_some_and(|binding| last.corrects(process.id, binding.node)) {
                 edits.push((name.clone(), VolumeMove::clone(last)));
@@ -191,7 +219,7 @@ impl Simulation {
 
     /// Writes a volume move to the registry, and updates the node binding if it does not name the
     /// node that holds the data.
-    fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
+    pub fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
         self.note(host, || format!("writes {last:?}"));
         let key = |kind| Key::new(kind, name.as_str()).expect("a name");
         let binding = self.process(host).and_then(|one| one.bindings.get(name));
