@@ -223,6 +223,8 @@ impl Activation {
         component.kind == Kind::Service
             && !component.rollout.trial.is_zero()
             && is_open
+            // A standby would keep its file locks.
+            && !component.has_shared_writes()
             && !(is_single_instance || is_ending || self.is_exclusive() || self.memory.is_short())
             && self.instances.values().any(|one| one.state == State::Ready)
     }

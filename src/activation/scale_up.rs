@@ -104,7 +104,8 @@ impl Activation {
         let reserve = self.component.memory_reserve;
         let has_demand = !self.queue.is_empty() || self.target.is_awaited;
         let is_cooling_down = now.mono < self.start_cooldown_until && !has_demand;
-        while present < want && now.mono >= self.starts.next_try() {
+        let limit = self.surge_limit(want);
+        while present < limit && now.mono >= self.starts.next_try() {
             if is_cooling_down && present >= self.min_awake() {
                 return;
             }
@@ -164,6 +165,22 @@ impl Activation {
             headroom.starts -= 1;
             present += 1;
         }
+    }
+
+    /// Caps the number of current instances during a rollout, so that replicas that share a volume
+    /// are replaced one at a time (`maxSurge: 1` in Kubernetes). They all run on this node, which
+    /// may not have the capacity for twice as many.
+    fn surge_limit(&self, want: u32) -> u32 {
+        if !self.component.has_shared_writes()
+            || self.component.kind == Kind::Job
+            || self.is_rollout_held()
+        {
+            return want;
+        }
+        let instances = self.instances.values();
+        let outdated = instances.filter(|one| one.state == State::Ready && !self.is_current(one));
+        let outdated = u32::try_from(outdated.count()).unwrap_or(u32::MAX);
+        want.saturating_sub(outdated).saturating_add(1).min(want)
     }
 
     /// Returns the number of concurrent-start slots reserved for the first instance, and the time

@@ -291,3 +291,19 @@ fn unanswered_requests_fail_the_bake_unless_the_baseline_was_slow_too() {
         assert_eq!(failed_after(0), 0, "the revision was only slow");
     }
 }
+
+#[test]
+fn replicas_that_share_a_volume_are_replaced_one_at_a_time() {
+    let doc = serde_json::json!({"image": "a", "volumes": ["media:/media"], "min": 3});
+    let replicas = |c: &mut Component| *c = Component::parse(&c.name, &doc).expect("valid");
+    let (mut harness, _) = harness_with_instances(3, replicas);
+    harness.handle_input(ActivationInput::Define(component(replicas), "v2".into()));
+    for _ in 0..3 {
+        assert!(harness.stops().is_empty());
+        let [new] = <[_; 1]>::try_from(harness.starts()).expect("one start");
+        harness.up(&new);
+        let [old] = <[_; 1]>::try_from(harness.stops()).expect("one stop");
+        harness.handle_input(ActivationInput::Stopped(old, Ok(())));
+    }
+    assert!(harness.starts().is_empty());
+}

@@ -271,13 +271,13 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     before: live "before" parsed(values::component_name),
     /// Update strategy: `start-first` starts the new instance before stopping the old one, and
     /// `stop-first` does the reverse, which causes brief downtime [default: start-first; stop-first
-    /// if the component has a writable volume, a fixed host port or --singleton strict]
+    /// for a single instance with a writable volume, a fixed host port or --singleton strict]
     #[flag(Rollouts, 2, "ORDER")]
     restart_order: live "restart" choice()
         = default_restart_order(
             singleton,
             fixed_port(&workload, named_port(kind, port, &env), &network),
-            writes_to(&volumes, &image_volumes),
+            writes_to(&volumes, &image_volumes) && max_instances.min(max_per_node).get() == 1,
         ),
     /// Placement constraint on node labels, such as zone=a, disk!=hdd or node=NAME (repeatable). A
     /// node must match all constraints
@@ -446,13 +446,13 @@ fn default_max_instances(kind: Kind, singleton: Singleton, writes: bool) -> u32 
 }
 
 /// Default restart order: start-first, unless overlapping instances could corrupt files or conflict
-/// on a port.
+/// on a port. Replicas on one node already write concurrently, so they may overlap.
 fn default_restart_order(
     singleton: Singleton,
     port: Option<NonZeroU16>,
-    writes: bool,
+    is_sole_writer: bool,
 ) -> UpdateOrder {
-    if singleton == Singleton::Strict || port.is_some() || writes {
+    if singleton == Singleton::Strict || port.is_some() || is_sole_writer {
         UpdateOrder::StopFirst
     } else {
         UpdateOrder::StartFirst

@@ -99,6 +99,11 @@ impl Component {
             && (&new.reference, &new.pinned) != (&old.reference, &old.pinned)
     }
 
+    /// Whether instances on one node write to the same volume or host path.
+    pub fn has_shared_writes(&self) -> bool {
+        writes_to(&self.volumes, &[])
+    }
+
     /// Whether the component has a writable bind mount.
     pub fn writes_to_host(&self) -> bool {
         let mut volumes = self.volumes.iter();

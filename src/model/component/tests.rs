@@ -350,6 +350,8 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
             "{volume}"
         );
     }
+    let global = json!({"image": "a", "volumes": ["data:/data"], "instances": {"global": true}});
+    assert_eq!(order(global), UpdateOrder::StopFirst);
     let decided = json!({"image": "a", "volumes": ["data:/data"], "restart": "start-first", "min": 1, "max": 1});
     assert_eq!(order(decided.clone()), UpdateOrder::StartFirst);
     assert_eq!(good(decided.clone()).notes(&decided), [""; 0]);

@@ -13,7 +13,8 @@ impl Component {
         let mut warnings = Vec::new();
         let is_decided = doc.get("restart").is_some_and(|restart| !restart.is_null());
         let writes = writes_to(&self.volumes, &self.image_volumes);
-        if writes && !is_decided && !self.is_global && self.singleton == Singleton::No {
+        let is_single = self.max_instances.get() == 1;
+        if writes && !is_decided && is_single && self.singleton == Singleton::No {
             warnings.push(
                 "this component writes to a volume. So only one instance runs, unless you set max, \
                  and a change stops it before the new one starts. If several instances may write \
@@ -21,7 +22,7 @@ impl Component {
                     .to_owned(),
             );
         }
-        if writes_to(&self.volumes, &[]) && self.max_instances.get() > 1 && !self.is_global {
+        if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
                 "up to {} instances may write to the volumes at the same time; a database needs \
                  max: 1",
@@ -30,7 +31,7 @@ impl Component {
         }
         if !writes
             && self.kind != Kind::Worker
-            && self.max_instances.get() == 1
+            && is_single
             && self.restart_order == UpdateOrder::StartFirst
         {
             warnings.push(

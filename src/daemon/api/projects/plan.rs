@@ -232,6 +232,9 @@ impl ApiContext {
                 format!("replaces its instance; {} is away {time}", wanted.service)
             }
             1 => "replaces its instance; the new one starts first".to_owned(),
+            count if new.restart_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
+                format!("replaces {count} instances; those on one node all stop first")
+            }
             count => format!("replaces {count} instances, one after the other"),
         };
         let keeps_data = old

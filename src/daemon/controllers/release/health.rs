@@ -24,11 +24,13 @@ const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Health tracking state for one release.
 #[derive(Debug, Default)]
 pub(super) struct HealthTracker {
-    /// Start of the wait for each component. Reset while its image is being pulled.
+    /// Start of the wait for each component. Reset while its image is being pulled, and when the
+    /// rollout makes progress.
     pending: BTreeMap<ComponentName, Mono>,
     /// Scale-to-zero components for which a start has been requested.
     start_requested: BTreeSet<ComponentName>,
-    was_ready: BTreeSet<ComponentName>,
+    /// The highest number of ready instances seen for each component, if above zero.
+    peak_ready: BTreeMap<ComponentName, u32>,
 }
 
 impl HealthTracker {
@@ -96,15 +98,16 @@ impl HealthTracker {
             return Health::Failed(problem.clone());
         }
         let problem = nodes.values().find_map(|node| node.problem.as_ref());
-        if ready > 0 {
-            self.was_ready.insert(name.clone());
+        if ready > self.peak_ready.get(name).copied().unwrap_or(0) {
+            self.peak_ready.insert(name.clone(), ready);
+            self.pending.remove(name);
         }
         let has_enough = match component.min_instances {
             _ if component.is_global => ready >= fitting.max(1),
             0 if component.kind == Kind::Worker || revision.is_healthy() => true,
             // Having been ready once is enough, because the component may have scaled back to zero
             // while idle.
-            0 => self.was_ready.contains(name) && (ready > 0 || problem.is_none()),
+            0 => self.peak_ready.contains_key(name) && (ready > 0 || problem.is_none()),
             min => ready >= min,
         };
         if has_enough && nodes.values().all(|node| node.old == 0) {
