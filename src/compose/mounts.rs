@@ -521,7 +521,7 @@ fn tmpfs(service: &mut Service<'_>, node: &Node, target: &str, options: &str) {
     );
 }
 
-/// Bind-mounts a host path on whichever node runs the instance.
+/// Bind-mounts a host path of the node that runs the instance.
 fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
     let Mount {
         node,
@@ -552,16 +552,6 @@ fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
     let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]
         .iter()
         .any(|one| source.starts_with(one));
-    if !is_system
-        && service
-            .extension("constraints")
-            .or_else(|| service.node.get("deploy.placement"))
-            .is_none()
-    {
-        let text = "is a path of whichever node runs the service; use a named volume, or choose the node with \
-                    `x-maelstrom: {constraints: [node=NAME]}`";
-        service.diagnostics.warn(node, format!("{source} {text}"));
-    }
     let creates = node.text().is_some() || node.is_on("bind.create_host_path");
     let (source, options) = (
         normal(Path::new(source)),

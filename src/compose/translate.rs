@@ -391,21 +391,6 @@ impl Service<'_> {
         if is_fixed {
             self.set("instances.max", at, replicas.clone());
         }
-        let writes = |one: &Json| one["type"] == "volume" && one["read_only"] == false;
-        let is_bound = self
-            .extension("constraints")
-            .or_else(|| node.get("deploy.placement"))
-            .is_some();
-        if count(&replicas) > Some(1)
-            && !is_bound
-            && self.doc["volumes"]
-                .as_array()
-                .is_some_and(|all| all.iter().any(writes))
-        {
-            let text = "replicas on different nodes each get a volume of their own; to share it, choose one node with \
-                        `x-maelstrom: {constraints: [node=NAME]}`";
-            self.diagnostics.warn(at, text);
-        }
         count(&replicas).filter(|_| is_fixed)
     }
 

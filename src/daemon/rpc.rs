@@ -120,6 +120,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<volume_moves::GetMove>(services)
         .route::<volume_moves::StartMove>(services)
         .route::<volumes::FindConflict>(&services.volume_guard)
+        .route::<volumes::FindData>(services)
         .route::<volumes::ListVolumes>(services)
         .route::<volumes::RemoveVolume>(services)
 }

@@ -456,6 +456,9 @@ pub struct Volume {
 /// Bind mount option: create the host directory if it is missing.
 pub const CREATE: &str = "create";
 
+/// Bind mount option: the host path does not pin the component, for example because it is on NFS.
+const UNPINNED: &str = "unpinned";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum VolumeKind {

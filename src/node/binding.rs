@@ -2,6 +2,7 @@
 //! constraint. Once resolved, only the node ID matters.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use super::status::{NodeInfo, StatusView};
 use crate::base::id::NodeId;
@@ -34,7 +35,7 @@ impl NodeDirectory<'_> {
         // Bind to the node that serves the component. Existing volumes indicate the right node only
         // before the first start, because starting an instance creates them.
         let serving = self.serving(component).next();
-        let serving = serving.filter(|_| !component.kept_volumes().is_empty());
+        let serving = serving.filter(|_| component.is_stateful());
         serving.map(|node| self.binding_for(component, node))
     }
 
@@ -49,7 +50,7 @@ impl NodeDirectory<'_> {
             // Data in a bind mount cannot be detected, so only an operator may rebind such a
             // component.
             (Some(binding), Some(name))
-                if self.removed.contains(&binding.node) && !component.writes_to_host() =>
+                if self.removed.contains(&binding.node) && component.kept_paths().is_empty() =>
             {
                 self.named_by(component, name)?
             }
@@ -74,11 +75,16 @@ impl NodeDirectory<'_> {
             .kept_volumes()
             .into_iter()
             .chain(mounted.filter(had));
+        let paths = component.data_mounts().filter(|mount| {
+            let mut bindings = component.home.iter();
+            !mount.read_only || bindings.any(|binding| binding.paths.contains(&mount.source))
+        });
         NodeBinding {
             node,
             name: self.name(node).unwrap_or_else(|| node.to_string()),
             named: component.named_node().map(str::to_owned),
             volumes: volumes.map(str::to_owned).collect(),
+            paths: paths.map(|mount| mount.source.clone()).collect(),
         }
     }
 
@@ -169,6 +175,11 @@ pub fn infer_former_ids<'a>(
     };
     let bindings = bindings.into_iter().filter(is_here);
     bindings.map(|binding| binding.node).collect()
+}
+
+/// Whether two mount sources share data: the same volume, or equal or nested host paths.
+pub fn overlaps(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
 /// Returns the iterator's only item, or `None` if it has none or several.
@@ -302,7 +313,7 @@ mod tests {
             None,
             "it may be starting elsewhere"
         );
-        let cache = component(&json!({"max": 3, "volumes": ["data:/data"]}));
+        let cache = component(&json!({"instances": {"global": true}, "volumes": ["data:/data"]}));
         assert_eq!(cluster.serves(&cache, 1).binding_for(&cache), None);
         let cluster = TestCluster::new(&[("n1", "data", true), ("n2", "data", true)]);
         let first = cluster.places().initial_binding(&database());

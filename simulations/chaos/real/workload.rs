@@ -155,7 +155,7 @@ impl RecordDir {
         let mut document = json!({
             "image": IMAGE, "pull": "never", "constraints": ["runtime=docker"], "memory": "16MiB",
             "env": {"VERSION": version, "LEDGER": "/ledger/notes", "BIND": "0.0.0.0"},
-            "volumes": [format!("{}:/ledger", self.dir.display())],
+            "volumes": [{"source": self.dir, "target": "/ledger", "options": "unpinned"}],
             "concurrency": 20, "request_timeout": "10s", "stop": {"grace": "2s"},
         });
         scale(&mut document, BOX);

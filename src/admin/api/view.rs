@@ -183,6 +183,9 @@ pub struct NodeBindingView {
     pub node: String,
     /// The component's volumes on that node.
     pub volumes: Vec<String>,
+    /// The host paths on that node that hold the component's data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<String>,
     /// The node was removed from the cluster: the component runs nowhere until it is bound to another
     /// one.
     pub removed: bool,

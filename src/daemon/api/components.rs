@@ -521,6 +521,7 @@ impl ApiContext {
             id: binding.node.to_string(),
             node: self.node_bindings.with(|places| places.name_of(binding)),
             volumes: binding.volumes.iter().cloned().collect(),
+            paths: binding.paths.iter().cloned().collect(),
             removed: self.node_bindings.removed.borrow().contains(&binding.node),
         });
         ComponentView {

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Rpc, RpcResult};
+use super::{Rpc, RpcError, RpcResult};
 use crate::admin::api::{ApiError, ErrorCode, MoveState, VolumeMoveView};
 use crate::base::id::{ComponentName, NodeId};
 use crate::daemon::agent::Services;
 use crate::daemon::agent::moves::source;
-use crate::daemon::rpc::volumes::volume_users;
+use crate::daemon::rpc::volumes::{FindData, volume_users};
 use crate::model::Component;
 use crate::model::component::NodeBinding;
 use crate::model::volume_move::Stage;
+use crate::node::binding::overlaps;
 use crate::placement::scheduler;
 use crate::registry::rows::node_bindings::VolumeGroup;
 
@@ -87,6 +88,9 @@ async fn begin_move(
                 check_fit(services, component, to, &target)
                     .map_err(|error| refused(error.to_string()))?;
             }
+            check_host_paths(services, &group, to)
+                .await
+                .map_err(|error| refused(error.to_string()))?;
             let started = source::begin(services, group, peer).await;
             started.map_err(|error| refused(error.to_string()))?;
         }
@@ -152,7 +156,7 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
         }
         [] => (
             format!("volume {name} has no home"),
-            "its component has not served yet, or has several instances with a volume each",
+            "its component has not served yet, or has a separate volume on each node",
         ),
         [one, other, ..] => (
             format!(
@@ -164,6 +168,45 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
         ),
     };
     Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
+}
+
+/// The reason why a host path keeps a volume group on its node.
+#[derive(Debug, thiserror::Error)]
+enum HostPathError {
+    #[error("component {0} shares a host path with its components, and would stay behind")]
+    Shared(ComponentName),
+    #[error(
+        "host path {0} is not copied by a move; stop its components and copy it to the destination first"
+    )]
+    Missing(String),
+    #[error("cannot inspect the host paths: {0}")]
+    Rpc(#[from] RpcError),
+}
+
+/// Checks that moving `group` from this node separates no component from its host paths.
+async fn check_host_paths(
+    services: &Services,
+    group: &VolumeGroup,
+    to: NodeId,
+) -> Result<(), HostPathError> {
+    let (me, paths) = (services.me.node, group.host_paths());
+    if paths.is_empty() {
+        return Ok(());
+    }
+    for entry in services.catalog.read().components() {
+        let other = &entry.value;
+        let binding = other.home.iter().filter(|binding| binding.node == me);
+        let mut pinned = binding.flat_map(|binding| &binding.paths);
+        if !group.components.contains_key(&other.name)
+            && pinned.any(|one| paths.iter().any(|path| overlaps(one, path)))
+        {
+            return Err(HostPathError::Shared(other.name.clone()));
+        }
+    }
+    let (cluster, request) = (&services.cluster, FindData(paths));
+    let (here, there) = tokio::try_join!(cluster.call(me, &request), cluster.call(to, &request))?;
+    let missing = here.difference(&there).next().cloned();
+    missing.map_or(Ok(()), |path| Err(HostPathError::Missing(path)))
 }
 
 /// The reason why a component cannot follow its volumes to another node.
@@ -186,7 +229,7 @@ fn check_fit(
     node: NodeId,
     name: &str,
 ) -> Result<(), FitError> {
-    if component.named_node().is_some() && component.writes_to_host() {
+    if component.named_node().is_some() && !component.kept_paths().is_empty() {
         return Err(FitError::BindMount(component.name.clone()));
     }
     let mut moved = component.clone();
@@ -195,6 +238,7 @@ fn check_fit(
         name: name.to_owned(),
         named: None,
         volumes: [].into(),
+        paths: [].into(),
     }));
     let reason = services
         .view

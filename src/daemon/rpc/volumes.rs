@@ -1,6 +1,7 @@
 //! RPCs about the volumes on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcError, RpcResult};
 use crate::admin::api::VolumeView;
+use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
@@ -90,6 +92,37 @@ impl Rpc for FindConflict {
             Err(MountError::Runtime(error)) => Err(RpcError::remote(error)),
             Err(conflict) => Ok(Some(conflict.to_string())),
         }
+    }
+}
+
+/// Returns those of the given volume names and absolute host paths that exist on the node. An empty
+/// directory does not count, because Docker leaves one behind wherever a container mounted it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindData(pub(crate) BTreeSet<String>);
+
+impl Rpc for FindData {
+    const METHOD: &'static str = "find_data";
+    const TIMEOUT: Duration = ListVolumes::TIMEOUT;
+    type Response = BTreeSet<String>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        if services.runtime.copier().is_none() {
+            return Ok(BTreeSet::new());
+        }
+        let volumes = services.runtime.volumes().await;
+        let volumes = volumes.ok_or_else(|| RpcError::remote("cannot list the volumes"))?;
+        let exists = move |source: &String| {
+            let path = Path::new(source);
+            if path.is_absolute() {
+                path.read_dir()
+                    .map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+            } else {
+                volumes.contains(source)
+            }
+        };
+        let found = on_disk(move || self.0.into_iter().filter(exists).collect()).await;
+        found.ok_or_else(|| RpcError::remote("cannot inspect the host paths"))
     }
 }
 

@@ -1,18 +1,31 @@
 //! Node bindings: a component is pinned to a node by its data or by a constraint, since a named
-//! volume exists on one node only.
+//! volume or a host directory exists on one node only.
 //!
 //! A binding refers to a node ID, so it is unaffected by renames and duplicate names. Bindings are
 //! resolved in `node`.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
 use crate::model::component::fields::{uncovered, writes_to};
-use crate::model::component::{Component, Kind, Volume, VolumeKind, Workload};
+use crate::model::component::{Component, Kind, UNPINNED, Volume, VolumeKind, Workload};
 use crate::model::constraint::{Constraint, NODE_LABEL};
 use crate::model::volume_move::VolumeAccess;
+
+/// Host paths that expose the host itself instead of storing application data.
+const SYSTEM_PATHS: [&str; 8] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/run",
+    "/var/run",
+    "/lib/modules",
+    "/etc/localtime",
+    "/etc/timezone",
+];
 
 /// The node to which a component is bound.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +39,18 @@ pub struct NodeBinding {
     /// The component's volumes on that node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
+    /// The host paths on that node that hold the component's data.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub paths: BTreeSet<String>,
 }
 
 impl NodeBinding {
+    /// Whether the binding records where data is, and so must outlive its component. With a
+    /// `node=NAME` constraint, the definition itself says where its host paths are.
+    pub fn locates_data(&self) -> bool {
+        !self.volumes.is_empty() || (!self.paths.is_empty() && self.named.is_none())
+    }
+
     /// Merges concurrently written bindings, given newest first. Bindings with a different
     /// constraint or unrelated volumes than the newest belong to older definitions and are ignored.
     /// If the rest disagree on the node, the earliest wins, because only its node has the data.
@@ -38,7 +60,8 @@ impl NodeBinding {
         let mut bindings: Vec<Self> = bindings.collect();
         let latest = bindings.first()?.clone();
         bindings.retain(|binding| {
-            let shares = !binding.volumes.is_disjoint(&latest.volumes);
+            let shares = !binding.volumes.is_disjoint(&latest.volumes)
+                || !binding.paths.is_disjoint(&latest.paths);
             binding.named == latest.named && (binding.named.is_some() || shares)
         });
         let node = bindings.last().map(|earliest| earliest.node);
@@ -74,18 +97,42 @@ impl Component {
         !matches!(self.kind, Kind::Job | Kind::Function)
     }
 
-    /// Returns the writable volumes that bind the component to one node. Empty for a component with
-    /// multiple instances and no node constraint, which uses a separate volume on each node.
+    /// Whether the definition asks for instances on several nodes, which each have their own data.
+    pub fn spans_nodes(&self) -> bool {
+        (self.is_global || self.max_per_node < self.max_instances) && self.named_node().is_none()
+    }
+
+    /// Returns the writable volumes that bind the component to one node.
     pub fn kept_volumes(&self) -> BTreeSet<&str> {
-        let is_one = self.max_instances.get() == 1 || self.named_node().is_some();
         let written = self.named_volumes().filter(|volume| !volume.read_only);
-        let written = written.filter(|_| is_one);
+        let written = written.filter(|_| !self.spans_nodes());
         written.map(|volume| volume.source.as_str()).collect()
+    }
+
+    /// Returns the bind mounts that may hold data of one node, unlike sockets and devices.
+    pub fn data_mounts(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.iter().filter(|volume| {
+            volume.kind == VolumeKind::Bind
+                && volume.options != UNPINNED
+                && !is_system_path(Path::new(&volume.source))
+                && !self.spans_nodes()
+        })
+    }
+
+    /// Returns the writable host paths that bind the component to one node.
+    pub fn kept_paths(&self) -> BTreeSet<&str> {
+        let written = self.data_mounts().filter(|volume| !volume.read_only);
+        written.map(|volume| volume.source.as_str()).collect()
+    }
+
+    /// Whether a volume or a host path binds the component to one node.
+    pub fn is_stateful(&self) -> bool {
+        !self.kept_volumes().is_empty() || !self.kept_paths().is_empty()
     }
 
     /// Whether the component will be bound to the node on which its first instance becomes ready.
     pub fn awaits_binding(&self) -> bool {
-        self.home.is_none() && !self.kept_volumes().is_empty() && self.named_node().is_none()
+        self.home.is_none() && self.is_stateful() && self.named_node().is_none()
     }
 
     /// Whether this definition's image may have migrated volume data to a format that the image of
@@ -104,12 +151,6 @@ impl Component {
         writes_to(&self.volumes, &[])
     }
 
-    /// Whether the component has a writable bind mount.
-    pub fn writes_to_host(&self) -> bool {
-        let mut volumes = self.volumes.iter();
-        volumes.any(|volume| volume.kind == VolumeKind::Bind && !volume.read_only)
-    }
-
     /// The value of the constraint `node=NAME`.
     pub fn named_node(&self) -> Option<&str> {
         let mut constraints = self.constraints.iter();
@@ -125,6 +166,9 @@ impl Component {
         }
         let mut shared = self.named_volumes();
         shared.any(|volume| binding.volumes.contains(&volume.source))
+            || self
+                .data_mounts()
+                .any(|mount| binding.paths.contains(&mount.source))
     }
 
     /// Whether the component uses a volume that exists on only one node, and that a restore could
@@ -161,6 +205,15 @@ impl Component {
     }
 }
 
+fn is_system_path(path: &Path) -> bool {
+    let is_socket = path
+        .extension()
+        .is_some_and(|extension| extension == "sock" || extension == "socket");
+    let is_system = SYSTEM_PATHS.iter().any(|system| path.starts_with(system));
+    // udisks mounts removable disks under /run/media.
+    is_socket || path.parent().is_none() || (is_system && !path.starts_with("/run/media"))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -180,6 +233,7 @@ mod tests {
             name: "n1".into(),
             named: named.map(str::to_owned),
             volumes: ["data".to_owned()].into(),
+            paths: BTreeSet::new(),
         }
     }
 
@@ -235,13 +289,22 @@ mod tests {
     #[test]
     fn only_data_on_one_node_bind_a_component() {
         assert_eq!(database(&json!({})).kept_volumes(), ["data"].into());
+        for pinned in [
+            json!({"max": 3}),
+            json!({"volumes": ["/srv:/data"]}),
+            json!({"volumes": ["/devel:/data"], "max": 3}),
+        ] {
+            assert!(database(&pinned).is_stateful(), "{pinned}");
+        }
         for free in [
             json!({"volumes": []}),
-            json!({"volumes": ["/srv:/data"]}),
-            json!({"volumes": ["data:/data:ro"]}),
-            json!({"max": 3}),
+            json!({"volumes": ["data:/data:ro", "/srv:/srv:ro"]}),
+            json!({"volumes": ["/home/me/docker.sock:/a", "/dev/dri:/b", "/run/dbus:/c"]}),
+            json!({"volumes": [{"source": "/nfs", "target": "/a", "options": "unpinned"}]}),
+            json!({"max": 3, "instances": {"per_node": 1}}),
+            json!({"max": null, "instances": {"global": true}, "volumes": ["data:/a", "/srv:/b"]}),
         ] {
-            assert!(database(&free).kept_volumes().is_empty(), "{free}");
+            assert!(!database(&free).is_stateful(), "{free}");
         }
     }
 

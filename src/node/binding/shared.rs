@@ -1,6 +1,6 @@
-//! Resolves node bindings before the first start. Needed for components that share a volume, which
-//! could otherwise start on different nodes, and for jobs, which may exit before their location is
-//! reported.
+//! Resolves node bindings before the first start. Needed for components and replicas that share a
+//! volume, which could otherwise start on different nodes, and for jobs, which may exit before their
+//! location is reported.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ pub struct SharedVolumeUsers {
 pub struct VolumeNodeConflict(pub BTreeSet<NodeId>);
 
 impl NodeDirectory<'_> {
-    /// Returns the binding required by shared volumes or by a job. `None` if no new binding is
-    /// needed or no node fits. Given the same view, every node picks the same result for every
+    /// Returns the binding required by shared volumes, replicas or a job. `None` if no new binding
+    /// is needed or no node fits. Given the same view, every node picks the same result for every
     /// sharing component.
     ///
     /// # Errors
@@ -38,8 +38,10 @@ impl NodeDirectory<'_> {
         placement: &PlacementSnapshot,
     ) -> Result<Option<NodeBinding>, VolumeNodeConflict> {
         let mut volumes = component.kept_volumes();
-        let is_new_job = component.kind == Kind::Job && component.home.is_none();
-        let is_needed = !sharers.volumes.is_empty() || is_new_job && !volumes.is_empty();
+        let binds_early = component.kind == Kind::Job || component.max_instances.get() > 1;
+        let is_per_node = component.is_global && sharers.components.iter().all(|one| one.is_global);
+        let is_needed = (!sharers.volumes.is_empty() && !is_per_node)
+            || (binds_early && component.awaits_binding());
         if !is_needed || component.named_node().is_some() {
             return Ok(None);
         }

@@ -71,7 +71,10 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBindi
         let edit_outcome = EditOutcome::of(writes);
         let text = match from {
             // No audit entry: the user chose this node with a constraint.
-            _ if binding.volumes.is_empty() => return Ok(edit_outcome),
+            _ if !binding.locates_data() => return Ok(edit_outcome),
+            _ if binding.volumes.is_empty() => {
+                format!("pinned to node {} by a host path", binding.name)
+            }
             Some(from) => format!(
                 "it stays on node {}, the machine of the removed node {from}: its volume is there",
                 binding.name
@@ -87,7 +90,7 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBindi
 pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
     let node_bindings = definitions.node_bindings.iter();
     let writes = node_bindings
-        .filter(|(_, binding)| binding.volumes.is_empty())
+        .filter(|(_, binding)| !binding.locates_data())
         .map(|(name, binding)| {
             let volumes = definitions
                 .component(name)
@@ -153,6 +156,7 @@ impl NodeBindingRows {
         {
             let former = NodeBinding {
                 named: None,
+                paths: BTreeSet::new(),
                 volumes: &before.volumes - &binding.volumes,
                 ..before.clone()
             };
@@ -230,12 +234,9 @@ impl NodeBindingRows {
         self.having.contains_key(volume) || self.mounting.contains_key(volume)
     }
 
-    /// Returns the nodes holding volumes, with their recorded names.
+    /// Returns the nodes holding data, with their recorded names.
     pub(crate) fn by_node(&self) -> BTreeMap<NodeId, String> {
-        let node_bindings = self
-            .all
-            .values()
-            .filter(|binding| !binding.volumes.is_empty());
+        let node_bindings = self.all.values().filter(|binding| binding.locates_data());
         node_bindings
             .map(|binding| (binding.node, binding.name.clone()))
             .collect()
@@ -275,7 +276,7 @@ impl NodeBindingRows {
         let writes = having.map(|(name, binding)| {
             let mut binding = binding.clone();
             binding.volumes.remove(volume);
-            let is_bound = !binding.volumes.is_empty() || binding.named.is_some();
+            let is_bound = binding.locates_data() || binding.named.is_some();
             write(name, is_bound.then_some(&binding))
         });
         writes.collect()
@@ -350,6 +351,7 @@ mod tests {
             name: format!("n{node}"),
             named: None,
             volumes: [volume.to_owned()].into(),
+            paths: BTreeSet::new(),
         })
     }
 

@@ -18,7 +18,7 @@ use super::marker;
 use crate::base::id::InstanceId;
 use crate::model::cfg::DIRECTORY_VARIABLE;
 use crate::model::component::{
-    Component, ContainerOptions, Image, Kind, Volume, VolumeKind, ulimit,
+    CREATE, Component, ContainerOptions, Image, Kind, Volume, VolumeKind, ulimit,
 };
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
 use crate::model::failure::Phase;
@@ -442,7 +442,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
     } = volume;
     let mode = if volume.read_only { "ro" } else { "rw" };
     let (typ, source) = match volume.kind {
-        VolumeKind::Bind if !options.is_empty() => {
+        VolumeKind::Bind if options == CREATE => {
             let binds = host_config.binds.get_or_insert_default();
             return binds.push(format!("{source}:{target}:{mode}"));
         }

@@ -32,13 +32,23 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .await
 }
 
-/// Warns about components whose volumes were on the removed node.
+/// Warns about components whose data was on the removed node.
 async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<(), Failure> {
     for component in context.client.components().await?.items {
         let binding = component.home.filter(|binding| binding.id == node.id);
-        let Some(binding) = binding.filter(|binding| !binding.volumes.is_empty()) else {
+        let Some(binding) = binding else { continue };
+        if binding.volumes.is_empty() {
+            if !binding.paths.is_empty() {
+                context.print_status(&format!(
+                    "component {name} had its data on {node} (host path {paths}). It stays stopped \
+                     until you choose a node: `maelctl comp set {name} --constraint node=OTHER`",
+                    name = component.name,
+                    node = binding.node,
+                    paths = binding.paths.join(", "),
+                ));
+            }
             continue;
-        };
+        }
         context.print_status(&format!(
             "component {name} had its data on {node} (volume {volumes}). It starts nowhere until that \
              machine joins again with its volumes. To start it on another node from the latest \

@@ -204,10 +204,9 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         {
             writes.extend(projects::remove_rows(definitions, &owner)?);
         }
-        // Keep a binding that lists volumes: they outlive the component, and another component may
-        // mount them.
-        if (definitions.node_bindings.own(&name)).is_some_and(|binding| binding.volumes.is_empty())
-        {
+        // Keep a binding that locates data: it outlives the component, and another component may
+        // mount it.
+        if (definitions.node_bindings.own(&name)).is_some_and(|binding| !binding.locates_data()) {
             writes.push(node_bindings::write(&name, None)?);
         }
         writes.extend(volume_claims::orphan(definitions, &name)?);

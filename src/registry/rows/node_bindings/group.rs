@@ -19,6 +19,18 @@ pub(crate) struct VolumeGroup {
 }
 
 impl VolumeGroup {
+    /// Returns the host paths that pin the components. Moves and snapshots do not copy them.
+    pub(crate) fn host_paths(&self) -> BTreeSet<String> {
+        let is_bound = |path| {
+            self.node_bindings
+                .values()
+                .any(|one| one.paths.contains(path))
+        };
+        let mounts = self.components.values().flat_map(|one| one.data_mounts());
+        let pinning = mounts.filter(|mount| !mount.read_only || is_bound(&mount.source));
+        pinning.map(|mount| mount.source.clone()).collect()
+    }
+
     /// Returns the bound nodes: one, unless several nodes have volumes of the same name.
     pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
         self.node_bindings
