@@ -41,8 +41,8 @@ pub use overview::{
 };
 pub use paths::{PathMetrics, TopPaths};
 pub use project::{
-    BlobList, ComponentSpec, PlannedAction, PlannedChange, ProjectPlan, ProjectSpec, ProjectView,
-    ReleaseQuery, ReleaseState, ReleaseView,
+    BlobList, ComponentSpec, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan, ProjectSpec,
+    ProjectView, ReleaseQuery, ReleaseState, ReleaseView,
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,

@@ -280,7 +280,7 @@ impl MountTranslator<'_> {
         }
     }
 
-    fn named(&self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
+    fn named(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         let Some(declared) = self.top.get("volumes").and_then(|all| all.child(source)) else {
             let text = format!(
                 "volume {source} is not listed under `volumes` at the top; a path begins with ./ or /"
@@ -306,8 +306,12 @@ impl MountTranslator<'_> {
                      create` on the nodes, and write `external: true`"
                 ),
             ),
+            _ if is_external => {
+                let name = name.unwrap_or(source);
+                self.project.spec.external_volumes.insert(name.to_owned());
+                volume(service, mount, name);
+            }
             (_, Some(name)) => volume(service, mount, name),
-            (_, None) if is_external => volume(service, mount, source),
             (_, None) => volume(service, mount, &format!("{}_{source}", self.files.name)),
         }
     }

@@ -9,8 +9,10 @@ use crate::base::id::NodeId;
 use crate::model::Component;
 use crate::model::component::NodeBinding;
 
+mod project;
 mod shared;
 
+pub use project::{DataLocations, ProjectPlacement, combined_needs};
 pub use shared::{SharedVolumeUsers, VolumeNodeConflict};
 
 /// Snapshot of the known nodes, for resolving bindings.

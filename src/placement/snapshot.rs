@@ -118,6 +118,16 @@ impl PlacementSnapshot {
         )
     }
 
+    /// Whether a node is known to lack the engine or the labels, regardless of its mode and size.
+    pub fn violates_constraints(&self, node: NodeId, needs: &NodeRequirements<'_>) -> bool {
+        let needs = NodeRequirements {
+            reserve: 0,
+            ..needs.clone()
+        };
+        let planned = self.0.get(&node);
+        planned.is_some_and(|one| needs.unmet_requirement(&one.node).is_some())
+    }
+
     /// Describes why a known node is ineligible, as a phrase that follows its name.
     pub fn ineligibility_reason(
         &self,

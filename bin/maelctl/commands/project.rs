@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use maelstrom::admin::api::{
-    LogQuery, PlannedAction, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
+    LogQuery, PlannedAction, PlannedVolume, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
 };
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
@@ -161,7 +161,23 @@ pub(super) fn plan_text(plan: &ProjectPlan) -> String {
         ));
         lines.extend(change.fields.iter().map(|field| format!("      {field}")));
     }
+    lines.extend(plan.volumes.iter().map(volume_line));
+    if let Some(node) = &plan.image_volume_node {
+        lines.push(format!(
+            "  volumes that images declare default to node {node}"
+        ));
+    }
     Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
+}
+
+fn volume_line(volume: &PlannedVolume) -> String {
+    let kind = if volume.host_path {
+        "host path"
+    } else {
+        "volume"
+    };
+    let state = if volume.new { "will be" } else { "is" };
+    format!("  {kind} {} {state} on node {}", volume.name, volume.node)
 }
 
 pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! Projects and blobs in the admin API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -20,6 +20,9 @@ pub struct ProjectSpec {
     /// Initial contents of new volumes: the blob digest of a tar archive containing the directory
     /// `volumes/NAME`.
     pub seeds: BTreeMap<String, String>,
+    /// The volumes that must already exist. The release is rejected if one is missing.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub external_volumes: BTreeSet<String>,
     /// The host name of the project, which is remembered for its next release.
     pub host: Option<String>,
 }
@@ -71,6 +74,13 @@ pub struct ProjectPlan {
     pub name: String,
     /// The planned changes. Empty if the project is up to date.
     pub changes: Vec<PlannedChange>,
+    /// The volumes and host paths that pin the project's components, with their nodes.
+    #[serde(default)]
+    pub volumes: Vec<PlannedVolume>,
+    /// The name of the default node for volumes that the images of new components declare, which
+    /// are unknown until the images are pulled. Absent in a single-node cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_volume_node: Option<String>,
     pub warnings: Vec<String>,
     /// Images not found in any image registry.
     pub unresolved: Vec<String>,
@@ -79,6 +89,20 @@ pub struct ProjectPlan {
     /// The ID of the release, if one has begun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<String>,
+}
+
+/// The location of a volume or host path after a release.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlannedVolume {
+    /// The volume name or host path.
+    pub name: String,
+    /// The name of the node that stores the data.
+    pub node: String,
+    pub node_id: String,
+    /// Whether the node does not have the data yet.
+    pub new: bool,
+    /// Whether `name` is a host path.
+    pub host_path: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

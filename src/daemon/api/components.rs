@@ -307,9 +307,10 @@ impl ApiContext {
     pub(super) fn bind(
         &self,
         new: Component,
+        planned: Option<&NodeBinding>,
     ) -> Result<(Component, Option<NodeBinding>), ApiError> {
         self.node_bindings
-            .bind(&self.catalog, new, &[])
+            .bind(&self.catalog, new, &[], planned)
             .map_err(|error| ApiError::invalid(error.to_string()).hint(error.hint()))
     }
 
@@ -341,7 +342,8 @@ impl ApiContext {
         let has_explicit_kind = workers::has_explicit_kind(&doc);
         let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)
             .map_err(change::to_api_error)?;
-        let (mut new, binding) = self.bind(new)?;
+        let planned = self.place_host_paths(&new).await?;
+        let (mut new, binding) = self.bind(new, planned.as_ref())?;
         new.overrides = self.catalog.read().overrides.of(name);
         let mut notes = self.notes(&new, &doc, dry_run);
         if old

@@ -26,6 +26,7 @@ use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, Relea
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{Definitions, components, sources};
 
+mod placement;
 mod plan;
 mod spec;
 mod waiting;
@@ -365,6 +366,8 @@ impl ApiContext {
         let (mut plan, before) =
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
         check_unlocked(&self.catalog.read(), &target.members().components)?;
+        self.place_volumes(&mut plan, &mut target, query.base.as_deref())
+            .await?;
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::to_api_error(EditError::Conflict));
         }

@@ -29,12 +29,14 @@ impl BindingResolver {
     }
 
     /// Carries over binding state from the current definition, and computes the node binding if it
-    /// is known before the first start. `coming` are the components deployed along with it.
+    /// is known before the first start. `coming` are the components deployed along with it, and
+    /// `planned` is the binding that a plan chose for it.
     pub(crate) fn bind(
         &self,
         catalog: &Catalog,
         mut new: Component,
         coming: &[Component],
+        planned: Option<&NodeBinding>,
     ) -> Result<(Component, Option<NodeBinding>), BindError> {
         let (is_new_name, is_new_volume, sharers) = {
             let definitions = catalog.read();
@@ -60,11 +62,22 @@ impl BindingResolver {
                 named.unwrap_or_default(),
             )
         });
+        // A component that shares a volume may have been bound or moved since the plan was made.
+        let planned = planned.filter(|planned| {
+            let mut others = sharers
+                .components
+                .iter()
+                .filter_map(|one| one.home.as_ref());
+            new.needs_binding(planned)
+                && others.all(|other| other.node == planned.node)
+                && (new.home.is_none() || !self.removed.borrow().contains(&planned.node))
+        });
         let binding = match shared {
             Err(VolumeNodeConflict(nodes)) if is_new_volume => {
                 let names = nodes.into_iter().map(|node| self.name(node));
                 return Err(BindError::VolumeNodeConflict(names.collect()));
             }
+            Ok(_) if planned.is_some() => planned.cloned(),
             Ok(Some(binding)) => Some(binding),
             Ok(None) | Err(_) => first,
         };

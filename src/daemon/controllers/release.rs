@@ -448,7 +448,12 @@ impl ReleaseController {
         }
         let (component, binding) = self
             .node_bindings
-            .bind(&self.catalog, new, &co_deployed)
+            .bind(
+                &self.catalog,
+                new,
+                &co_deployed,
+                content.bindings.get(&name),
+            )
             .map_err(|error| EditError::Rejected(error.to_string()))?;
         // Record a restored definition as an undo, so that neither an automatic rollback nor a later
         // undo restores the bad revision.

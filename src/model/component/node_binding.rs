@@ -119,6 +119,12 @@ impl Component {
         })
     }
 
+    /// Returns the volume names and absolute host paths whose location can affect placement.
+    pub fn data_sources(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.named_volumes().chain(self.data_mounts());
+        mounts.map(|mount| mount.source.as_str())
+    }
+
     /// Returns the writable host paths that bind the component to one node.
     pub fn kept_paths(&self) -> BTreeSet<&str> {
         let written = self.data_mounts().filter(|volume| !volume.read_only);
@@ -180,10 +186,31 @@ impl Component {
         }
     }
 
+    /// Whether a planned binding should be stored: it pins this definition, and is either its first
+    /// binding or adds data on the same node.
+    pub fn needs_binding(&self, planned: &NodeBinding) -> bool {
+        self.named_node().is_none()
+            && self.matches_binding(planned)
+            && self.home.as_ref().is_none_or(|current| {
+                let is_covered = planned.volumes.is_subset(&current.volumes)
+                    && planned.paths.is_subset(&current.paths);
+                current.node == planned.node && !is_covered
+            })
+    }
+
     /// Returns whether `node` may mount this component's volumes.
     pub fn access(&self, node: NodeId) -> VolumeAccess {
         let all = self.moves.iter().map(|last| last.access(node));
-        all.max().unwrap_or_default()
+        all.max().unwrap_or_else(|| {
+            // Image volumes are discovered during a start, possibly on another node than they are
+            // then bound to. That node must not retry the start.
+            let is_elsewhere = self.home.as_ref().is_some_and(|one| one.node != node);
+            if is_elsewhere && self.persistent_image_volumes().next().is_some() {
+                VolumeAccess::Stale
+            } else {
+                VolumeAccess::Open
+            }
+        })
     }
 
     /// Returns a copy that inherits the `node=NAME` constraint of the earlier definition `before`,

@@ -68,7 +68,7 @@ impl NodeDirectory<'_> {
     }
 
     /// Returns a node with an instance, preferring a ready one.
-    fn running(&self, component: &Component) -> Option<NodeId> {
+    pub(super) fn running(&self, component: &Component) -> Option<NodeId> {
         let mut loads = self.status.loads.get(&component.name)?.iter();
         let starting = loads.find(|(_, load)| load.starting > 0);
         let starting = starting.map(|(node, _)| *node);

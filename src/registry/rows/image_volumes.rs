@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use super::{Definitions, Rows, json_row};
 use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Write};
+use crate::model::Component;
 use crate::model::component::{Volume, VolumeKind};
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
@@ -53,7 +54,7 @@ impl ImageVolumeRows {
 /// have a volume keep it.
 pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
     Edit::new(move |definitions, _| {
-        definitions.require_component(&name)?;
+        let component = definitions.require_component(&name)?;
         let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
         let text = format!(
             "its image keeps data at {}: the volume belongs to the component, and one instance runs \
@@ -67,8 +68,23 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
         if new.is_empty() {
             return Ok(EditOutcome::default());
         }
-        let write = write(&name, known.iter().chain(&new))?;
-        Ok(EditOutcome::of([write]).logged(AuditEntry::put(definitions, &name, text)))
+        let all = [known, &new].concat();
+        let mut writes = Vec::new();
+        // Bind in the same edit, or the component would start on an arbitrary node first.
+        if let Some(planned) = definitions.planned_binding(&name)
+            && let Ok(mut declared) = Component::parse_stored(&name, &component.to_doc(), &all)
+        {
+            declared.home.clone_from(&component.home);
+            let mut binding = planned.clone();
+            binding
+                .volumes
+                .extend(declared.kept_volumes().into_iter().map(str::to_owned));
+            if declared.needs_binding(&binding) {
+                writes = definitions.node_bindings.replaced(&name, &binding)?;
+            }
+        }
+        writes.push(write(&name, all.iter())?);
+        Ok(EditOutcome::of(writes).logged(AuditEntry::put(definitions, &name, text)))
     })
 }
 

@@ -162,6 +162,12 @@ impl Definitions {
         (self.rolling()).find_map(|content| content.seeds.get(volume).copied())
     }
 
+    /// Returns the binding that an in-progress release has planned for a component.
+    pub(crate) fn planned_binding(&self, name: &ComponentName) -> Option<&component::NodeBinding> {
+        self.rolling()
+            .find_map(|content| content.bindings.get(name))
+    }
+
     /// Returns the artifacts needed to apply or roll back releases.
     pub(crate) fn project_artifacts(&self) -> BTreeSet<Artifact> {
         let seeds = self.rolling().flat_map(|content| content.seeds.values());

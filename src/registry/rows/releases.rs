@@ -16,6 +16,7 @@ use crate::deploy::release::ProjectResources;
 use crate::model::Source;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
+use crate::model::component::NodeBinding;
 use crate::model::{Component, ValidationErrors};
 
 /// Release snapshots, keyed by [`SnapshotKind::row_name`].
@@ -51,6 +52,10 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) migrations: BTreeMap<ComponentName, ComponentName>,
     /// Seed archives for new volumes, by volume name.
     pub(crate) seeds: BTreeMap<String, Digest>,
+    /// The volumes that must already exist.
+    pub(crate) external_volumes: BTreeSet<String>,
+    /// The node bindings that the plan chose.
+    pub(crate) bindings: BTreeMap<ComponentName, NodeBinding>,
     /// Whether to remove project components absent from this snapshot.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,

@@ -39,6 +39,11 @@ pub(super) async fn run(
         jobs: [job.clone()].into(),
         migrations: [(name.clone(), job.clone())].into(),
         call,
+        bindings: checked
+            .home
+            .iter()
+            .map(|binding| (name.clone(), binding.clone()))
+            .collect(),
         ends_instances,
         ..ProjectSnapshot::default()
     };

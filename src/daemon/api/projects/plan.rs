@@ -171,7 +171,7 @@ impl ApiContext {
             // Ignore validation and binding errors, which `plan` has already reported.
             if is_changed
                 && let Ok(component) = component
-                && let Ok((bound, _)) = self.bind(component)
+                && let Ok((bound, _)) = self.bind(component, None)
             {
                 changed.push(bound);
             }
@@ -184,7 +184,7 @@ impl ApiContext {
     }
 
     fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {
-        let (bound, _) = self.bind(new.clone())?;
+        let (bound, _) = self.bind(new.clone(), None)?;
         let (placement, needs) = (self.view.placement(), needs(&bound));
         if !placement.fits_anywhere(&needs) {
             let reason = placement.explain_no_fit(&needs);

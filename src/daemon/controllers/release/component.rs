@@ -28,7 +28,7 @@ pub(super) async fn commit(
     let (new, precondition) = resolve(&context.catalog.read(), name, before, target)?;
     let (component, binding) = context
         .node_bindings
-        .bind(&context.catalog, new, &[])
+        .bind(&context.catalog, new, &[], target.bindings.get(name))
         .map_err(|error| EditError::Rejected(error.to_string()))?;
     let put = components::PutComponent {
         component,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::ReleaseController;
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, NodeId};
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::daemon::agent::cron_store::PREWARM_TIMEOUT;
@@ -27,8 +27,9 @@ pub(super) struct HealthTracker {
     /// Start of the wait for each component. Reset while its image is being pulled, and when the
     /// rollout makes progress.
     pending: BTreeMap<ComponentName, Mono>,
-    /// Scale-to-zero components for which a start has been requested.
-    start_requested: BTreeSet<ComponentName>,
+    /// Scale-to-zero components for which a start has been requested, with their bound node. A
+    /// start is abandoned if it discovers image volumes that belong on another node.
+    start_requested: BTreeSet<(ComponentName, Option<NodeId>)>,
     /// The highest number of ready instances seen for each component, if above zero.
     peak_ready: BTreeMap<ComponentName, u32>,
 }
@@ -114,7 +115,10 @@ impl HealthTracker {
             self.pending.remove(name);
             return Health::Ready;
         }
-        if component.min_instances == 0 && !has_enough && self.start_requested.insert(name.clone())
+        let node = component.home.as_ref().map(|binding| binding.node);
+        if component.min_instances == 0
+            && !has_enough
+            && self.start_requested.insert((name.clone(), node))
         {
             let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
             // Start an instance in the background. The result is ignored, because start failures

@@ -38,6 +38,14 @@ impl BindingController {
         {
             return None;
         }
+        // A release also pins components that it leaves unchanged, such as the reader of a host path
+        // that gets a writer.
+        if component.home.is_none()
+            && let Some(planned) = self.catalog.read().planned_binding(name)
+            && component.needs_binding(planned)
+        {
+            return Some(node_bindings::bind(name.clone(), None, planned.clone()));
+        }
         let (sharers, placement) = (
             self.catalog.read().sharers(&component),
             self.node_bindings.view.placement(),

@@ -1,0 +1,282 @@
+//! Chooses the nodes for a project's data before a release starts.
+//!
+//! An application is unavailable while any of its data is, so by default all of it goes to one node.
+//! Existing bindings, existing data, constraints and memory take precedence.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{NodeDirectory, VolumeNodeConflict, overlaps};
+use crate::base::id::{ComponentName, NodeId};
+use crate::model::Component;
+use crate::model::component::{NodeBinding, PullPolicy, Workload};
+use crate::placement::{Engine, NodeRequirements, PlacementSnapshot};
+
+/// Where data already is, by mount source: a volume name or an absolute host path.
+#[derive(Debug, Default)]
+pub struct DataLocations {
+    /// The nodes that have each source. No set is empty.
+    pub nodes: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The sources that also pin components that only read them.
+    pub pinning: BTreeSet<String>,
+}
+
+/// The result of [`NodeDirectory::place_project`].
+#[derive(Debug, Default)]
+pub struct ProjectPlacement {
+    /// The binding of each component that could be placed. One without volumes and paths takes
+    /// effect only if the component's image turns out to declare a volume.
+    pub bindings: BTreeMap<ComponentName, NodeBinding>,
+    /// The first choice for new volumes.
+    pub default_node: Option<NodeId>,
+}
+
+/// Components that share data, and therefore a node.
+struct Group<'a> {
+    components: Vec<&'a Component>,
+    /// The mount sources that pin them. Empty for a stateless component.
+    sources: BTreeSet<&'a str>,
+    /// The nodes that bindings or existing data allow. Empty if the group can go anywhere.
+    anchors: BTreeSet<NodeId>,
+}
+
+impl NodeDirectory<'_> {
+    /// Places the data of `components`, whose current bindings must be resolved. `preferred` is the
+    /// default node of an earlier plan.
+    ///
+    /// # Errors
+    /// Components that must share a node have existing data on different nodes.
+    pub fn place_project(
+        &self,
+        components: &[Component],
+        data: &DataLocations,
+        preferred: Option<NodeId>,
+        placement: &PlacementSnapshot,
+    ) -> Result<ProjectPlacement, VolumeNodeConflict> {
+        let mut groups = groups(components, data);
+        for group in &mut groups {
+            group.anchors = self.anchors(group, data, placement)?;
+        }
+        // Groups with the least choice go first, so that the others can follow them.
+        groups.sort_by_key(|one| {
+            (
+                one.sources.is_empty(),
+                one.anchors.is_empty(),
+                one.anchors.len(),
+            )
+        });
+        let mut result = ProjectPlacement::default();
+        let mut assigned: BTreeMap<NodeId, Vec<&Component>> = BTreeMap::new();
+        let everywhere = BTreeSet::from_iter(self.status.nodes.keys().copied());
+        for (index, group) in groups.iter().enumerate() {
+            let allowed = if group.anchors.is_empty() {
+                &everywhere
+            } else {
+                &group.anchors
+            };
+            let fits = |node: &NodeId| {
+                let neighbors = assigned.get(node).map_or(&[][..], Vec::as_slice);
+                self.can_host(*node, &group.components, neighbors, placement)
+            };
+            let eligible = BTreeSet::from_iter(allowed.iter().copied().filter(fits));
+            let mut used = Vec::from_iter(assigned.keys().copied());
+            used.sort_by_key(|node| Reverse(assigned[node].len()));
+            let mut favorites = used.into_iter().chain(result.default_node).chain(preferred);
+            let best_for = |all: &[&Component]| {
+                let avoid = Vec::from_iter(everywhere.difference(&eligible).copied());
+                let has_images = |node| all.iter().all(|one| self.status.has_image(one)(node));
+                placement.first(&all.first()?.name, &combined_needs(all), &avoid, has_images)
+            };
+            let remaining = groups[index..].iter().filter(|one| !one.sources.is_empty());
+            let remaining =
+                Vec::from_iter(remaining.flat_map(|one| one.components.iter().copied()));
+            let node = favorites
+                .find(|node| eligible.contains(node))
+                .or_else(|| best_for(&remaining))
+                .or_else(|| best_for(&group.components))
+                .or_else(|| group.anchors.first().copied());
+            let Some(node) = node else { continue };
+            if group.anchors.len() != 1 {
+                result.default_node.get_or_insert(node);
+            }
+            if !group.sources.is_empty() {
+                assigned.entry(node).or_default().extend(&group.components);
+            }
+            for component in &group.components {
+                let binding = self.planned_binding(component, group, node);
+                // Constraints can separate components that only share a host path.
+                let binding = binding.filter(|one| {
+                    !one.volumes.is_empty()
+                        || !placement.violates_constraints(one.node, &combined_needs(&[component]))
+                });
+                result
+                    .bindings
+                    .extend(binding.map(|one| (component.name.clone(), one)));
+            }
+        }
+        Ok(result)
+    }
+
+    /// Returns the node that an existing binding or a `node=NAME` constraint dictates.
+    fn fixed_node(&self, component: &Component) -> Option<NodeId> {
+        let bound = component.home.as_ref().map(|binding| binding.node);
+        bound.or_else(|| self.named_by(component, component.named_node()?))
+    }
+
+    fn anchors(
+        &self,
+        group: &Group<'_>,
+        data: &DataLocations,
+        placement: &PlacementSnapshot,
+    ) -> Result<BTreeSet<NodeId>, VolumeNodeConflict> {
+        let components = || group.components.iter();
+        let mut anchors = BTreeSet::from_iter(components().filter_map(|one| self.fixed_node(one)));
+        if components().any(|one| one.named_node().is_some()) {
+            return Ok(anchors);
+        }
+        if !anchors.is_empty() {
+            // A bound component must not get an empty copy of a volume that exists elsewhere.
+            let volumes = group.sources.iter().filter(|one| !one.starts_with('/'));
+            let mut holders = volumes.filter_map(|volume| data.nodes.get(*volume));
+            return match holders.find(|nodes| nodes.is_disjoint(&anchors)) {
+                Some(nodes) => Err(VolumeNodeConflict(&anchors | nodes)),
+                None => Ok(anchors),
+            };
+        }
+        let needs = combined_needs(&group.components);
+        for source in &group.sources {
+            let Some(nodes) = data.nodes.get(*source) else {
+                continue;
+            };
+            // Unrelated hosts can have the same directory, so constraints overrule a host path.
+            let is_excluded = |node: &NodeId| placement.violates_constraints(*node, &needs);
+            if source.starts_with('/') && nodes.iter().all(is_excluded) {
+                continue;
+            }
+            if anchors.is_empty() {
+                anchors.clone_from(nodes);
+            } else if anchors.is_disjoint(nodes) {
+                return Err(VolumeNodeConflict(&anchors | nodes));
+            }
+            anchors.retain(|node| nodes.contains(node));
+        }
+        let mut running = components().filter_map(|one| self.running(one));
+        let running = running.find(|node| anchors.contains(node));
+        Ok(running.map_or(anchors, |node| [node].into()))
+    }
+
+    /// Whether `node` can run `components` in addition to `neighbors`.
+    fn can_host(
+        &self,
+        node: NodeId,
+        components: &[&Component],
+        neighbors: &[&Component],
+        placement: &PlacementSnapshot,
+    ) -> bool {
+        let mut needs = combined_needs(components);
+        needs.reserve = needs
+            .reserve
+            .saturating_add(combined_needs(neighbors).reserve);
+        let lacks_image = |one: &&Component| {
+            let has_image = self.status.has_image(one);
+            matches!(&one.workload, Workload::Image(image) if image.pull == PullPolicy::Never)
+                && !has_image(node)
+                && self.status.nodes.keys().copied().any(has_image)
+        };
+        placement.fits(node, &needs) == Some(true) && !components.iter().any(lacks_image)
+    }
+
+    fn planned_binding(
+        &self,
+        component: &Component,
+        group: &Group<'_>,
+        node: NodeId,
+    ) -> Option<NodeBinding> {
+        let node = self
+            .fixed_node(component)
+            .or_else(|| component.named_node().is_none().then_some(node))?;
+        let mut binding = self.binding_for(component, node);
+        if let Some(current) = &component.home {
+            binding.name = self.name_of(current);
+        }
+        let pinning = component
+            .data_sources()
+            .filter(|source| group.sources.contains(source));
+        (binding.paths, binding.volumes) = pinning
+            .map(str::to_owned)
+            .partition(|source| source.starts_with('/'));
+        Some(binding)
+    }
+}
+
+/// Returns what a node needs to run the minimum instances of all these containers, ignoring their
+/// bindings and `node=NAME` constraints.
+pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
+    let constraints = components.iter().flat_map(|one| &one.constraints);
+    let reserves = components.iter().map(|one| {
+        let count = one.min_instances.clamp(1, one.max_per_node.get());
+        one.memory_reserve.saturating_mul(count.into())
+    });
+    NodeRequirements {
+        engine: Engine::Docker,
+        constraints: Cow::Owned(
+            constraints
+                .filter(|one| !one.names_node())
+                .cloned()
+                .collect(),
+        ),
+        reserve: reserves.fold(0, u64::saturating_add),
+    }
+}
+
+/// Partitions the containers that can be pinned by the data that they share.
+fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a>> {
+    let mut pinning = BTreeSet::from_iter(data.pinning.iter().map(String::as_str));
+    for component in components {
+        pinning.extend(component.kept_volumes());
+        pinning.extend(component.kept_paths());
+        if !component.is_global {
+            let shared = component
+                .named_volumes()
+                .map(|volume| volume.source.as_str());
+            pinning.extend(shared.filter(|volume| {
+                let users = components
+                    .iter()
+                    .filter(|one| one.data_sources().any(|source| source == *volume));
+                users.count() > 1
+            }));
+        }
+    }
+    let mut groups: Vec<Group<'a>> = Vec::new();
+    for component in components {
+        let touches = |sources: &BTreeSet<&str>, source: &str| {
+            sources.iter().any(|one| overlaps(one, source))
+        };
+        let sources = BTreeSet::from_iter(
+            component
+                .data_sources()
+                .filter(|source| touches(&pinning, source)),
+        );
+        if matches!(component.workload, Workload::Command(_))
+            || (component.spans_nodes() && sources.is_empty())
+        {
+            continue;
+        }
+        let (joined, others): (Vec<_>, Vec<_>) = groups
+            .into_iter()
+            .partition(|group| sources.iter().any(|source| touches(&group.sources, source)));
+        let mut group = Group {
+            components: vec![component],
+            sources,
+            anchors: BTreeSet::new(),
+        };
+        for other in joined {
+            group.components.extend(other.components);
+            group.sources.extend(other.sources);
+        }
+        groups = others;
+        groups.push(group);
+    }
+    groups
+}
