@@ -65,7 +65,7 @@ pub use view::{
     InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView, PutOutcome,
     PutResponse, SettingView, SourceView, StartFailureView, VersionView, VolumeView,
 };
-pub use volume_move::{MoveQuery, MoveState, VolumeMoveView};
+pub use volume_move::{MoveQuery, MoveState, ProposedMove, VolumeMoveView};
 
 pub use crate::deploy::State as RolloutState;
 pub use crate::gossip::State as NodeState;

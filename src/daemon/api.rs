@@ -37,6 +37,7 @@ mod calls;
 mod certificates;
 mod change;
 mod components;
+mod drain;
 mod events;
 mod exec;
 mod history;

@@ -10,7 +10,7 @@ use crate::exit::Failure;
 use crate::names;
 use crate::output::{bytes, optional};
 
-mod move_to;
+pub(super) mod move_to;
 pub(crate) mod operation;
 mod snapshot;
 

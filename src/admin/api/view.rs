@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 use super::overview::ByteUsage;
 use super::schedule::RunView;
 use super::snapshot::{NodeOutage, ProtectionView};
+use super::volume_move::ProposedMove;
 use crate::admin::api::{ComponentDefinition, NodeState, SourceDefinition};
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
@@ -394,6 +395,9 @@ pub struct NodeView {
     /// During a drain, the number of instances left to move or stop. Absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving: Option<u32>,
+    /// In the response to a drain request, the moves that would take the volumes off the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proposed_moves: Vec<ProposedMove>,
     /// Whether the runtime is unresponsive, in which case the node gets no new instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runtime_lost: bool,

@@ -49,3 +49,14 @@ pub enum MoveState {
     Failed,
     Done,
 }
+
+/// Volumes on a draining node that should move together, such as those of one project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProposedMove {
+    pub volumes: Vec<String>,
+    /// The destination node: its name, or its ID if the name is ambiguous. Absent if the volumes
+    /// cannot move.
+    pub to: Option<String>,
+    /// The reason why the volumes cannot move.
+    pub problem: Option<String>,
+}

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 
+use super::drain::propose_moves;
 use super::{ApiContext, ApiResult, Context, millis, stopping};
 use crate::admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView};
 use crate::admin::server::{Json, JsonBody, Name, Query};
@@ -243,9 +244,12 @@ async fn set_mode(
         return Err(ApiError::new(ErrorCode::Conflict, message).hint("use --force to do it anyway"));
     }
     let of = id(&node)?;
-    let bound = match mode {
-        NodeMode::Draining => bound_components(&context.catalog, &context.view, of),
-        NodeMode::Active | NodeMode::Cordoned => Vec::new(),
+    let (bound, proposed_moves) = match mode {
+        NodeMode::Draining => (
+            bound_components(&context.catalog, &context.view, of),
+            propose_moves(context, of),
+        ),
+        NodeMode::Active | NodeMode::Cordoned => (Vec::new(), Vec::new()),
     };
     let name = context.view.status().node_name(of);
     context
@@ -255,6 +259,7 @@ async fn set_mode(
         mode,
         bound,
         leaving: None,
+        proposed_moves,
         ..node
     }))
 }
@@ -359,6 +364,7 @@ fn placeholder_view(name: String) -> NodeView {
         mode: NodeMode::Active,
         bound: Vec::new(),
         leaving: None,
+        proposed_moves: Vec::new(),
         runtime_lost: false,
         disk_pressure: false,
         labels: Default::default(),

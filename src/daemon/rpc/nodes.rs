@@ -94,6 +94,7 @@ impl Rpc for DescribeNode {
             mode: services.catalog.node_mode(services.me.node),
             bound,
             leaving,
+            proposed_moves: Vec::new(),
             disk_pressure: info.as_ref().is_some_and(|info| {
                 info.has_disk_pressure(services.catalog.node_mode(services.me.node))
             }),

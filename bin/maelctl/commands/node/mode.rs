@@ -1,19 +1,24 @@
 //! `maelctl node drain`, `cordon` and `uncordon`: changes the mode of nodes.
 
+use std::collections::BTreeSet;
+
 use maelstrom::admin::api::NodeView;
 use maelstrom::model::node_mode::NodeMode;
+use maelstrom::model::terminal::sanitized;
 
 use crate::cli;
+use crate::commands::volume::move_to;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::wait::WaitOptions;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl node drain node2\n  maelctl node drain node2 --wait --timeout 5m\n",
+    before_help = "Examples:\n  maelctl node drain node2\n  maelctl node drain node2 --wait --timeout 5m\n  maelctl node drain node2 --move-volumes --wait\n",
     after_help = "New requests are routed to other nodes immediately, and instances stop after \
                   their in-flight requests finish. Components that cannot move, such as a database \
-                  with a local volume, keep running unless you pass --force. The node remains \
+                  with a local volume, keep running unless you move their volumes or pass --force. \
+                  In a terminal, maelctl offers to move the volumes. The node remains \
                   drained, even across restarts, until you run `maelctl node uncordon`."
 )]
 pub(crate) struct DrainArgs {
@@ -22,6 +27,10 @@ pub(crate) struct DrainArgs {
     /// Wait for the drain to finish, and exit with code 9 if some instances cannot move
     #[arg(long)]
     wait: bool,
+    /// Move the node's volumes to other nodes without prompting. The volumes of a project move to
+    /// the same node, and their components are stopped during the copy
+    #[arg(long)]
+    move_volumes: bool,
     #[command(flatten)]
     time: WaitOptions,
 }
@@ -51,10 +60,20 @@ pub(crate) async fn run(
 }
 
 pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Failure> {
+    if args.move_volumes {
+        // Keep volumes from moving to a node that is drained next. Errors recur in its own drain.
+        for name in args.which.names.iter().skip(1) {
+            let _ = context
+                .client
+                .set_mode(name, NodeMode::Draining, args.which.force)
+                .await;
+        }
+    }
     context
         .each(&args.which.names, async |name| {
             let (mode, force) = (NodeMode::Draining, args.which.force);
             let mut node = context.client.set_mode(name, mode, force).await?;
+            offer_moves(&mut node, args, context).await?;
             warn_bound_components(&node, force, context);
             if args.wait {
                 let problem = format!("node {} still runs instances", node.name);
@@ -72,6 +91,47 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             show(&node, context)
         })
         .await
+}
+
+/// Performs the proposed volume moves that the user agrees to, and removes them from `node`.
+async fn offer_moves(
+    node: &mut NodeView,
+    args: &DrainArgs,
+    context: &Context,
+) -> Result<(), Failure> {
+    let name = node.name.clone();
+    for proposal in node.proposed_moves.clone() {
+        let volumes = proposal.volumes.join(", ");
+        let Some(to) = &proposal.to else {
+            let problem = proposal.problem.unwrap_or_default();
+            context.print_status(&format!("volume {volumes} cannot move: {problem}"));
+            continue;
+        };
+        let prompt = format!(
+            "Move volume {volumes} to node {to}? Its components stop during the copy. [y/N] "
+        );
+        // With --force, the user has already chosen to stop the components instead.
+        let may_prompt = context.is_interactive() && !args.which.force;
+        if !(args.move_volumes || (may_prompt && context.confirm(&sanitized(&prompt))?)) {
+            context.print_status(&format!(
+                "`maelctl node drain {name} --move-volumes` moves volume {volumes} to node {to}"
+            ));
+            continue;
+        }
+        let mut remaining = BTreeSet::from_iter(&proposal.volumes);
+        while let Some(volume) = remaining.pop_first() {
+            let moved = move_to::move_volume(volume, to, context).await?;
+            context.print_status(&move_to::summary(volume, &moved));
+            remaining.retain(|one| !moved.volumes.contains(one));
+            node.bound.retain(|one| !moved.components.contains(one));
+        }
+        node.proposed_moves.retain(|one| *one != proposal);
+    }
+    if args.move_volumes && !node.proposed_moves.is_empty() {
+        let text = format!("node {name} is draining, but still stores volumes");
+        return Err(Failure::new(Exit::Partial, text));
+    }
+    Ok(())
 }
 
 /// Lists the components that only this node can run, due to a volume, a constraint or no other node

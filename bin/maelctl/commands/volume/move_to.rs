@@ -38,15 +38,37 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let Args { volume, to } = args;
+    let moved = move_volume(volume, to, context).await?;
+    context.show(&moved, volume, summary(volume, &moved))
+}
+
+/// Describes the result of [`move_volume`].
+pub(crate) fn summary(volume: &str, moved: &VolumeMoveView) -> String {
+    if moved.number == 0 {
+        format!("volume {volume} is on node {} already", moved.to)
+    } else {
+        format!(
+            "volume {} moved to node {}",
+            moved.volumes.join(", "),
+            moved.to
+        )
+    }
+}
+
+/// Moves a volume with its group, and shows the progress until the move has ended.
+pub(crate) async fn move_volume(
+    volume: &str,
+    to: &str,
+    context: &Context,
+) -> Result<VolumeMoveView, Failure> {
     let started = context.client.move_volume(volume, to).await?;
     if started.number == 0 {
-        let text = format!("volume {volume} is on node {} already", started.to);
-        return context.show(&started, volume, text);
+        return Ok(started);
     }
     let detach_message = "the move goes on; the same command shows its progress again";
     let finished =
         interrupt::detach_on_interrupt(watch(volume, started, context), detach_message).await?;
-    let VolumeMoveView { from, to, .. } = &finished;
+    let from = &finished.from;
     if finished.state == MoveState::Stalled {
         let text = format!("node {from}, which has volume {volume}, is down");
         let hint =
@@ -61,8 +83,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     context.print_status(&format!(
         "node {from} keeps an old copy; `maelctl volume rm {volumes} --on {from}` removes it"
     ));
-    let text = format!("volume {} moved to node {to}", finished.volumes.join(", "));
-    context.show(&finished, volume, text)
+    Ok(finished)
 }
 
 /// Shows the progress of a move until it has ended or stalled.

@@ -1,0 +1,118 @@
+//! Proposes destinations for the volumes of a draining node. The client starts the moves.
+
+use std::collections::BTreeSet;
+
+use super::ApiContext;
+use crate::admin::api::ProposedMove;
+use crate::base::id::NodeId;
+use crate::model::node_mode::NodeMode;
+use crate::node::binding::combined_needs;
+use crate::registry::rows::Definitions;
+use crate::registry::rows::node_bindings::VolumeGroup;
+
+#[derive(Debug, thiserror::Error)]
+enum NoDestination {
+    #[error("host path {0} pins a component to the node")]
+    HostPath(String),
+    #[error("every eligible node already has a copy; `maelctl volume ls` lists old copies")]
+    Copies,
+    #[error("no other active node can run all of the components")]
+    NoFit,
+}
+
+/// Proposes one move per project, and per volume group outside of projects.
+pub(super) fn propose_moves(context: &ApiContext, from: NodeId) -> Vec<ProposedMove> {
+    // Claims list the volumes that hold data. A binding may list some that were never created.
+    let mut remaining = BTreeSet::from_iter(context.catalog.read().volume_claims.on(from));
+    let mut moves = Vec::new();
+    while let Some(first) = remaining.pop_first() {
+        let (group, related) = project_group(&context.catalog.read(), first.clone(), from);
+        let others = remaining.extract_if(.., |volume| group.volumes.contains(volume));
+        let volumes = Vec::from_iter([first].into_iter().chain(others));
+        // The per-node volumes of global components have no binding, and stay.
+        if group.nodes().contains(&from) {
+            let to = destination(context, &group, &related, from);
+            moves.push(ProposedMove {
+                volumes,
+                problem: to.as_ref().err().map(ToString::to_string),
+                to: to.ok(),
+            });
+        }
+    }
+    moves
+}
+
+/// Extends a volume's group by the other volumes of its projects on `node`. Also returns all nodes
+/// on which those projects have volumes.
+fn project_group(
+    definitions: &Definitions,
+    volume: String,
+    node: NodeId,
+) -> (VolumeGroup, BTreeSet<NodeId>) {
+    let (mut group, mut related) = (definitions.group([volume]), BTreeSet::new());
+    while group.nodes().contains(&node) {
+        let projects = definitions
+            .projects
+            .values()
+            .map(|one| &one.members.components);
+        let members = projects.filter(|members| {
+            members
+                .iter()
+                .any(|name| group.components.contains_key(name))
+        });
+        let mut volumes = group.volumes.clone();
+        for entry in members
+            .flatten()
+            .filter_map(|name| definitions.component(name))
+        {
+            let Some(binding) = &entry.value.home else {
+                continue;
+            };
+            for volume in entry.value.named_volumes() {
+                related.insert(binding.node);
+                volumes.extend((binding.node == node).then(|| volume.source.clone()));
+            }
+        }
+        if volumes == group.volumes {
+            break;
+        }
+        group = definitions.group(volumes);
+    }
+    (group, related)
+}
+
+/// Chooses a node for a group, preferring the `related` nodes, so that repeating an interrupted
+/// drain reunites a project.
+fn destination(
+    context: &ApiContext,
+    group: &VolumeGroup,
+    related: &BTreeSet<NodeId>,
+    from: NodeId,
+) -> Result<String, NoDestination> {
+    if let Some(path) = group.host_paths().pop_first() {
+        return Err(NoDestination::HostPath(path));
+    }
+    let key = group
+        .node_bindings
+        .keys()
+        .next()
+        .ok_or(NoDestination::NoFit)?;
+    let needs = combined_needs(&Vec::from_iter(group.components.values().map(|one| &**one)));
+    let placement = context.view.placement();
+    let choose =
+        |avoid: &[NodeId]| placement.first(key, &needs, avoid, |node| related.contains(&node));
+    // Read the modes from the cluster state, because node status lags behind a drain request.
+    let mut avoid = Vec::from_iter(context.cluster.live_nodes());
+    avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
+    choose(&avoid).ok_or(NoDestination::NoFit)?;
+    context.node_bindings.with(|directory| {
+        let nodes = directory.status.nodes.iter();
+        let with_copy = nodes.filter(|(_, info)| !info.volumes.is_disjoint(&group.volumes));
+        avoid.extend(with_copy.map(|(node, _)| *node));
+        let node = choose(&avoid).ok_or(NoDestination::Copies)?;
+        let name = directory
+            .name(node)
+            .filter(|name| directory.named(name).len() == 1);
+        Ok(name.unwrap_or_else(|| node.to_string()))
+    })
+}
