@@ -39,6 +39,7 @@ mod oom;
 pub mod probe;
 pub mod process;
 mod supervisor;
+pub mod volume;
 
 pub use error::{CheckError, ExecError};
 pub use files::InstanceFiles;
