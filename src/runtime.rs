@@ -461,6 +461,13 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// Resumes a frozen instance.
     fn thaw<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
+    /// Waits until no volume snapshot freezes the instance. Returns a sequence number that changes
+    /// with each such freeze, or `None` if the instance is unknown or volumes are unsupported.
+    fn wait_for_snapshot<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<u64>> {
+        let _ = id;
+        Box::pin(async { None })
+    }
+
     /// Sends `signal` to the instance, kills it after `grace`, and removes everything that is left
     /// of it, child processes included. An instance that is already gone is not an error.
     fn stop<'a>(

@@ -71,6 +71,14 @@ pub(crate) enum Command {
     /// Run the fencing watchdog, which kills a strict singleton when its lease expires
     #[command(hide = true)]
     Guard(WatchdogArgs),
+    /// Run the watchdog that thaws containers if the daemon dies during a snapshot
+    #[command(hide = true)]
+    Thaw {
+        /// Freeze budget in milliseconds
+        budget: u64,
+        /// Control files of the frozen cgroups
+        controls: Vec<PathBuf>,
+    },
 }
 
 /// The arguments of the fencing watchdog, in the order in which the daemon passes them.

@@ -15,11 +15,13 @@ mod hello;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
 use maelstrom::base::man;
 use maelstrom::daemon::{self, DaemonError, ServeError};
+use maelstrom::runtime::docker::run_thaw_watchdog;
 use maelstrom::supervisor;
 
 use cli::{Cli, Command};
@@ -75,6 +77,10 @@ fn main() -> ExitCode {
             })
             .context("cannot start the new program"),
         Command::Guard(flags) => guard(flags),
+        Command::Thaw { budget, controls } => {
+            run_thaw_watchdog(Duration::from_millis(budget), &controls);
+            return ExitCode::SUCCESS;
+        }
         Command::Demo(flags) => demo::run(&flags),
         Command::Restore(flags) => restore(&flags),
         Command::Token(flags) => token(&flags),

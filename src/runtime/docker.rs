@@ -21,6 +21,7 @@ use super::{
     ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, VolumeState,
     VolumeWriter, listening,
 };
+use crate::base::disk::on_disk;
 use crate::base::id::{InstanceId, NodeId};
 use crate::model::component::Image;
 use crate::model::failure::Phase;
@@ -46,16 +47,19 @@ mod marker;
 mod network;
 mod parent;
 mod pull;
+mod quiesce;
 mod retry;
 mod signals;
 mod start;
 mod termination;
 mod volumes;
 
-pub use copier::{CopyError, PendingImport, VolumeCopier};
+pub use super::volume::CopyError;
+pub use copier::{PendingImport, VolumeCopier};
 pub use create::{
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
 };
+pub use quiesce::run_thaw_watchdog;
 
 use client::{CallError, Client, LONG_TIMEOUT};
 use image::ImageCache;
@@ -86,6 +90,9 @@ struct Shared {
     memory: std::sync::OnceLock<u64>,
     /// The engine's data root, if the engine runs on this host.
     data_root: Option<PathBuf>,
+    /// The directory of the engine's volumes, if this process can see it.
+    volumes_dir: Option<PathBuf>,
+    freeze_locks: quiesce::FreezeLocks,
     /// The engine's default log driver.
     log_driver: String,
     /// CPU architecture of the Docker host (OCI name). Empty if unknown.
@@ -120,11 +127,18 @@ impl DockerRuntime {
             .call("info", LONG_TIMEOUT, async |docker| docker.info().await)
             .await;
         let info = info.map_err(|error| error.at(Phase::Start))?;
+        let data_root = info
+            .docker_root_dir
+            .filter(|_| client.is_local())
+            .map(PathBuf::from);
+        let volumes_dir = data_root.as_ref().map(|root| root.join("volumes"));
+        let volumes_dir = on_disk(move || volumes_dir.filter(|dir| dir.is_dir()))
+            .await
+            .flatten();
         let shared = Arc::new(Shared {
-            data_root: info
-                .docker_root_dir
-                .filter(|_| client.is_local())
-                .map(PathBuf::from),
+            data_root,
+            volumes_dir,
+            freeze_locks: quiesce::FreezeLocks::new(data_dir),
             client: Arc::new(client),
             owner,
             logs,
@@ -333,6 +347,10 @@ impl Runtime for DockerRuntime {
                 .await
                 .map_err(|error| error.at(Phase::Ready))
         })
+    }
+
+    fn wait_for_snapshot<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(async move { Some(self.0.table.get(id)?.wait_for_snapshot().await) })
     }
 
     fn stop<'a>(

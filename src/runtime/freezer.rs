@@ -38,6 +38,19 @@ impl Freezer {
         Self { control, v2 }
     }
 
+    /// The inverse of [`Self::control`].
+    pub(super) fn from_control(control: &Path) -> Self {
+        Self::of(
+            &control.with_file_name(""),
+            control.ends_with("cgroup.freeze"),
+        )
+    }
+
+    /// The control file, which identifies this freezer to another process.
+    pub(super) fn control(&self) -> &Path {
+        &self.control
+    }
+
     /// Finds a container's cgroup from its main process, or `None` if there is no writable cgroup.
     /// The cgroup path must contain the container ID, so that a PID from another host or namespace
     /// cannot select the wrong cgroup.
@@ -87,7 +100,7 @@ impl Freezer {
     }
 
     /// Whether all processes in the cgroup are frozen.
-    fn is_fully_frozen(&self) -> io::Result<bool> {
+    pub(super) fn is_fully_frozen(&self) -> io::Result<bool> {
         if !self.v2 {
             return Ok(fs::read_to_string(&self.control)?.trim() == "FROZEN");
         }

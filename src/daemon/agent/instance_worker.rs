@@ -89,6 +89,10 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 const HEALTH_CHECK_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
+/// Retries of a health check that overlapped with a snapshot's freeze. The limit keeps frequent
+/// snapshots from hiding a hung instance.
+const FROZEN_CHECK_RETRIES: u32 = 4;
+
 /// Backoff between checks that an instance is accepting connections.
 const ACCEPT_CHECK_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
@@ -175,19 +179,40 @@ impl WorkerContext {
         telemetry::spawn("health check", async move {
             let target = worker_context.subject(&component, address);
             let _no_idle_connections = worker_context.forwarder.pool().pause(&id);
-            let result = async {
-                if component.kind != Kind::Worker {
-                    probe::check(target.clone()).await?;
-                }
-                worker_context.run_check(&id, &component, &target).await
-            };
-            let result = result.await.map_err(|error| EffectError(error.to_string()));
+            let result = worker_context.check_health(&id, &component, &target).await;
+            let result = result.map_err(|error| EffectError(error.to_string()));
             worker_context
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
             // Sample usage last, so a hung container engine cannot delay the health result.
             worker_context.sample_usage(id);
         });
+    }
+
+    /// Runs a health check, and repeats it if it failed while a snapshot froze the instance.
+    async fn check_health(
+        &self,
+        id: &InstanceId,
+        component: &Arc<Component>,
+        target: &ProbeTarget,
+    ) -> Result<(), HealthError> {
+        let mut retries = 0..FROZEN_CHECK_RETRIES;
+        loop {
+            let sequence = self.runtime.wait_for_snapshot(id).await;
+            let check = async {
+                if component.kind != Kind::Worker {
+                    probe::check(target.clone()).await?;
+                }
+                self.run_check(id, component, target).await
+            };
+            let result = check.await;
+            if result.is_ok()
+                || retries.next().is_none()
+                || self.runtime.wait_for_snapshot(id).await == sequence
+            {
+                return result;
+            }
+        }
     }
 
     /// Reports an instance's resource usage in the background.

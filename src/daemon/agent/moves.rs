@@ -1,7 +1,7 @@
 //! Moves volumes between nodes. The `source` node coordinates and the `target` node receives.
 //!
 //! A move uses one stream, which starts with a `VolumeOffer`. The target acknowledges once
-//! prepared. The source then sends the archive in frames, terminated by an empty one, and the
+//! prepared. The source then sends the archives in frames, terminated by an empty one, and the
 //! target acknowledges again once its copy is durable. A response frame is empty on success and
 //! otherwise holds an error message.
 //!
@@ -13,10 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
-use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
 use self::error::{MoveError, StepTimeout};
@@ -31,7 +29,7 @@ pub(crate) mod error;
 pub(crate) mod source;
 pub(crate) mod target;
 
-/// The largest frame in bytes. Docker sends 32 KiB at a time.
+/// The largest frame in bytes.
 const FRAME_MAX: usize = 1 << 20;
 
 /// Timeout for a transfer that makes no progress. A busy disk can stall for seconds.
@@ -103,15 +101,7 @@ impl VolumeMover {
             return Ok(());
         }
         let file = tokio::fs::File::open(archive).await?;
-        let parts = ReaderStream::with_capacity(file, FRAME_MAX);
-        // End the stream on a read error; Docker then reports the truncated archive.
-        let parts = parts.scan((), |(), part| std::future::ready(part.ok()));
-        let filled = async {
-            copier
-                .keep(copier.import(&[name.to_owned()], parts).await?)
-                .await
-        };
-        let filled = filled.await;
+        let filled = copier.seed(name, file).await;
         self.clear().await;
         Ok(filled?)
     }

@@ -15,6 +15,7 @@ use crate::base::time::Wall;
 use crate::runtime::{AdoptedInstance, RunningInstance};
 
 pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, CallError> {
+    let _no_freeze = shared.freeze_locks.for_adoption().await;
     let mut all = Vec::new();
     for listed in list(shared, &shared.owner).await? {
         let label = |name: &str| {

@@ -33,6 +33,7 @@ pub(super) async fn start(
 ) -> Result<Pipes, ExecError> {
     let instance = shared.table.get(id).ok_or(ExecError::ContainerGone)?;
     let container = instance.container().ok_or(ExecError::ContainerGone)?;
+    instance.wait_for_snapshot().await;
     let copied = instance
         .supervisor
         .get_or_try_init(|| copy_supervisor(shared, container));

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::super::InstanceExit;
@@ -49,7 +50,9 @@ pub(super) struct Instance {
     /// Canceled once all output is in the log store.
     pub(super) captured: CancellationToken,
     /// Locked during a freeze, thaw or stop.
-    pub(super) frozen: tokio::sync::Mutex<FreezeState>,
+    pub(super) frozen: Arc<tokio::sync::Mutex<FreezeState>>,
+    /// Incremented before and after a snapshot freezes the container, so it is odd meanwhile.
+    pub(super) snapshot_sequence: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -79,12 +82,20 @@ impl Instance {
             state: Mutex::default(),
             ended: CancellationToken::new(),
             captured: CancellationToken::new(),
-            frozen: tokio::sync::Mutex::default(),
+            frozen: Arc::default(),
+            snapshot_sequence: watch::Sender::default(),
         }
     }
 
     pub(super) fn container(&self) -> Option<&str> {
         self.container.get().map(String::as_str)
+    }
+
+    /// Waits until no snapshot freezes the container, and returns its snapshot sequence number.
+    pub(super) async fn wait_for_snapshot(&self) -> u64 {
+        let mut sequence = self.snapshot_sequence.subscribe();
+        let thawed = sequence.wait_for(|number| number.is_multiple_of(2)).await;
+        thawed.map_or(0, |number| *number)
     }
 
     /// Whether the container uses host networking.
@@ -212,6 +223,10 @@ impl ContainerTable {
         {
             table.remove(&instance.id);
         }
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Instance>> {
+        self.0.lock().values().cloned().collect()
     }
 
     /// All started instances that have not exited.

@@ -74,12 +74,17 @@ async fn inspect(
 fn file_path(volume: &Volume) -> Option<PathBuf> {
     let data = Path::new(&volume.mountpoint);
     (volume.driver == "local" && data.ends_with(Path::new(&volume.name).join("_data")))
-        .then(|| data.with_file_name(MARKER))
+        .then(|| beside(data))
+}
+
+/// Returns the path of the marker file for a volume's `_data` directory.
+pub(super) fn beside(data: &Path) -> PathBuf {
+    data.with_file_name(MARKER)
 }
 
 /// Creates and fsyncs the marker file. It must be durable before the claim is written, or the
 /// volume would appear replaced after a power failure.
-fn create(path: &Path) -> io::Result<()> {
-    File::create_new(path)?.sync_all()?;
+pub(super) fn create(path: &Path) -> io::Result<()> {
+    File::create(path)?.sync_all()?;
     File::open(path.with_file_name("."))?.sync_all()
 }

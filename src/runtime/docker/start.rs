@@ -327,6 +327,8 @@ async fn run(
         }
     };
     _ = instance.container.set(container.clone());
+    let writable = spec.component.writable_volumes();
+    let _no_freeze = shared.freeze_locks.for_start(&writable).await;
     if reply.is_closed() {
         return Err(cancelled(spec));
     }

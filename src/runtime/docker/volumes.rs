@@ -8,6 +8,7 @@ use bollard::query_parameters::{
 };
 
 use super::client::{CallError, Client, LONG_TIMEOUT};
+use super::copier::LABEL_IMPORT;
 use super::create::LABEL_CLUSTER;
 use super::events::instance_of;
 use crate::base::hash::hash64;
@@ -36,7 +37,7 @@ async fn all(client: &Client) -> Result<Vec<String>, CallError> {
     Ok(volumes.map(|volume| volume.name).collect())
 }
 
-/// Lists all volumes and whether each is in use by a container.
+/// Lists all volumes and whether each is in use by a container other than an import helper.
 pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, CallError> {
     let names = all(client).await?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
@@ -46,6 +47,11 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
     let containers = call.await?;
     let mounts = containers
         .iter()
+        .filter(|one| {
+            !one.labels
+                .as_ref()
+                .is_some_and(|labels| labels.contains_key(LABEL_IMPORT))
+        })
         .flat_map(|one| one.mounts.iter().flatten());
     let used: BTreeSet<&str> = mounts.filter_map(|mount| mount.name.as_deref()).collect();
     let names = names.into_iter();

@@ -92,7 +92,6 @@ impl Services {
                 note(EventKind::Failed, text);
             }
         }
-        self.moves.clear().await;
     }
 
     /// Copies the volumes to the target node and waits until its copy is durable.
@@ -109,6 +108,9 @@ impl Services {
             Some((name.clone(), number))
         };
         let numbers: MoveSequenceNumbers = names.iter().filter_map(number).collect();
+        let at_source =
+            |cause| MoveError::OnNode(self.own_name(), Box::new(MoveError::Copy(cause)));
+        copier.check_access().map_err(at_source)?;
         copier.clear().await?;
         for name in &names {
             self.volume_guard.check_not_missing(name).await?;

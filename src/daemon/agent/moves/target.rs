@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryFutureExt as _;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
+use tokio_util::io::StreamReader;
 
 use super::error::MoveError;
 use super::{
@@ -22,7 +23,7 @@ use crate::proxy::PeerStream;
 /// round if the push was lost.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Number of frames buffered for Docker, in addition to the stream's own buffer.
+/// Number of frames buffered for the disk, in addition to the stream's own buffer.
 const FRAME_BUFFER_CAPACITY: usize = 8;
 
 /// Receives the volumes offered by a peer.
@@ -56,6 +57,7 @@ impl VolumeMover {
     async fn receive(&self, offer: &VolumeOffer, stream: &mut PeerStream) -> Result<(), MoveError> {
         let (copier, me) = (self.copier()?, self.view.me());
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
+        copier.check_access()?;
         copier.clear().await?;
         self.until_known(offer, |last, number| last.number == number)
             .await?;
@@ -76,6 +78,7 @@ impl VolumeMover {
         self.check_absent(&names).await?;
         let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
         let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
+        let archive = StreamReader::new(archive.map(std::io::Result::Ok));
         let import = copier.import(&names, archive).map_err(MoveError::Copy);
         let (imported, ()) =
             tokio::try_join!(import, forward_frames(first, &mut stream.receive, frames))?;
@@ -136,7 +139,7 @@ async fn forward_frames(
 ) -> Result<(), MoveError> {
     while !frame.is_empty() {
         let next = async {
-            // Ignore a send error: if Docker stops reading, the import reports the cause.
+            // Ignore a send error: if the import stops reading, it reports the cause.
             let _ = frames.send(frame).await;
             read_frame(receive).await
         };
