@@ -14,6 +14,10 @@ use crate::support::engine::IMAGE;
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
 
+mod databases;
+mod replication;
+mod shop;
+
 /// Hosts `n0`, `n1`, ... A host keeps its index while others are off.
 struct Fleet {
     // Fields are dropped in this order.
@@ -194,6 +198,14 @@ impl Fleet {
             (self.running())
                 .all(|node| count(node, "alive") == expected && count(node, "suspect") == 0)
         });
+    }
+
+    /// The snapshots of a volume as `host` lists them, newest first.
+    fn snapshots(&self, host: usize, volume: &str) -> Vec<Value> {
+        let list = self
+            .node(host)
+            .get_json(&format!("/v1/snapshots?volume={volume}"));
+        list["items"].as_array().cloned().unwrap_or_default()
     }
 
     /// Writes the file `/data/row` of the sample component, on the host.

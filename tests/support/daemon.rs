@@ -109,8 +109,12 @@ impl From<Ports> for NetworkLocation {
     }
 }
 
-/// The `maelstromd` that was built together with this program.
+/// The `maelstromd` that was built together with this program, unless `MAELSTROM_TEST_DAEMON` names
+/// another, such as an optimized build.
 pub fn binary() -> PathBuf {
+    if let Some(path) = std::env::var_os("MAELSTROM_TEST_DAEMON") {
+        return path.into();
+    }
     match option_env!("CARGO_BIN_EXE_maelstromd") {
         Some(path) => path.into(),
         // Cargo sets the variable for tests and benchmarks only. Examples are built into a

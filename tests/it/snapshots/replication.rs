@@ -1,0 +1,170 @@
+//! Tests the snapshot schedule, retention, and failures of the nodes that store replicas.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::Fleet;
+use crate::support::cluster::index_of;
+
+/// The hosts with an intact replica.
+fn stored_on(snapshot: &Value) -> BTreeSet<usize> {
+    let names = snapshot["stored_on"].as_array().into_iter().flatten();
+    names.map(index_of).collect()
+}
+
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let entries = dir.read_dir().into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
+}
+
+/// The entries of one subdirectory in all of a host's repositories for the volume `data`.
+fn repository_entries(fleet: &Fleet, host: usize, subdirectory: &str) -> Vec<PathBuf> {
+    entries(&fleet.data_dir(host).join("snapshots/data"))
+        .iter()
+        .flat_map(|repository| entries(&repository.join(subdirectory)))
+        .collect()
+}
+
+fn packs(fleet: &Fleet, host: usize) -> Vec<PathBuf> {
+    let dirs = repository_entries(fleet, host, "data");
+    dirs.iter().flat_map(|dir| entries(dir)).collect()
+}
+
+/// Waits until the latest snapshot has two replicas and matches `is_wanted`.
+#[track_caller]
+fn await_snapshot(fleet: &Fleet, host: usize, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    let mut latest = Value::Null;
+    fleet.until("the expected snapshot has two replicas", || {
+        let snapshots = fleet.snapshots(host, "data");
+        latest = snapshots.into_iter().next().unwrap_or_default();
+        stored_on(&latest).len() == 2 && is_wanted(&latest)
+    });
+    latest
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
+    let fleet = Fleet::start("schedule", 3);
+    let owner = fleet.deploy("db", "data");
+    let peers = [(owner + 1) % 3, (owner + 2) % 3];
+    fleet.write(owner, "data", "first");
+    fleet.ok(owner, "volume set data --every 10s");
+    let first = await_snapshot(&fleet, owner, |_| true);
+    assert_eq!(stored_on(&first), peers.into());
+    let first_packs = peers.map(|host| packs(&fleet, host)).concat();
+    assert!(!first_packs.is_empty());
+
+    let mut latest = await_snapshot(&fleet, owner, |next| next["verified"] != first["verified"]);
+    assert_eq!(latest["id"], first["id"], "the volume did not change");
+
+    for round in 0..3 {
+        fleet.write(owner, "data", &round.to_string());
+        latest = await_snapshot(&fleet, owner, |next| next["id"] != latest["id"]);
+    }
+    // After midnight, the first snapshot may be retained as a daily one.
+    let [first_day, last_day] = [&first, &latest].map(|one| one["taken"].as_str()?.get(..10));
+    if first_day == last_day {
+        assert_eq!(fleet.snapshots(owner, "data").len(), 3);
+        fleet.until("the first snapshot's data is deleted", || {
+            !first_packs.iter().any(|pack| pack.exists())
+        });
+    }
+    fleet.write(owner, "data", "lost");
+    let id = latest["id"].as_str().expect("an ID");
+    fleet.ok(
+        owner,
+        &format!("volume restore data --at {id} --no-snapshot --yes"),
+    );
+    assert_eq!(fleet.read(owner, "db"), "2");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_restore_survives_bit_rot_and_the_damaged_repository_is_replaced() {
+    let mut fleet = Fleet::start("rot", 3);
+    let owner = fleet.deploy("db", "data");
+    let (damaged, intact) = ((owner + 1) % 3, (owner + 2) % 3);
+    fleet.write(owner, "data", "first");
+    // Otherwise the replica could be repaired before the test sees the damage.
+    fleet.ok(owner, "volume set data --every off");
+    fleet.ok(owner, "volume snapshot data");
+    await_snapshot(&fleet, damaged, |_| true);
+    for pack in packs(&fleet, damaged) {
+        let mut bytes = std::fs::read(&pack).expect("a pack");
+        bytes[20] ^= 1;
+        std::fs::write(pack, bytes).expect("a pack");
+    }
+
+    // A node tries its own replica first.
+    let clone = format!("volume restore data --as clone --on n{damaged} --yes");
+    let output = fleet.ok(damaged, &clone);
+    assert!(output.contains("used another replica"), "{output}");
+    let row = std::fs::read(fleet.volume_dir(damaged, "clone").join("row"));
+    assert_eq!(row.expect("a file"), b"first");
+
+    fleet.until("the replica is marked as damaged", || {
+        stored_on(&fleet.snapshots(owner, "data")[0]) == [intact].into()
+    });
+    fleet.ok(owner, "volume set data --every 10s");
+    let repaired = await_snapshot(&fleet, owner, |_| true);
+    fleet.power_off(intact);
+    fleet.await_membership();
+    fleet.write(owner, "data", "lost");
+    let id = repaired["id"].as_str().expect("an ID");
+    fleet.ok(
+        owner,
+        &format!("volume restore data --at {id} --no-snapshot --yes"),
+    );
+    assert_eq!(fleet.read(owner, "db"), "first");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
+    let mut fleet = Fleet::powered_off("full", 4);
+    for host in 0..4 {
+        fleet.mount_disk(fleet.data_dir(host).join("snapshots"), "64m");
+    }
+    fleet.mount_disk(fleet.machines.engines[0].volumes(), "64m");
+    fleet.boot_all();
+    let db = serde_json::json!({"volumes": ["data:/data"], "constraints": ["node=n0"]});
+    fleet.deploy_with("db", &db);
+    let snapshot = |fleet: &Fleet, text: &str| {
+        fleet.write(0, "data", text);
+        fleet.ok(0, "volume snapshot data");
+        fleet.snapshots(0, "data").remove(0)
+    };
+    let peers_except = |host| &BTreeSet::from([1, 2, 3]) - &BTreeSet::from([host]);
+
+    let first = Vec::from_iter(stored_on(&snapshot(&fleet, "first")));
+    let (full, dead) = (first[0], first[1]);
+    let ballast = fleet.disks[full].fill();
+    assert_eq!(stored_on(&snapshot(&fleet, "second")), peers_except(full));
+    std::fs::remove_file(ballast).expect("removed");
+    fleet.power_off(dead);
+    let good = snapshot(&fleet, "good");
+    assert_eq!(stored_on(&good), peers_except(dead));
+
+    for disk in &fleet.disks[..4] {
+        disk.fill();
+    }
+    fleet.write(0, "data", "unsaved");
+    fleet.fails(0, "volume snapshot data", "the disk is too full");
+
+    // A second copy would fit on the disk, but not above the reserve for applications.
+    let large = fleet.volume_dir(0, "data").join("large");
+    std::fs::write(&large, vec![1; 24 << 20]).expect("a file");
+    fleet.fails(
+        0,
+        "volume snapshot data",
+        "no space left for the staging copy",
+    );
+    assert_eq!(fleet.read(0, "db"), "unsaved");
+    std::fs::remove_file(large).expect("removed");
+
+    fleet.ok(0, "volume restore data --no-snapshot --yes");
+    assert_eq!(fleet.read(0, "db"), "good");
+}

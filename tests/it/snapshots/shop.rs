@@ -1,0 +1,136 @@
+//! A Compose project with default settings on three hosts survives reboots, the loss of the disk
+//! with its data, and the loss of all hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+use super::Fleet;
+use crate::support::daemon::{binary, try_exchange};
+use crate::support::netns::SWITCH;
+use crate::support::s3::{CREDENTIALS, S3Server};
+use crate::support::workstation::{Workstation, outcome};
+
+/// Places an order, and returns its ID. Maelstrom never delivers a POST twice, so retries cannot
+/// hide a failure.
+fn order(ingress: SocketAddr) -> Result<String, String> {
+    let id = format!("{:016x}", fastrand::u64(..));
+    let request = format!(
+        "POST / HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 16\r\nConnection: close\r\n\r\n{id}"
+    );
+    match TcpStream::connect(ingress).and_then(|stream| try_exchange(stream, &request)) {
+        Ok((200, _)) => Ok(id),
+        response => Err(format!("{ingress}: {response:?}")),
+    }
+}
+
+/// Reboots a host without draining it, while orders arrive at the others. Returns their IDs.
+fn reboot_under_load(fleet: &mut Fleet, host: usize) -> BTreeSet<String> {
+    let ingresses = [1, 2].map(|offset| fleet.node((host + offset) % 3).http);
+    let (stop, stopped) = sync_channel::<()>(0);
+    let customers = std::thread::spawn(move || {
+        let mut results = Vec::new();
+        while stopped.recv_timeout(Duration::from_millis(50)) == Err(RecvTimeoutError::Timeout) {
+            results.extend(ingresses.map(order));
+        }
+        results
+    });
+    fleet.nodes[host].take().expect("a running host").stop();
+    fleet.machines.engines[host].stop();
+    fleet.await_membership();
+    await_web_replicas(fleet);
+    fleet.machines.engines[host].begin().expect("an engine");
+    fleet.boot_all();
+    await_web_replicas(fleet);
+    drop(stop);
+    let results = customers.join().expect("no panic");
+    let failed = Vec::from_iter(results.iter().filter(|result| result.is_err()));
+    assert!(failed.is_empty(), "{failed:#?}\n{}", fleet.logs());
+    assert!(!results.is_empty());
+    results.into_iter().flatten().collect()
+}
+
+fn await_web_replicas(fleet: &Fleet) {
+    fleet.until("three web replicas are ready", || {
+        fleet.running().all(|node| {
+            let mut ready = node.instances();
+            ready.retain(|one| one["component"] == "shop-web" && one["state"] == "ready");
+            ready.len() >= 3
+        })
+    });
+}
+
+/// Waits for the stateful services, and asserts that they share a host.
+fn data_host(fleet: &Fleet) -> usize {
+    let hosts = ["shop-db", "shop-cache", "shop-media"].map(|name| fleet.await_ready(name));
+    assert_eq!(hosts, [hosts[0]; 3]);
+    hosts[0]
+}
+
+/// Asserts that Postgres, Redis and the uploads each have exactly these orders.
+#[track_caller]
+fn assert_orders(fleet: &Fleet, expected: &BTreeSet<String>) {
+    data_host(fleet);
+    for node in fleet.running() {
+        let (status, body) = node.ask("shop.localhost", "/");
+        assert_eq!(status, 200, "{body}\n{}", fleet.logs());
+        let found: BTreeMap<String, BTreeSet<String>> = serde_json::from_str(&body).expect("JSON");
+        for store in ["postgres", "redis", "uploads"] {
+            assert_eq!(&found[store], expected, "{store}");
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires root, dockerd, restic, the Debian databases and an S3 server"]
+async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
+    let mut fleet = Fleet::start("lost-shop", 3);
+    let laptop = Workstation::new();
+    for (from, to) in [("shop.yaml", "compose.yaml"), ("shop.py", "shop.py")] {
+        let from = format!("{}/tests/it/snapshots/{from}", env!("CARGO_MANIFEST_DIR"));
+        std::fs::copy(from, laptop.path(to)).expect("a file");
+    }
+    laptop.expect(0, fleet.node(0), "apply --yes");
+    let owner = data_host(&fleet);
+    let (survivor, other) = ((owner + 1) % 3, (owner + 2) % 3);
+    let mut orders = reboot_under_load(&mut fleet, survivor);
+    orders.extend(reboot_under_load(&mut fleet, other));
+    assert_orders(&fleet, &orders);
+
+    // Stands in for the hourly schedule.
+    for volume in ["shop_postgres", "shop_redis", "shop_uploads"] {
+        fleet.ok(survivor, &format!("volume snapshot {volume}"));
+    }
+    fleet.destroy_disk(owner);
+    fleet.await_membership();
+    fleet.ok(survivor, "volume restore --project shop --yes");
+    assert_orders(&fleet, &orders);
+    orders.insert(order(fleet.node(other).http).expect("an order"));
+
+    let s3 = S3Server::start(SWITCH).await;
+    let (url, recovery_file) = (s3.url("shop"), laptop.path("recovery"));
+    let mut put = format!(
+        "offsite put {url} --recovery-file {}",
+        recovery_file.display()
+    );
+    for (name, value) in CREDENTIALS {
+        fleet.ok(survivor, &format!("cfg put {name}={value}"));
+        put += &format!(" --cfg {name}");
+    }
+    fleet.ok(survivor, &put);
+    fleet.ok(survivor, "offsite run");
+    fleet.destroy_disk(survivor);
+    fleet.destroy_disk(other);
+
+    let mut restore = Command::new(binary());
+    restore.args(["restore", &url]).envs(CREDENTIALS);
+    restore.arg("--key-file").arg(recovery_file);
+    let (code, text) = outcome(restore.arg("--data-dir").arg(fleet.data_dir(0)));
+    assert_eq!(code, 0, "{text}");
+    fleet.boot(0);
+    fleet.ok(0, "volume restore --all --yes");
+    assert_orders(&fleet, &orders);
+    order(fleet.node(0).http).expect("an order");
+}
