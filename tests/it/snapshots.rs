@@ -17,6 +17,7 @@ use crate::support::maelctl;
 mod databases;
 mod replication;
 mod shop;
+mod status;
 
 /// Hosts `n0`, `n1`, ... A host keeps its index while others are off.
 struct Fleet {

@@ -1,0 +1,95 @@
+//! What `volume ls`, the health verdict and alerts report about a volume's snapshots.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::fs::symlink;
+
+use super::Fleet;
+use crate::support::{netns, webhook};
+
+/// Waits until `maelctl` prints `part`. Returns its exit code and output.
+#[track_caller]
+fn await_output(fleet: &Fleet, host: usize, line: &str, part: &str) -> (i32, String) {
+    let mut result = (0, String::new());
+    fleet.until(&format!("`{line}` prints {part:?}"), || {
+        result = fleet.run(host, line);
+        result.1.contains(part)
+    });
+    result
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn unprotected_overdue_and_lost_volumes_are_reported() {
+    let mut programs = BTreeMap::new();
+    for dir in std::env::split_paths(&std::env::var_os("PATH").expect("a PATH")) {
+        for file in dir.read_dir().into_iter().flatten().flatten() {
+            programs
+                .entry(file.file_name())
+                .or_insert_with(|| file.path());
+        }
+    }
+    let restic = programs.remove(OsStr::new("restic")).expect("restic");
+    let bins = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let install_restic = |host: usize| {
+        symlink(&restic, bins[host].path().join("restic")).expect("a link");
+    };
+    let mut fleet = Fleet::powered_off("status", 2);
+    for (host, bin) in bins.iter().enumerate() {
+        for (name, program) in &programs {
+            symlink(program, bin.path().join(name)).expect("a link");
+        }
+        fleet.boot_with(host, |command| _ = command.env("PATH", bin.path()));
+    }
+    fleet.await_membership();
+    let owner = fleet.deploy("db", "data");
+    let peer = 1 - owner;
+    fleet.write(owner, "data", "first");
+
+    await_output(
+        &fleet,
+        peer,
+        "volume ls",
+        "restic 0.14 or later is not installed",
+    );
+    fleet.fails(peer, "volume snapshot data", "restic");
+    let (_, status) = await_output(&fleet, peer, "status", "All green");
+    assert!(
+        status.contains("not protected against disk loss: data"),
+        "{status}"
+    );
+
+    // The peer still cannot store replicas.
+    install_restic(owner);
+    fleet.ok(peer, "volume set data --every 10s");
+    assert_eq!(await_output(&fleet, peer, "status", "are overdue").0, 10);
+    fleet.ok(peer, "volume set data --every off");
+    await_output(&fleet, peer, "status", "All green");
+
+    install_restic(peer);
+    fleet.ok(peer, "volume set data --every 10s");
+    await_output(&fleet, peer, "volume ls", " protected");
+
+    let (url, requests) = webhook::receiver_on(netns::SWITCH, 200);
+    fleet.ok(peer, &format!("alert put team {url} --on node --wait 1s"));
+    fleet.power_off(owner);
+    let (_, listing) = await_output(&fleet, peer, "volume ls", &format!("n{owner} (down)"));
+    assert!(
+        listing.contains(" ago ") && listing.contains("restorable"),
+        "{listing}"
+    );
+    fleet.fails(peer, "volume rm data", "is down");
+    let advice = format!("`maelctl volume restore --from n{owner}`. Snapshot age: data ");
+    fleet.until("the alert has the restore command", || {
+        webhook::alerts(&requests)
+            .iter()
+            .any(|alert| alert.to_string().contains(&advice))
+    });
+
+    fleet.ok(peer, &format!("node rm n{owner}"));
+    await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
+    fleet.fails(peer, "volume rm data", "component db keeps its data");
+    fleet.node(peer).api("DELETE", "/v1/components/db", "");
+    assert!(fleet.ok(peer, "volume rm data").contains("kept for 7 days"));
+    assert!(fleet.ok(peer, "volume ls").contains("no volumes"));
+}
