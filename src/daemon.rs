@@ -41,6 +41,7 @@ pub use lifecycle::check::check;
 pub use lifecycle::serve::{ServeError, serve, start_detached};
 pub use lifecycle::signals::Signals;
 pub use lifecycle::successor::DrainingDaemon;
+pub use snapshots::offsite::recovery::restore_offsite;
 
 use crate::base::clock::Clock;
 use agent::task::{Message, NodeInfoUpdate};

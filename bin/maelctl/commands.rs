@@ -26,6 +26,7 @@ mod help;
 mod invoke;
 mod logs;
 mod node;
+mod offsite;
 mod port_forward;
 mod project;
 mod ps;
@@ -120,6 +121,9 @@ pub(crate) enum Command {
     Logs(logs::Args),
     /// Back up the cluster state (volume data is not included)
     Backup(backup::Args),
+    /// Manage off-site backups of volumes and the cluster state
+    #[command(subcommand)]
+    Offsite(offsite::OffsiteCommand),
     /// Show cluster events and the audit log
     Events(events::Args),
     /// Send a request to a component and print the response
@@ -190,6 +194,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Start(args) => stop::start(&args, context).await,
         Command::Logs(args) => logs::run(args, context).await,
         Command::Backup(args) => backup::run(&args, context).await,
+        Command::Offsite(command) => offsite::run(command, context).await,
         Command::Events(args) => events::run(args, context).await,
         Command::Invoke(args) => invoke::run(*args, context).await,
         Command::Run(args) => run::run(args, context).await,

@@ -38,7 +38,7 @@ pub(crate) enum Command {
     Serve(Serve),
     /// Run a temporary local cluster with a sample application
     Demo(Demo),
-    /// Create a node from a backup made with `maelctl backup`
+    /// Create a node from an off-site backup, or from a file made with `maelctl backup`
     ///
     /// Restore a backup only if all nodes are lost. Start the restored node, and then join the
     /// other machines to it with empty data directories. If any node survives, new nodes replicate
@@ -110,12 +110,22 @@ pub(crate) struct Serve {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  maelstromd restore s3:HOST/BUCKET --key-file recovery.json
   maelstromd restore maelstrom.backup && maelstromd serve
   maelstromd restore maelstrom.backup --data-dir copy
   maelstromd serve --data-dir copy --alone         # inspect the backup in isolation")]
 pub(crate) struct Restore {
-    /// Backup file
+    /// Backup file, or with --key-file the address of an off-site repository
+    #[arg(value_name = "BACKUP")]
     pub(crate) file: PathBuf,
+    /// Recovery file from `maelctl offsite put`. Storage credentials are read from environment
+    /// variables such as `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// ID of the off-site backup to restore. An unknown ID lists the available backups [default: the
+    /// latest]
+    #[arg(long, value_name = "ID", requires = "key_file")]
+    pub(crate) at: Option<String>,
     /// Data directory of the new node, which must be empty [default: same as `maelstromd serve`]
     #[arg(long, value_name = "DIR", env = "MAEL_DATA_DIR")]
     #[arg(default_value_os_t = default_dir(), hide_default_value = true)]

@@ -142,7 +142,32 @@ fn guard(flags: cli::WatchdogArgs) -> anyhow::Result<ExitCode> {
 
 /// Restores a backup as a new node.
 fn restore(flags: &cli::Restore) -> anyhow::Result<ExitCode> {
-    let cli::Restore { file, data_dir } = flags;
+    let cli::Restore {
+        file,
+        key_file,
+        at,
+        data_dir,
+    } = flags;
+    let url = file.to_string_lossy();
+    if let Some(key_file) = key_file {
+        eprintln!("downloading the cluster state, images and files");
+        let (restored, time) = daemon::restore_offsite(&url, key_file, at.as_deref(), data_dir)?;
+        println!(
+            "restored components ({}), event sources ({}), images and files as of {time:.0}
+Next steps:
+  1. Start the node: `systemctl start maelstrom`, or `maelstromd serve --data-dir {}`
+  2. Join any other machines, with empty data directories
+  3. Restore the volumes: `maelctl volume restore --all`
+  4. Unless this is a drill, resume backups: `maelctl offsite put` with the same recovery file",
+            restored.components,
+            restored.sources,
+            data_dir.display()
+        );
+        return Ok(ExitCode::SUCCESS);
+    }
+    if url.contains(':') && !file.exists() {
+        anyhow::bail!("the backup file does not exist; an off-site repository requires --key-file");
+    }
     let restored = daemon::restore(file, data_dir)?;
     println!(
         "restored components ({}) and event sources ({}) to {dir}, as a new node of the same cluster. It \

@@ -12,6 +12,7 @@ mod certificate;
 mod definition;
 mod error;
 mod invoke;
+mod offsite;
 mod operation;
 mod overview;
 mod paths;
@@ -33,6 +34,7 @@ pub(crate) use invoke::{
     ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, arguments, pack, unpack,
 };
 pub use invoke::{CallView, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
+pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
 pub use operation::{OperationState, OperationView};
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,

@@ -27,6 +27,7 @@ mod alerts;
 mod certificates;
 mod connect;
 mod http_client;
+mod offsite;
 mod port_owner;
 mod projects;
 mod snapshots;

@@ -27,6 +27,18 @@ pub fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()
     commit(file, path, durability)
 }
 
+/// Durably creates `path`.
+///
+/// # Errors
+/// The file already exists, its directory is not writable, or the disk fails.
+pub fn create_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = stage(path)?;
+    file.as_file().write_all(bytes)?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(path)?;
+    File::open(directory(path))?.sync_all()
+}
+
 /// Creates a temporary file next to `path`, to be filled and passed to [`commit`].
 ///
 /// # Errors

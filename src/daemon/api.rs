@@ -45,6 +45,7 @@ mod instances;
 mod invoke;
 mod logs;
 mod nodes;
+mod offsite;
 mod overview;
 mod paths;
 mod placement;
@@ -230,6 +231,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(tokens::create_token, tokens::revoke_token))
         .routes(routes!(rotation::get_rotation, rotation::rotate))
         .routes(routes!(backup::get_backup))
+        .routes(routes!(offsite::run_offsite))
         .routes(routes!(get_version))
         .routes(routes!(get_openapi))
         .layer(middleware::from_fn(deadline))
@@ -245,6 +247,11 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
             projects::get_project,
             projects::put_project,
             projects::delete_project
+        ))
+        .routes(routes!(
+            offsite::get_offsite,
+            offsite::put_offsite,
+            offsite::delete_offsite
         ))
         .routes(routes!(projects::undo_project))
         .routes(routes!(blobs::put_blob))

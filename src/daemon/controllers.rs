@@ -32,6 +32,7 @@ mod gc;
 mod global_jobs;
 mod http_client;
 mod labels;
+mod offsite;
 mod release;
 mod rollout;
 mod rotation;
@@ -61,6 +62,7 @@ pub(crate) fn start(
         services, monitor,
     ));
     runner.spawn(global_jobs::GlobalJobController::new(services, config));
+    runner.spawn(offsite::OffsiteController(Arc::clone(services)));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));
     runner.spawn(volumes::moves::MoveController::new(services));

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -94,6 +95,8 @@ pub(crate) enum SnapshotError {
     #[error(transparent)]
     Mount(#[from] MountError),
     #[error(transparent)]
+    Offsite(#[from] offsite::OffsiteError),
+    #[error(transparent)]
     Random(#[from] RngError),
     #[error(transparent)]
     Restic(#[from] ResticError),
@@ -106,6 +109,8 @@ pub(crate) enum SnapshotError {
 pub(crate) struct Snapshots {
     pub(crate) operations: Operations,
     pub(crate) store: Arc<RepositoryStore>,
+    /// Staging directory for off-site backups of the cluster state, which run one at a time.
+    offsite_dir: tokio::sync::Mutex<PathBuf>,
     restic: OnceCell<Restic>,
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -127,6 +132,7 @@ impl Snapshots {
         Arc::new(Self {
             operations: Operations::new(node, config.name.to_string(), shutdown.sources.clone()),
             store: RepositoryStore::new(&config.data_dir, catalog),
+            offsite_dir: config.data_dir.join("offsite").into(),
             restic: OnceCell::new(),
             locks: Mutex::default(),
         })

@@ -66,6 +66,8 @@ pub enum ProblemKind {
     Clock,
     /// A certificate cannot be issued or renewed, or a user-supplied one expires soon.
     Certificate,
+    /// The off-site backup is failing, overdue or paused.
+    Offsite,
 }
 
 /// The notification format that an alert receiver accepts.

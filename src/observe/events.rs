@@ -47,6 +47,8 @@ pub enum Subject {
     Volume(String),
     /// A queue name.
     Queue(String),
+    /// The off-site backup.
+    Offsite,
 }
 
 impl Subject {
@@ -66,6 +68,7 @@ impl Subject {
             Self::Secret(number) => ("secret", number),
             Self::Volume(name) => ("volume", name),
             Self::Queue(name) => ("queue", name),
+            Self::Offsite => ("backup", "offsite"),
         }
     }
 }

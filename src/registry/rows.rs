@@ -29,6 +29,7 @@ pub(crate) mod node_bindings;
 pub(crate) mod node_labels;
 pub(crate) mod nodes;
 pub(crate) mod notification_logs;
+pub(crate) mod offsite;
 pub(crate) mod overrides;
 pub(crate) mod projects;
 pub(crate) mod releases;
@@ -184,6 +185,7 @@ kinds! {
     certificates: CertificateRows,
     tls_keys: TlsKeyRows,
     keyring: KeyringRows,
+    offsite: OffsiteRows,
     tokens: TokenRows,
     used_tickets: UsedTicketRows,
     node_labels: NodeLabelRows,

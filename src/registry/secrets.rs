@@ -89,7 +89,7 @@ impl ClusterKey {
     }
 
     /// Builds a keyring from this node's secret and the `stored` generations.
-    pub(super) fn keyring_with(&self, stored: &[SecretGeneration]) -> Keyring {
+    pub(crate) fn keyring_with(&self, stored: &[SecretGeneration]) -> Keyring {
         Keyring::new(self.own, stored.iter().cloned())
     }
 

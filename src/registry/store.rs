@@ -19,6 +19,7 @@ use redb::Database;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
+use crate::crdt::Kind;
 use crate::crdt::clock::Hlc;
 use crate::crdt::registry::Change;
 use crate::crdt::row::{Key, Register};
@@ -385,6 +386,16 @@ impl std::fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
+    /// Hashes all rows except those of one kind.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn fingerprint(&self, except: Kind) -> Result<u64, StoreError> {
+        catch_panic(&self.path, "read", || {
+            file::fingerprint(&self.frozen, except)
+        })
+    }
+
     /// Writes the rows, clock and given metadata keys to a new owner-only file.
     ///
     /// # Errors

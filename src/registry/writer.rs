@@ -274,7 +274,11 @@ impl WriterThread {
                 self.drain_outputs();
                 let _ = reply.send(self.grant(&claim));
             }
-            WriterRequest::Snapshot(reply) => drop(reply.send(self.store.snapshot())),
+            WriterRequest::Snapshot(reply) => {
+                // Flush first, so that the snapshot has everything that the catalog already shows.
+                self.drain_outputs();
+                let _ = reply.send(self.store.snapshot());
+            }
             WriterRequest::SetMetadata(name, bytes, done) => {
                 if let Err(error) = self.store.set_metadata(name, Some(&bytes)) {
                     tracing::warn!(%error, name, "cannot write a note to disk");

@@ -14,7 +14,7 @@ pub(crate) const GROUPS: &[(&str, &[&str])] = &[
     ("Monitor and debug", &["status", "ps", "logs", "events", "top", "ui", "explain", "exec", "port-forward", "alert"]),
     ("Route traffic and events", &["es", "cert", "cron", "queue"]),
     ("Manage settings and storage", &["cfg", "secret", "volume"]),
-    ("Administer the cluster", &["node", "token", "backup", "cluster"]),
+    ("Administer the cluster", &["node", "token", "backup", "offsite", "cluster"]),
     ("Other commands", &["context", "completions", "version", "help"]),
 ];
 

@@ -11,8 +11,10 @@ use crate::admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339
 use crate::admin::server::{Json, JsonBody, Query};
 use crate::pki::keyring::GRACE;
 use crate::registry::rows::alerts::AlertRows;
+use crate::registry::rows::offsite::{OffsiteRows, RowName};
 use crate::registry::rows::settings::SettingRows;
 use crate::registry::rows::{Rows as _, certificates, keyring};
+use crate::registry::secrets::row_of;
 use crate::transport::token::Secret;
 
 /// Allowed grace periods: long enough for live nodes to receive the new secret, and at most a node
@@ -80,9 +82,14 @@ async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {
     let logins = definitions
         .components()
         .filter(|one| context.catalog.is_login_exposed(&one.value));
+    let offsite = definitions.offsite.config.iter().filter(|config| {
+        OffsiteRows::key(&RowName::Config)
+            .is_ok_and(|row_key| key.is_exposed(&row_key, &row_of(&config.sealed)))
+    });
     let exposed = (settings.map(|(name, _)| name.to_string()))
         .chain(own.map(|(name, _)| format!("the key of certificate {name}")))
         .chain(alerts.map(|(name, _)| format!("the URL of alert {name}")))
+        .chain(offsite.map(|_| "the password and credentials of the off-site backup".to_owned()))
         .chain(logins.map(|one| format!("the registry password of component {}", one.value.name)));
     Ok(Json(RotationView {
         number: keyring.newest().number,

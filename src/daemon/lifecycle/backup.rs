@@ -12,10 +12,14 @@ use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::crdt::{Registry, Write};
 use crate::daemon::DaemonError;
-use crate::daemon::cluster::identity::SECRET_METADATA_KEY;
+use crate::daemon::cluster::identity::{self, SECRET_METADATA_KEY};
+use crate::daemon::snapshots::offsite::seal;
+use crate::daemon::snapshots::restic::Repository;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
+use crate::registry::rows::offsite::{self, Lineage};
 use crate::registry::rows::{Definitions, node_bindings, overrides, runs};
+use crate::registry::secrets::ClusterKey;
 use crate::registry::store::{LoadedState, SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
 
 /// Metadata keys that are cluster-wide rather than node-specific.
@@ -40,8 +44,17 @@ pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
 /// The directory is not empty, the backup is unreadable, or disk I/O fails. No node is created in
 /// that case.
 pub fn restore(backup: &Path, data_dir: &Path) -> Result<RestoreSummary, DaemonError> {
+    restore_from(backup, None, data_dir)
+}
+
+/// Like [`restore`]. `origin` is the off-site repository that the backup was downloaded from.
+pub(crate) fn restore_from(
+    backup: &Path,
+    origin: Option<&Repository>,
+    data_dir: &Path,
+) -> Result<RestoreSummary, DaemonError> {
     let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
-    restore_as(|_| NodeId(seed), false, backup, data_dir)
+    restore_as(|_| NodeId(seed), false, backup, origin, data_dir)
 }
 
 /// Like [`restore`]. `node` derives the new node ID from the old one. `is_copy` means that the new
@@ -50,6 +63,7 @@ pub(crate) fn restore_as(
     node: impl FnOnce(NodeId) -> NodeId,
     is_copy: bool,
     backup: &Path,
+    origin: Option<&Repository>,
     data_dir: &Path,
 ) -> Result<RestoreSummary, DaemonError> {
     let mut restored = RestoreSummary::default();
@@ -66,6 +80,7 @@ pub(crate) fn restore_as(
         |store, loaded| {
             let LoadedState {
                 node,
+                cluster,
                 hlc,
                 registers,
                 ..
@@ -79,7 +94,7 @@ pub(crate) fn restore_as(
             let now = clock::Clock::wall();
             let writes = runs::restored(&definitions, now);
             let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
-                doing: "continue the schedules of the backup".to_owned(),
+                doing: "adapt the backup to the new node".to_owned(),
                 source: std::io::Error::other(error.to_string()),
             };
             let mut writes = writes.map_err(|error| refused(&error))?;
@@ -98,6 +113,17 @@ pub(crate) fn restore_as(
                     writes.extend(node_bindings.map_err(|error| refused(&error))?);
                 }
             }
+            let sealed = origin
+                .zip(identity::stored(store)?)
+                .map(|(origin, secret)| {
+                    let key = ClusterKey::new(cluster, &secret);
+                    key.keyring
+                        .send_replace(key.keyring_with(&definitions.keyring.0));
+                    seal(&key, origin)
+                });
+            let sealed = sealed.transpose().map_err(|error| refused(&error))?;
+            let offsite = offsite::restored(&definitions, Lineage(node.0), sealed, now);
+            writes.extend(offsite.map_err(|error| refused(&error))?);
             let written = registry
                 .write(writes, now)
                 .map_err(|error| refused(&error))?;

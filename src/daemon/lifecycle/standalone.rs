@@ -22,7 +22,7 @@ pub(crate) fn prepare(config: Config) -> Result<Config, DaemonError> {
     // after a crash. The ID must differ from that of the original node, whose instances may run on
     // this host.
     let node = |original: NodeId| NodeId(hash64(&original.0.to_be_bytes()));
-    backup::restore_as(node, true, &Store::database(data_dir), &dir)?;
+    backup::restore_as(node, true, &Store::database(data_dir), None, &dir)?;
     Ok(config.cut_off(dir))
 }
 

@@ -15,6 +15,7 @@ use super::volumes::{self, VolumeStatus};
 use crate::admin::api::{EventSummary, NodeOutage, ProblemView};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
+use crate::daemon::snapshots::offsite;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{Filter, Subject};
@@ -62,6 +63,7 @@ impl Monitor {
         found.extend(self.failed_starts());
         found.extend(self.unavailable_components());
         found.extend(self.recent_failures(now));
+        found.extend(self.offsite_problem(now));
         found.extend(self.schedule_problems(now));
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
@@ -276,6 +278,11 @@ impl Monitor {
         problems.collect()
     }
 
+    fn offsite_problem(&self, now: Wall) -> Option<LocalProblem> {
+        let (since, text) = offsite::status::problem(&self.catalog.read(), now)?;
+        Some(problem(ProblemKind::Offsite, "offsite", since, text))
+    }
+
     fn certificate_problems(&self, now: Wall) -> Vec<LocalProblem> {
         let definitions = self.catalog.read();
         let problems = definitions
@@ -470,6 +477,11 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
                     "only if its data is disposable",
                 ],
             ],
+        ),
+        ProblemKind::Offsite => (
+            "backup",
+            "The off-site backup needs attention",
+            &[["maelctl offsite show", "see its age and errors"]],
         ),
         ProblemKind::Certificate => (
             "certificate",

@@ -93,8 +93,8 @@ pub(super) async fn upload(
     let args = [tags.as_str(), "data"];
     let restic_id = match location {
         Location::Offsite => {
-            let repository = offsite::repository(services).ok_or(SnapshotError::NoOffsite)?;
-            restic.backup(&repository, dir, &args, bytes).await?
+            let offsite = offsite::Offsite::open(services).await?;
+            offsite.upload(dir, &args, bytes).await?
         }
         Location::Node(node) => {
             let epoch = snapshot.epoch;

@@ -10,7 +10,7 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::base::time::Wall;
 use crate::crdt::clock::Hlc;
 use crate::crdt::registry::Change;
-use crate::crdt::row::{Key, Register};
+use crate::crdt::row::{Key, Kind, Register};
 use crate::crdt::row::{KeyError, RowError};
 use crate::crdt::tree;
 use crate::registry::store::error::StoreError;
@@ -121,6 +121,18 @@ fn create_tables(
 pub(super) fn freeze(database: &Database) -> Result<ReadTransaction, DatabaseFailure> {
     use redb::ReadableDatabase as _;
     Ok(database.begin_read()?)
+}
+
+pub(super) fn fingerprint(of: &ReadTransaction, except: Kind) -> Result<u64, DatabaseFailure> {
+    let mut hash = Hash64::default();
+    for entry in of.open_table(ROWS)?.iter()? {
+        let (key, value) = entry?;
+        if !read_row(key.value(), value.value()).is_ok_and(|(key, _)| key.kind() == except) {
+            // The value includes a checksum of the key.
+            hash.bytes(value.value());
+        }
+    }
+    Ok(hash.finish())
 }
 
 /// Creates a database for a fresh node from the rows, clock and given metadata keys of `from`.

@@ -162,7 +162,7 @@ impl ClusterBlobs {
         }
     }
 
-    async fn fetch_quietly(&self, artifact: Artifact) -> Result<(), TransferError> {
+    pub(crate) async fn fetch_quietly(&self, artifact: Artifact) -> Result<(), TransferError> {
         let progress: ProgressCallback = Arc::new(|_| {});
         self.fetch_all(artifact, &progress).await
     }
