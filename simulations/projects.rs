@@ -13,7 +13,7 @@ use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Version, Write, WritePrecondition};
 use maelstrom::deploy::release::{
     Health, Project, ProjectResources, Release, ReleaseAction, ReleaseComponent, ReleaseFailure,
-    Stage,
+    SnapshotState, Stage, restore_points,
 };
 use maelstrom::model::blob::Digest;
 use maelstrom::placement::Candidate;
@@ -35,6 +35,9 @@ const PROJECT: [(&str, Option<&str>); 4] = [
     ("proxy", Some("web")),
 ];
 const JOB: &str = "migrate";
+const VOLUME: &str = "data";
+/// The ID of a snapshot that was taken before its release started the job.
+const UNMIGRATED: &str = "unmigrated";
 const PROJECT_ROW: Kind = Kind(16);
 
 /// The version of each component.
@@ -70,6 +73,8 @@ struct Simulation {
     /// Whether the scenario injects faults. Without faults, releases only race with each other, and
     /// their jobs must not overlap.
     has_faults: bool,
+    /// Whether releases take a snapshot first.
+    has_volume: bool,
     /// The tick at which the job of each release ends.
     jobs: BTreeMap<u64, u64>,
 }
@@ -88,6 +93,15 @@ fn is_broken(component: &ComponentName, version: u64) -> bool {
     (version + component.as_str().len() as u64).is_multiple_of(11) && version > 0
 }
 
+fn snapshot(release: &mut Release, is_migrated: bool, tick: u64) {
+    let id = if is_migrated { "migrated" } else { UNMIGRATED };
+    let state = SnapshotState::Finished {
+        at: Wall(tick),
+        result: Ok(id.to_owned()),
+    };
+    release.snapshots.insert(VOLUME.to_owned(), state);
+}
+
 impl Node {
     fn project(&self) -> Option<Project> {
         let register = self.registry.get(PROJECT_ROW, "shop")?;
@@ -103,7 +117,9 @@ impl Node {
     }
 
     fn lock_holder(&self) -> Option<u64> {
-        let project = self.project()?;
+        let project = self
+            .project()
+            .filter(|one| one.release.next_snapshot().is_none())?;
         Project::lock_holder([((), &project)], &components()).map(|((), holder)| holder.release.id)
     }
 
@@ -188,7 +204,12 @@ impl Simulation {
             .filter(|_| self.rng.below(3) > 0)
             .for_each(|version| *version = self.tick + 1);
         self.contents.insert(id, (target, before));
-        let release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
+        let mut release = Release::new(project.as_ref(), id, Wall(0), node.registry.node());
+        if self.has_volume {
+            release
+                .snapshots
+                .insert(VOLUME.to_owned(), SnapshotState::Pending);
+        }
         let project = Project::begin(
             project.as_ref(),
             release,
@@ -308,6 +329,7 @@ impl Simulation {
         for step in project.release.next(&parts, ready_since, now) {
             let (release, mut written) = (&mut project.release, Versions::new());
             match step {
+                ReleaseAction::Snapshot => snapshot(release, self.jobs.contains_key(&id), tick),
                 ReleaseAction::Lock if holders.iter().all(|holder| *holder == Some(id)) => {
                     release.is_locked = true
                 }
@@ -362,6 +384,11 @@ impl Simulation {
                 return Err("a release ends when the faults are over");
             } else if node.versions() != *if is_done { target } else { before } {
                 return Err("all components have the definitions of one release");
+            } else if restore_points([&release])
+                .values()
+                .any(|id| *id != UNMIGRATED)
+            {
+                return Err("the snapshot of a release precedes its migration");
             }
             result = Some(is_done);
         }
@@ -422,6 +449,7 @@ pub fn simulate(seed: u64) -> Result<Option<bool>, Violation> {
         contents: BTreeMap::new(),
         migrated: BTreeSet::new(),
         has_faults: !seed.is_multiple_of(4),
+        has_volume: seed.is_multiple_of(3),
         jobs: BTreeMap::new(),
     };
     while sim.tick < TICKS {

@@ -19,6 +19,7 @@ mod keys;
 mod mounts;
 mod ports;
 mod service;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod translate;

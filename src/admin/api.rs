@@ -44,7 +44,7 @@ pub use overview::{
 pub use paths::{PathMetrics, TopPaths};
 pub use project::{
     BlobList, ComponentSpec, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan, ProjectSpec,
-    ProjectView, ReleaseQuery, ReleaseState, ReleaseView,
+    ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,

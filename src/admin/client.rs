@@ -125,8 +125,20 @@ impl Client {
             dry_run,
             ..PutQuery::default()
         };
+        self.put_with(kind, name, doc, precondition, &query).await
+    }
+
+    /// Like [`Self::put`], with all query parameters.
+    pub async fn put_with(
+        &self,
+        kind: DefinitionKind,
+        name: &str,
+        doc: &Value,
+        precondition: &VersionPrecondition,
+        query: &PutQuery,
+    ) -> Result<PutResponse, ClientError> {
         let path = [kind.path(), name];
-        self.edit(Method::PUT, &path, &query, doc.to_string(), precondition)
+        self.edit(Method::PUT, &path, query, doc.to_string(), precondition)
             .await
     }
 
@@ -214,8 +226,9 @@ impl Client {
     }
 
     /// Rolls back to the given revision, or to the previous one.
-    pub async fn undo(&self, name: &str, to: Option<u32>) -> Result<PutResponse, ClientError> {
-        self.post(&["components", name, "undo"], &UndoQuery { to })
+    pub async fn undo(&self, name: &str, query: &UndoQuery) -> Result<PutResponse, ClientError> {
+        let path = ["components", name, "undo"];
+        self.edit(Method::POST, &path, query, "", &VersionPrecondition::Any)
             .await
     }
 

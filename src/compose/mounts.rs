@@ -197,6 +197,22 @@ fn plain(text: &str) -> String {
     }
 }
 
+fn is_external(volume: &Node) -> bool {
+    volume.is_on("external") || volume.get("external.name").is_some()
+}
+
+/// The name in the cluster of the top-level volume that is declared under `key`.
+pub(super) fn volume_name(project: &str, key: &str, volume: &Node) -> String {
+    match volume
+        .get_text("name")
+        .or_else(|| volume.get_text("external.name"))
+    {
+        Some(name) => name.to_owned(),
+        None if is_external(volume) => key.to_owned(),
+        None => format!("{project}_{key}"),
+    }
+}
+
 /// Reads the mounts of the services of one project.
 pub(super) struct MountTranslator<'a> {
     pub(super) files: &'a ComposeFiles,
@@ -293,12 +309,8 @@ impl MountTranslator<'_> {
         let has_driver = declared
             .get_text("driver")
             .is_some_and(|driver| driver != "local");
-        let is_external = declared.is_on("external") || declared.get("external.name").is_some();
-        let name = declared
-            .get_text("name")
-            .or_else(|| declared.get_text("external.name"));
-        match (declared.get_text("driver_opts.device"), name) {
-            (Some(device), _) if is_bind && device.starts_with('/') => node_path(service, mount, device),
+        match declared.get_text("driver_opts.device") {
+            Some(device) if is_bind && device.starts_with('/') => node_path(service, mount, device),
             _ if has_driver || declared.get("driver_opts").is_some() => service.diagnostics.error(
                 declared,
                 format!(
@@ -306,13 +318,13 @@ impl MountTranslator<'_> {
                      create` on the nodes, and write `external: true`"
                 ),
             ),
-            _ if is_external => {
-                let name = name.unwrap_or(source);
-                self.project.spec.external_volumes.insert(name.to_owned());
-                volume(service, mount, name);
+            _ => {
+                let name = volume_name(&self.files.name, source, declared);
+                volume(service, mount, &name);
+                if is_external(declared) {
+                    self.project.spec.external_volumes.insert(name);
+                }
             }
-            (_, Some(name)) => volume(service, mount, name),
-            (_, None) => volume(service, mount, &format!("{}_{source}", self.files.name)),
         }
     }
 

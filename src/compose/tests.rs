@@ -57,6 +57,16 @@ The `x-maelstrom` section of a service accepts [component fields](component-fiel
 | `secrets` | Environment variables whose values are already stored in the cluster as secrets |
 | `run` | Whether `maelctl apply` runs this job when it deploys the project |
 
+The `x-maelstrom` section of a top-level volume accepts the following [snapshot settings](../guides/volumes.md). A
+setting that the file omits keeps its current value.
+
+| Key | Description |
+| --- | --- |
+| `every` | Interval between snapshots, such as `15m`, or `off` |
+| `keep` | How long daily and manual snapshots are kept, such as `30d` |
+| `max_freeze` | The longest time for which a snapshot may freeze containers, such as `10s` |
+| `command` | A dump command that prints a tar archive of the volume's content, or an empty string to remove the command |
+
 ";
 
 const IGNORED: &str = "**Not supported:** `maelctl apply` ignores the key and prints a warning";
@@ -513,5 +523,39 @@ fn only_credentials_are_passed_in_the_environment_of_docker() {
         let project = good(&[("compose.yaml", &file.to_string()), ("Dockerfile", "")]);
         let (_, build) = project.builds.into_iter().next().expect("a build");
         assert_eq!(build.arguments[0], expected);
+    }
+}
+
+#[test]
+fn snapshot_settings_are_validated_and_keyed_by_volume_name() {
+    let file = |volume: &str| {
+        format!(
+            "services:\n  db: {{image: db, volumes: ['data:/data']}}\nvolumes:\n  data: {volume}\n"
+        )
+    };
+    let policies = |volume: &str| {
+        good(&[("compose.yaml", &file(volume))])
+            .spec
+            .snapshot_policies
+    };
+    assert!(policies("{}").is_empty());
+    let update = &policies("{x-maelstrom: {every: off}}")["p_data"];
+    assert_eq!(
+        (update.every.as_deref(), &update.keep),
+        (Some("off"), &None)
+    );
+    assert!(policies("{name: pg, x-maelstrom: {keep: 30d}}").contains_key("pg"));
+    for (settings, message) in [
+        ("off", " must be a map"),
+        ("{evry: 1h}", " has no key evry"),
+        ("{keep: soon}", ".keep: is not a duration"),
+        ("{command: [tar]}", ".command must be a string"),
+    ] {
+        let (project, text) = read(&[(
+            "compose.yaml",
+            &file(&format!("{{x-maelstrom: {settings}}}")),
+        )]);
+        let expected = format!("compose.yaml:4: volumes.data.x-maelstrom{message}");
+        assert!(project.is_none() && text.contains(&expected), "{text}");
     }
 }

@@ -11,7 +11,7 @@ use super::diagnostics::Diagnostics;
 use super::mounts::{self, MountTranslator};
 use super::service::Service;
 use super::yaml::{Node, Value};
-use super::{ComposeFiles, Project, keys, ports};
+use super::{ComposeFiles, Project, keys, ports, snapshots};
 use crate::admin::api::ComponentSpec;
 use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
@@ -77,6 +77,7 @@ impl ComposeFiles {
             project: &mut project,
         };
         services.iter_mut().for_each(|service| mounts.read(service));
+        project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
         check_networks(&services, &top, diagnostics);
         let calls = CallGraph {
             services: &services,

@@ -159,7 +159,6 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(rollouts::get_rollout))
         .routes(routes!(rollouts::start_component))
         .routes(routes!(rollouts::list_revisions))
-        .routes(routes!(rollouts::undo_component))
         .routes(routes!(projects::list_projects))
         .routes(routes!(projects::get_spec))
         .routes(routes!(projects::list_releases))
@@ -254,6 +253,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
             offsite::delete_offsite
         ))
         .routes(routes!(projects::undo_project))
+        .routes(routes!(rollouts::undo_component))
         .routes(routes!(blobs::put_blob))
         .routes(routes!(calls::get_call, calls::end_call))
         .routes(routes!(invoke::invoke))

@@ -4,7 +4,8 @@
 //! any node can resume the release after a failover. [`Release::next`] decides the next step, and
 //! [`Project::merge`] resolves concurrent writes.
 //!
-//! A change to a single component with a `before` job is also a release, stored in its own row.
+//! A change to a single component that needs a `before` job or a snapshot is also a release, stored
+//! in its own row.
 //!
 //! An open release locks its components. Two nodes can begin releases concurrently, so a release
 //! runs no job until every live node reports it as the [`Project::lock_holder`]. From then on,
@@ -24,6 +25,10 @@ use crate::base::time::{Mono, Wall};
 use crate::deploy::Revision;
 use crate::model::Component;
 use crate::model::bake::BAKE_TIME_MAX;
+
+mod snapshots;
+
+pub use snapshots::{SnapshotState, restore_points};
 
 /// Time all components must stay ready before a release completes. Many applications start and
 /// respond, then exit on first use of a missing dependency.
@@ -73,15 +78,18 @@ pub struct Release {
     pub driver: NodeId,
     /// The number of the last release that had succeeded when this one began.
     pub parent: Option<u32>,
-    /// For an undo, the number of the release that it restores.
+    /// For an undo, the number of the release (or single component's revision) that it restores.
     pub undo_to: Option<u32>,
     pub author: Option<String>,
     /// The git commit that the client reported.
     pub commit: Option<String>,
     pub stage: Stage,
-    /// Whether all nodes have confirmed the release's lock. Only releases with jobs request
-    /// confirmation.
+    /// Whether all nodes have confirmed the release's lock. Only releases with jobs or snapshots
+    /// request confirmation.
     pub is_locked: bool,
+    /// The volumes to snapshot before anything changes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshots: BTreeMap<String, SnapshotState>,
     /// Incremented whenever the release writes another row. The registry drops a write of an
     /// unchanged value, which would hide a repeated step from [`Project::merge`].
     pub generation: u64,
@@ -157,7 +165,10 @@ pub enum Health {
 /// An action for the release controller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReleaseAction {
-    /// Set [`Release::is_locked`] if every live node names this release as the lock holder.
+    /// Start or poll the snapshot of [`Release::next_snapshot`], and record its state.
+    Snapshot,
+    /// Set [`Release::is_locked`] if every live node names this release as the lock holder, and has
+    /// the results of its snapshots.
     Lock,
     /// Write the component, and add it to [`Release::put`] in the same edit.
     Put(ComponentName),
@@ -188,6 +199,7 @@ impl Release {
             author: None,
             commit: None,
             is_locked: false,
+            snapshots: BTreeMap::new(),
             generation: 0,
             stage: Stage::Rolling,
             put: BTreeSet::new(),
@@ -259,7 +271,11 @@ impl Release {
             }
             Stage::Done | Stage::Failed(_) => return Vec::new(),
         }
-        if !self.is_locked && components.values().any(|part| part.runs) {
+        if self.next_snapshot().is_some() {
+            return vec![ReleaseAction::Snapshot];
+        }
+        let needs_lock = !self.snapshots.is_empty() || components.values().any(|part| part.runs);
+        if needs_lock && !self.is_locked {
             return vec![ReleaseAction::Lock];
         }
         let mut problems = components.iter();
@@ -427,6 +443,7 @@ impl Project {
                 release.is_locked |= other.release.is_locked;
                 release.revisions.extend(other.release.revisions);
                 release.ran.extend(other.release.ran);
+                release.merge_snapshots(other.release.snapshots);
             }
         }
         if is_reopened {

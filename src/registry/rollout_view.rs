@@ -30,6 +30,12 @@ pub(crate) fn status(
     let min = component.min_instances;
     let age = Clock::wall().since(revision.at());
     let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
+    let restore_commands = match revision.why {
+        ChangeReason::Rollback { to, .. } | ChangeReason::Undo { to } => {
+            definitions.restore_commands_since(name, to)
+        }
+        ChangeReason::Put => Vec::new(),
+    };
     drop(definitions);
     let view = cluster.status();
     let bake_reports = counters.values().filter_map(|one| one.trial.as_ref());
@@ -96,6 +102,7 @@ pub(crate) fn status(
         healthy: revision.is_healthy(),
         min,
         nodes: shown,
+        restore_commands,
         problem,
         updated_at: rfc3339(revision.at()),
     })

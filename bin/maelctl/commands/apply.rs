@@ -73,6 +73,9 @@ pub(crate) struct DiffArgs {
     /// Use existing local images instead of building them
     #[arg(long)]
     no_build: bool,
+    /// Skip the volume snapshots that are taken before a migration or an image change
+    #[arg(long)]
+    no_snapshot: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -174,6 +177,7 @@ impl DiffArgs {
         let query = ReleaseQuery {
             dry_run: true,
             prune: self.prune,
+            no_snapshot: self.no_snapshot,
             commit: git_commit(&files.dir),
             ..ReleaseQuery::default()
         };

@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use maelstrom::admin::api::{
     LogQuery, PlannedAction, PlannedVolume, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
+    restore_advice,
 };
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
 
+use super::volume::operation;
 use crate::cli::{self, Format};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -86,6 +88,9 @@ pub(crate) struct RollbackArgs {
     /// Release to restore, as listed by `maelctl project history`
     #[arg(long, value_name = "RELEASE")]
     to: Option<u32>,
+    /// Skip the volume snapshots that are taken before a migration or an image change
+    #[arg(long)]
+    no_snapshot: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -177,7 +182,18 @@ fn volume_line(volume: &PlannedVolume) -> String {
         "volume"
     };
     let state = if volume.new { "will be" } else { "is" };
-    format!("  {kind} {} {state} on node {}", volume.name, volume.node)
+    let protection = match (volume.snapshot, &volume.unprotected) {
+        (false, None) => String::new(),
+        (true, None) => "; a snapshot is taken first".to_owned(),
+        (false, Some(reason)) => format!("; unprotected: {reason}"),
+        (true, Some(reason)) => {
+            format!("; a snapshot is attempted but not required; unprotected: {reason}")
+        }
+    };
+    format!(
+        "  {kind} {} {state} on node {}{protection}",
+        volume.name, volume.node
+    )
 }
 
 pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<(), Failure> {
@@ -196,12 +212,7 @@ pub(crate) async fn run(command: ProjectCommand, context: &Context) -> Result<()
             }
         }
         ProjectCommand::History(which) => history(&which.name, context).await,
-        ProjectCommand::Undo(RollbackArgs {
-            which,
-            to,
-            confirm,
-            time,
-        }) => undo(&which.name, to, confirm, time, context).await,
+        ProjectCommand::Undo(args) => undo(args, context).await,
         ProjectCommand::Rm { which, confirm } => remove(&which.name, confirm, context).await,
     }
 }
@@ -260,6 +271,8 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .field("state", view.state)
         .field("problem", problem(view))
         .field("kept", lines(&view.kept))
+        .field("snapshots", lines(&view.snapshots))
+        .field("restore", view.restore_commands.join("\n"))
         .field("waiting", view.waiting.join("\n"))
         .field("components", lines(&view.components))
         .field("sources", lines(&view.sources));
@@ -271,16 +284,12 @@ fn problem(view: &ProjectView) -> String {
         + view.problem.as_deref().unwrap_or_default()
 }
 
-async fn undo(
-    name: &str,
-    to: Option<u32>,
-    confirm: ConfirmArgs,
-    time: WaitOptions,
-    context: &Context,
-) -> Result<(), Failure> {
+async fn undo(args: RollbackArgs, context: &Context) -> Result<(), Failure> {
+    let (name, confirm, time) = (args.which.name.as_str(), args.confirm, args.time);
     let query = ReleaseQuery {
         dry_run: true,
-        to,
+        to: args.to,
+        no_snapshot: args.no_snapshot,
         ..ReleaseQuery::default()
     };
     let plan = context.client.release(name, None, &query).await?;
@@ -393,6 +402,7 @@ async fn follow(
         format!("the release of {name} has not ended"),
     );
     let mut waiting = BTreeMap::<String, u32>::new();
+    let mut watched = None;
     let view = time.until(&problem, &hint, async || {
         let view = match context.client.project(name).await {
             Err(error @ ClientError::Api(_)) => return Err(error.into()),
@@ -418,9 +428,31 @@ async fn follow(
                 Failure::new(Exit::Conflict, text).hint("`maelctl diff` shows what differs now")
             );
         }
+        for (volume, outcome) in &view.snapshots {
+            if printed
+                .as_ref()
+                .is_none_or(|before| !before.snapshots.contains_key(volume))
+            {
+                context.print_status(&format!("volume {volume}: {outcome}"));
+            }
+        }
+        if let Some(running) = &view.operation
+            && watched.as_ref() != Some(&running.id)
+        {
+            watched = Some(running.id.clone());
+            context.print_status(&format!(
+                "taking a snapshot of {}",
+                running.volumes.join(", ")
+            ));
+            // The release retries or reports a failure.
+            let _ = operation::follow(context, running.clone()).await;
+        }
         if [ReleaseState::Done, ReleaseState::Failed].contains(&view.state) {
             for (component, reason) in &view.kept {
                 context.print_status(&format!("not rolled back: {component}: {reason}"));
+            }
+            for command in &view.restore_commands {
+                context.print_status(&format!("note: {}", restore_advice(command)));
             }
             return Ok(Some(view));
         }

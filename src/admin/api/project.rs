@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::admin::api::{ComponentDefinition, SourceDefinition};
+use crate::admin::api::{ComponentDefinition, OperationView, SourceDefinition};
+use crate::model::snapshot::PolicyUpdate;
 
 /// The complete desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -23,6 +24,9 @@ pub struct ProjectSpec {
     /// The volumes that must already exist. The release is rejected if one is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_volumes: BTreeSet<String>,
+    /// Snapshot settings by volume name. Omitted volumes and fields keep their current settings.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshot_policies: BTreeMap<String, PolicyUpdate>,
     /// The host name of the project, which is remembered for its next release.
     pub host: Option<String>,
 }
@@ -66,6 +70,9 @@ pub struct ReleaseQuery {
     pub to: Option<u32>,
     /// The git commit to record in the history.
     pub commit: Option<String>,
+    /// Skip the volume snapshots that precede a migration or an image change.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_snapshot: bool,
 }
 
 /// The changes that a release makes.
@@ -103,12 +110,17 @@ pub struct PlannedVolume {
     pub new: bool,
     /// Whether `name` is a host path.
     pub host_path: bool,
+    /// Whether the release takes a snapshot before it changes anything.
+    pub snapshot: bool,
+    /// Why the data is not protected by snapshots. If set, a failed snapshot does not stop the release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedChange {
     pub action: PlannedAction,
-    /// The kind of the changed resource: `component` or `source`.
+    /// The kind of the changed resource: `component`, `source` or `volume`.
     pub kind: String,
     pub name: String,
     /// The changed fields. Potentially secret values are omitted.
@@ -154,6 +166,15 @@ pub struct ProjectView {
     /// The conditions that the release in progress is waiting for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,
+    /// The outcome of each finished pre-release snapshot, by volume name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshots: BTreeMap<String, String>,
+    /// The pre-release snapshot in progress. Omitted in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<OperationView>,
+    /// After a rollback, the commands that restore volumes from their pre-release snapshots.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restore_commands: Vec<String>,
     /// A short status for each component.
     pub components: BTreeMap<String, String>,
     /// A description of each event source's trigger.
@@ -194,4 +215,11 @@ pub enum ReleaseState {
     GoingBack,
     Done,
     Failed,
+}
+
+/// Explains one of [`ProjectView::restore_commands`] to the user.
+pub fn restore_advice(command: &str) -> String {
+    format!(
+        "volume data was not rolled back; to discard all writes since the pre-release snapshot, run `{command}`"
+    )
 }

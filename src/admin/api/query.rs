@@ -34,6 +34,9 @@ pub struct PutQuery {
     /// Terminate the running instances. Later events start new ones. Components only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub end_instances: bool,
+    /// Skip the volume snapshots that precede a migration or an image change.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_snapshot: bool,
 }
 
 /// Query parameters for rolling back to an earlier revision.
@@ -43,6 +46,9 @@ pub struct PutQuery {
 pub struct UndoQuery {
     /// The target revision number. Defaults to the previous revision.
     pub to: Option<u32>,
+    /// Skip the volume snapshots that precede a migration or an image change.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_snapshot: bool,
 }
 
 /// Query parameters for opening a tunnel to a component.

@@ -40,6 +40,9 @@ pub struct RolloutView {
     /// Response statistics during the bake time, in which errors can trigger a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<BakeView>,
+    /// After a rollback, the commands that restore volumes from their pre-release snapshots.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restore_commands: Vec<String>,
 }
 
 /// Response statistics of a revision during its bake time.

@@ -149,8 +149,9 @@ impl Client {
         precondition: &VersionPrecondition,
     ) -> Result<T, ClientError> {
         let timeout = match (&method, path) {
-            // A component update may wait for a pre-deploy job, so use the long timeout.
-            (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
+            // A component update may wait for a snapshot or a pre-deploy job.
+            (&Method::PUT | &Method::PATCH, ["components", _])
+            | (&Method::POST, ["components", _, "undo"]) => CHANGE_TIMEOUT,
             // A project update waits for its images to replicate to a second node.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,

@@ -63,8 +63,10 @@ impl ApiContext {
     async fn job_of(&self, id: &CallId, end: Option<TerminationSignal>) -> ApiResult<CallView> {
         let deploy = release_of(&self.catalog.read(), id);
         let (component, id_of_job) = match &deploy {
-            Some((observed, job)) => (Some(job.clone()), observed.project.release.delivery(job)),
-            None => (None, delivery(id)),
+            Some((observed, Some(job))) => {
+                (Some(job.clone()), observed.project.release.delivery(job))
+            }
+            Some((_, None)) | None => (None, delivery(id)),
         };
         let call = FindJob {
             component,
@@ -80,7 +82,7 @@ impl ApiContext {
             && observed.project.release.ran.is_empty()
         {
             let problem = ReleaseFailure {
-                component: Some(job),
+                component: job,
                 text: "it was interrupted".to_owned(),
             };
             self.edit(observed.enter(Stage::GoingBack(problem))).await?;
@@ -107,16 +109,19 @@ impl ApiContext {
 }
 
 /// Finds the in-progress release started by the API call `id`, and its pre-deploy job.
-fn release_of(definitions: &Definitions, id: &CallId) -> Option<(ObservedRelease, ComponentName)> {
+fn release_of(
+    definitions: &Definitions,
+    id: &CallId,
+) -> Option<(ObservedRelease, Option<ComponentName>)> {
     definitions.projects.open().find_map(|(name, project)| {
         let target = definitions
             .releases
-            .get(&name, project.release.id, SnapshotKind::Target)?;
-        let job = target
-            .jobs
-            .first()
-            .filter(|_| target.call.as_ref() == Some(id))?;
+            .get(&name, project.release.id, SnapshotKind::Target)
+            .filter(|target| target.call.as_ref() == Some(id))?;
         let project = Arc::clone(project);
-        Some((ObservedRelease { name, project }, job.clone()))
+        Some((
+            ObservedRelease { name, project },
+            target.jobs.first().cloned(),
+        ))
     })
 }

@@ -37,6 +37,8 @@ use crate::registry::workers;
 
 mod release;
 
+pub(super) use release::ComponentRelease;
+
 /// Timeout for the advisory check that warns about files the component's process cannot read.
 const FILE_CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
@@ -226,22 +228,34 @@ async fn put(
     PutQuery {
         dry_run,
         end_instances: ends,
+        no_snapshot,
     }: PutQuery,
     headers: &HeaderMap,
 ) -> Result<PutResponse, ApiError> {
-    let checked = context.check(&name, &change, dry_run).await?;
+    let mut checked = context.check(&name, &change, dry_run).await?;
     let job = context.job_before(&checked)?;
+    let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
+    if !no_snapshot {
+        release.plan_snapshots(context, &mut checked.notes);
+    }
     if dry_run {
+        checked.notes.extend(release.describe_snapshots());
         let ValidatedComponent {
             new, old, notes, ..
         } = checked;
         let response = change::dry_run(name.as_str(), &new, old.as_deref(), &precondition)?;
         return Ok(PutResponse { notes, ..response });
     }
-    let edited = if let Some(job) = job {
+    let edited = if release.is_needed() {
         let version = checked.old.as_ref().map(|old| old.version.to_string());
         precondition.check(name.as_str(), version.as_deref())?;
-        release::run(context, &checked, job, calls::chosen_id(headers)?, ends).await?
+        release.target.call = calls::chosen_id(headers)?;
+        release.target.ends_instances = ends;
+        let binding = checked.home.map(|binding| (name.clone(), binding));
+        release.target.bindings.extend(binding);
+        release
+            .run(context, checked.old.as_deref(), &mut checked.notes)
+            .await?
     } else {
         let precondition = if precondition == VersionPrecondition::Any
             && matches!(change, ComponentUpdate::Patch(_))

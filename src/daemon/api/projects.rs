@@ -1,7 +1,7 @@
 //! Handlers to list, show, release, undo and remove projects. A handler only starts a release; the
 //! release controller executes it even if the client disconnects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -16,7 +16,8 @@ use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, ProjectName};
 use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::AUTHOR;
-use crate::deploy::release::{Project, Release, ReleaseFailure, Stage};
+use crate::daemon::rpc::snapshots::GetOperation;
+use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
 use crate::model::blob::Artifact;
 use crate::model::component::Kind;
@@ -28,6 +29,7 @@ use crate::registry::rows::{Definitions, components, sources};
 
 mod placement;
 mod plan;
+mod protection;
 mod spec;
 mod waiting;
 
@@ -54,7 +56,16 @@ pub(super) async fn get_project(
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
-    Ok(Json(context.project_view(&name, &*context.project(&name)?)))
+    let project = context.project(&name)?;
+    let mut view = context.project_view(&name, &project);
+    if project.release.stage == Stage::Rolling
+        && let Some((_, SnapshotState::Running { node, operation })) =
+            project.release.next_snapshot()
+    {
+        let request = GetOperation(operation.clone());
+        view.operation = context.cluster.call(*node, &request).await.ok().flatten();
+    }
+    Ok(Json(view))
 }
 
 /// Lists the last ten releases of a project, newest first.
@@ -290,6 +301,12 @@ pub(super) fn check_unlocked(
                 "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
             ),
         ),
+        ReleaseOwner::Component(name) if members.components.len() == 1 => (
+            format!(
+                "component {name} is being changed: another deploy has been taking a snapshot since {began}"
+            ),
+            "try again later".to_owned(),
+        ),
         ReleaseOwner::Component(name) => {
             let job = members
                 .components
@@ -314,6 +331,18 @@ fn outcome(release: &Release) -> (ReleaseState, Option<&ReleaseFailure>) {
         Stage::Done => (ReleaseState::Done, None),
         Stage::Failed(problem) => (ReleaseState::Failed, Some(problem)),
     }
+}
+
+/// Describes the finished snapshots of a release, by volume name.
+pub(super) fn snapshot_outcomes(release: &Release) -> BTreeMap<String, String> {
+    let outcomes = release.snapshots.iter().filter_map(|(volume, state)| {
+        let text = match state.result()? {
+            Ok(id) => format!("took pre-release snapshot {id}"),
+            Err(cause) => format!("no pre-release snapshot was taken: {cause}"),
+        };
+        Some((volume.clone(), text))
+    });
+    outcomes.collect()
 }
 
 fn release_problem(text: &str) -> ReleaseFailure {
@@ -368,6 +397,9 @@ impl ApiContext {
         check_unlocked(&self.catalog.read(), &target.members().components)?;
         self.place_volumes(&mut plan, &mut target, query.base.as_deref())
             .await?;
+        self.plan_policies(&mut plan, &mut target)?;
+        let owner = ReleaseOwner::Project(name);
+        let snapshots = self.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::to_api_error(EditError::Conflict));
         }
@@ -404,6 +436,7 @@ impl ApiContext {
         let commit = restored.map_or(&query.commit, |restored| &restored.commit);
         let release = Release {
             undo_to,
+            snapshots,
             author: AUTHOR.try_with(Clone::clone).ok(),
             commit: commit
                 .as_ref()
@@ -417,7 +450,7 @@ impl ApiContext {
         };
         plan.release = Some(format!("{:016x}", release.id));
         let begin = BeginRelease {
-            name: ReleaseOwner::Project(name),
+            name: owner,
             release,
             target,
             base: (project, before),
@@ -459,6 +492,9 @@ impl ApiContext {
                 .map(|(name, reason)| (name.to_string(), reason.to_string()))
                 .collect(),
             waiting,
+            snapshots: snapshot_outcomes(release),
+            operation: None,
+            restore_commands: definitions.restore_commands(project.reverted()),
             components,
             sources: sources.collect(),
         }

@@ -4,12 +4,16 @@ use std::sync::Arc;
 
 use axum::extract::State;
 
+use super::components::ComponentRelease;
 use super::projects::check_not_releasing;
 use super::{ApiContext, ApiResult, Context, change};
-use crate::admin::api::{ApiError, List, PutResponse, RevisionView, RolloutView, UndoQuery};
+use crate::admin::api::{
+    ApiError, List, PutResponse, RevisionView, RolloutView, UndoQuery, restore_advice,
+};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::ComponentName;
 use crate::daemon::agent::cron_store::PREWARM_TIMEOUT;
+use crate::model::Component;
 use crate::registry::rollout_view;
 use crate::registry::rows::{components, revisions};
 
@@ -74,22 +78,42 @@ pub(super) async fn list_revisions(
 pub(super) async fn undo_component(
     State(context): Context,
     Name(name): Name<ComponentName>,
-    Query(UndoQuery { to }): Query<UndoQuery>,
+    Query(UndoQuery { to, no_snapshot }): Query<UndoQuery>,
 ) -> Result<PutResponse, ApiError> {
     // Authorize the target revision's definition. If it is unreadable, the edit below reports the
     // error.
-    let earlier = revisions::rollback_target(&context.catalog.read(), &name, to).ok();
-    if let Some(earlier) =
-        earlier.and_then(|(_, doc)| crate::model::Component::parse_stored(&name, &doc, &[]).ok())
-    {
-        context.may_put(&earlier)?;
+    let (old, earlier) = {
+        let definitions = context.catalog.read();
+        let earlier = revisions::rollback_target(&definitions, &name, to).ok();
+        (definitions.component(&name).cloned(), earlier)
+    };
+    let earlier = earlier
+        .and_then(|(number, doc)| Some((number, Component::parse_stored(&name, &doc, &[]).ok()?)));
+    let (mut notes, mut release) = (Vec::new(), None);
+    if let Some((number, earlier)) = &earlier {
+        context.may_put(earlier)?;
+        let release = release.insert(ComponentRelease::new(earlier, true, None));
+        release.undo_to = Some(*number);
+        if !no_snapshot {
+            release.plan_snapshots(&context, &mut notes);
+        }
     }
     check_not_releasing(&context.catalog.read(), &name)?;
-    let edit = components::undo(name.clone(), to);
-    Ok(change::put_response(
-        name.as_str(),
-        context.edit(edit).await?,
-    ))
+    let edited = match release.filter(ComponentRelease::is_needed) {
+        Some(release) => release.run(&context, old.as_deref(), &mut notes).await?,
+        None => context.edit(components::undo(name.clone(), to)).await?,
+    };
+    if let Some((number, _)) = &earlier {
+        let commands = context
+            .catalog
+            .read()
+            .restore_commands_since(&name, *number);
+        notes.extend(commands.iter().map(|command| restore_advice(command)));
+    }
+    Ok(PutResponse {
+        notes,
+        ..change::put_response(name.as_str(), edited)
+    })
 }
 
 impl ApiContext {

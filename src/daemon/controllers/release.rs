@@ -35,12 +35,13 @@ use crate::registry::edit::{Edit, EditError};
 use crate::registry::rollout_view;
 use crate::registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
-use crate::registry::rows::{components, revisions, sources};
+use crate::registry::rows::{components, revisions, snapshot_policies, sources};
 use crate::runtime::delivery::TerminationSignal;
 use crate::source::event_sender::EventSender;
 
 mod component;
 mod health;
+mod snapshot;
 
 use health::HealthTracker;
 
@@ -58,7 +59,8 @@ const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// In-memory controller state for one release.
 #[derive(Debug, Default)]
 pub(super) struct ReleaseProgress {
-    first_seen: Option<Mono>,
+    /// When the release was first seen, or its snapshot was last polled successfully.
+    waiting_since: Option<Mono>,
     ready_since: Option<Mono>,
     observer: HealthTracker,
     /// When the rollback began to terminate the jobs.
@@ -172,7 +174,7 @@ impl ReleaseProgress {
         observed: &ObservedRelease,
     ) -> Result<(), EditError> {
         let (release, now) = (&observed.project.release, context.clock.mono());
-        let waited = now.since(*self.first_seen.get_or_insert(now));
+        let waited = now.since(*self.waiting_since.get_or_insert(now));
         let content = |side| {
             context
                 .catalog
@@ -203,6 +205,9 @@ impl ReleaseProgress {
         let parts = self.parts(context, observed, &target);
         for step in release.next(&parts, &mut self.ready_since, now) {
             let (component, done) = match step {
+                ReleaseAction::Snapshot => {
+                    return self.snapshot(context, observed, &target, waited).await;
+                }
                 ReleaseAction::Lock => return context.lock(observed, waited).await,
                 ReleaseAction::Put(name) if matches!(observed.name, ReleaseOwner::Component(_)) => {
                     let done = component::commit(context, observed, &name, &before, &target).await;
@@ -385,10 +390,11 @@ impl ReleaseController {
         let request = GetLockHolder(observed.project.members.components.clone());
         let holders = self.cluster.broadcast(nodes, &request).await;
         let is_confirmed = holders.values().all(|holder| match holder {
-            Ok(Some(id)) => *id == observed.project.release.id,
+            Ok(Some(holder)) if holder.release != observed.project.release.id => false,
+            Ok(Some(holder)) if holder.has_snapshots => true,
             // After the timeout, treat a node that has not confirmed as partitioned, so that it
             // cannot block all deploys.
-            Ok(None) | Err(_) => waited >= ROW_TIMEOUT,
+            Ok(_) | Err(_) => waited >= ROW_TIMEOUT,
         });
         if is_confirmed {
             let lock = observed.with(None, |_, project| project.release.is_locked = true);
@@ -579,6 +585,13 @@ impl ReleaseController {
         let why = permanent_failure(self.put_sources(observed, before).await)?;
         rollback_errors
             .extend(why.map(|why| format!("; an event source could not go back: {why}")));
+        for (volume, update) in &before.policies {
+            let revert = snapshot_policies::put(volume.clone(), update.clone());
+            let why = permanent_failure(self.edit_in(observed, revert).await)?;
+            rollback_errors.extend(
+                why.map(|why| format!("; volume {volume} keeps its new snapshot settings: {why}")),
+            );
+        }
         problem.text.extend(rollback_errors);
         self.writer
             .edit(observed.enter(Stage::Failed(problem)))

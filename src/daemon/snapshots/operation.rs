@@ -19,6 +19,9 @@ const RUNNING_MAX: usize = 32;
 /// Number of operations remembered, so that clients can still read their results.
 const RETAINED: usize = 256;
 
+/// Prefix of the error of an operation that can be retried once its daemon has restarted.
+pub(crate) const INTERRUPTED: &str = "interrupted by a shutdown or upgrade";
+
 /// The handle through which an operation reports its progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
@@ -129,10 +132,7 @@ impl Operations {
             let mut view = progress.view.lock();
             view.error = match result {
                 Ok(Some(result)) => result.err().map(|error| error.to_string()),
-                Ok(None) => Some(format!(
-                    "interrupted by a shutdown or upgrade of node {}; try again",
-                    view.node
-                )),
+                Ok(None) => Some(format!("{INTERRUPTED} of node {}; try again", view.node)),
                 Err(_) => Some("internal error; see the log of maelstromd".to_owned()),
             };
             view.state = if view.error.is_some() {

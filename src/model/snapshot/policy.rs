@@ -89,6 +89,18 @@ impl SnapshotPolicy {
         }
         Ok(policy)
     }
+
+    /// Returns the smallest update that turns this policy into `to`.
+    pub fn diff(&self, to: &Self) -> PolicyUpdate {
+        let changed = |old, new| (old != new).then(|| format_duration(new));
+        PolicyUpdate {
+            every: (self.every != to.every)
+                .then(|| to.every.map_or_else(|| "off".to_owned(), format_duration)),
+            keep: changed(self.keep, to.keep),
+            max_freeze: changed(self.max_freeze, to.max_freeze),
+            command: (self.command != to.command).then(|| to.command.clone().unwrap_or_default()),
+        }
+    }
 }
 
 fn duration(

@@ -29,7 +29,7 @@ use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReleaseOwner {
     Project(ProjectName),
-    /// A single component with a `before` job, updated by `maelctl comp put` or `maelctl comp set`.
+    /// A single component whose update needs a `before` job or a snapshot.
     Component(ComponentName),
 }
 
@@ -192,7 +192,7 @@ impl From<BeginRelease> for Edit {
             name,
             release,
             target,
-            base: (project, before),
+            base: (project, mut before),
         } = begin;
         Self::new(move |definitions, _| {
             let mut members = project
@@ -230,6 +230,15 @@ impl From<BeginRelease> for Edit {
             let mut writes = old
                 .map(|row| ReleaseRows::write(row, None))
                 .collect::<Result<Vec<_>, _>>()?;
+            for (volume, update) in &target.policies {
+                let old = definitions.snapshot_policies.get(volume);
+                if let Some(write) = definitions.snapshot_policies.updated(volume, update)?
+                    && let Ok(new) = old.updated(update)
+                {
+                    writes.push(write);
+                    before.policies.insert(volume.clone(), new.diff(&old));
+                }
+            }
             for (side, content) in [
                 (SnapshotKind::Target, &target),
                 (SnapshotKind::Before, &before),

@@ -17,7 +17,10 @@ use crate::model::Source;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::cfg::CfgKey;
 use crate::model::component::NodeBinding;
+use crate::model::snapshot::PolicyUpdate;
 use crate::model::{Component, ValidationErrors};
+
+mod volumes;
 
 /// Release snapshots, keyed by [`SnapshotKind::row_name`].
 #[derive(Debug, Default)]
@@ -56,6 +59,10 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) external_volumes: BTreeSet<String>,
     /// The node bindings that the plan chose.
     pub(crate) bindings: BTreeMap<ComponentName, NodeBinding>,
+    /// Snapshot settings by volume name. They are written when the release begins.
+    pub(crate) policies: BTreeMap<String, PolicyUpdate>,
+    /// Volumes that the plan showed as unprotected, whose failed snapshot does not stop the release.
+    pub(crate) optional_snapshots: BTreeSet<String>,
     /// Whether to remove project components absent from this snapshot.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,
@@ -124,6 +131,7 @@ impl ProjectSnapshot {
         before.components.extend(self.components);
         before.sources.extend(self.sources);
         before.host = self.host;
+        before.policies = self.policies;
         before
     }
 

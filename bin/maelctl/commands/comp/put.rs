@@ -62,11 +62,25 @@ pub(crate) struct Args {
     /// earlier revisions of the component served
     #[arg(long, conflicts_with = "dry_run")]
     forget_files: bool,
+    /// Skip the volume snapshots that are taken before a migration or an image change
+    #[arg(long)]
+    no_snapshot: bool,
+}
+
+impl Args {
+    fn query(&self) -> PutQuery {
+        PutQuery {
+            dry_run: self.put.dry_run,
+            no_snapshot: self.no_snapshot,
+            ..PutQuery::default()
+        }
+    }
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
     let (wait, purge_assets) = (args.wait.then_some(args.time), args.forget_files);
+    let query = args.query();
     let file = args.put.document()?;
     let document = document(args, file)?;
     if document.is_empty() {
@@ -78,7 +92,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (kind, document) = (DefinitionKind::Component, document.into_value());
     let is_default = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
-    let put = || client.put(kind, &name, &document, &expect, dry_run);
+    let put = || client.put_with(kind, &name, &document, &expect, &query);
     let response = retry_while_busy(put, context).await?;
     if purge_assets && response.is_ok() {
         forget_files(&name, context).await?;
@@ -111,8 +125,9 @@ async fn forget_files(name: &str, context: &Context) -> Result<(), Failure> {
 
 /// `maelctl comp set`: changes the given values and keeps the others.
 pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
-    let (name, dry_run, mut expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
+    let (name, mut expect) = (args.name.clone(), args.put.expect());
     let (wait, purge_assets) = (args.wait.then_some(args.time), args.forget_files);
+    let query = args.query();
     let mut changes = args.put.document()?;
     let paths = args.fields.values.keys().copied();
     let lists = Vec::from_iter(paths.filter(|path| is_merged_list(path)));
@@ -135,10 +150,6 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
             .hint("give the new values as flags; `maelctl comp set --help` has examples"));
     }
     let changes = changes.into_value();
-    let query = PutQuery {
-        dry_run,
-        ..PutQuery::default()
-    };
     change(&name, &changes, &expect, &query, wait, context).await
 }
 
@@ -191,14 +202,14 @@ where
 const SLOW_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Awaits a response, printing a notice if it is slow.
-async fn with_slow_notice<T>(response: impl Future<Output = T>, context: &Context) -> T {
+pub(super) async fn with_slow_notice<T>(response: impl Future<Output = T>, context: &Context) -> T {
     let mut response = std::pin::pin!(response);
     tokio::select! {
         response = &mut response => return response,
         () = tokio::time::sleep(SLOW_THRESHOLD) => {}
     }
     context.print_status(
-        "still waiting: the node asks the registry for the image, or runs the job in `before`",
+        "still waiting: the node asks the registry for the image, takes a snapshot, or runs the job in `before`",
     );
     response.await
 }

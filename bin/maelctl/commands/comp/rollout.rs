@@ -1,7 +1,7 @@
 //! `maelctl comp rollout`: follows a deploy, lists earlier revisions, rolls back.
 
 use clap::Subcommand;
-use maelstrom::admin::api::{RevisionView, RolloutState, RolloutView};
+use maelstrom::admin::api::{RevisionView, RolloutState, RolloutView, UndoQuery, restore_advice};
 
 use crate::cli;
 use crate::context::Context;
@@ -59,6 +59,9 @@ pub(crate) struct UndoArgs {
     /// Revision to restore [default: the most recent earlier revision that did not fail]
     #[arg(long, value_name = "REVISION")]
     to: Option<u32>,
+    /// Skip the volume snapshots that are taken before a migration or an image change
+    #[arg(long)]
+    no_snapshot: bool,
     /// Wait for the rollout to finish, and exit with code 1 if it fails
     #[arg(long)]
     wait: bool,
@@ -97,7 +100,12 @@ async fn status(args: &StatusArgs, context: &Context) -> Result<(), Failure> {
 }
 
 async fn undo(args: &UndoArgs, context: &Context) -> Result<(), Failure> {
-    let response = context.client.undo(&args.name, args.to).await;
+    let query = UndoQuery {
+        to: args.to,
+        no_snapshot: args.no_snapshot,
+    };
+    let response =
+        super::put::with_slow_notice(context.client.undo(&args.name, &query), context).await;
     if !args.wait {
         return context.put("component", response, false);
     }
@@ -188,6 +196,9 @@ fn check_outcome(view: &RolloutView) -> Result<(), Failure> {
 }
 
 fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
+    for command in &view.restore_commands {
+        context.print_status(&format!("note: {}", restore_advice(command)));
+    }
     let updated = context.ago(&view.updated_at);
     let instances = |ready: u32, starting: u32, old: u32| {
         format!("new: {ready} ready, {starting} starting; old: {old} running")

@@ -25,7 +25,11 @@ pub(crate) async fn watch(
     interrupt::detach_on_interrupt(follow(context, operation), &detach_message).await
 }
 
-async fn follow(context: &Context, mut view: OperationView) -> Result<OperationView, Failure> {
+/// Like [`watch`], for callers that handle Ctrl-C themselves.
+pub(crate) async fn follow(
+    context: &Context,
+    mut view: OperationView,
+) -> Result<OperationView, Failure> {
     let (mut phase, mut warnings, mut bar) = (String::new(), 0, None);
     loop {
         if view.state == OperationState::Running {

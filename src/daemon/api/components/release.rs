@@ -1,123 +1,183 @@
-//! Submits a change with a `before` job as a release, and waits for its outcome. The release continues if
-//! the client or this node goes away.
+//! Submits a change that needs a `before` job or a snapshot as a release, and waits for its outcome.
+//! The release continues if the client or this node goes away.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::ValidatedComponent;
-use crate::admin::api::{ApiError, ErrorCode};
+use crate::admin::api::{ApiError, ErrorCode, restore_advice};
 use crate::base::clock::Clock;
-use crate::base::id::{CallId, ComponentName};
-use crate::daemon::api::projects::check_unlocked;
+use crate::base::id::ComponentName;
+use crate::daemon::api::projects::{check_unlocked, snapshot_outcomes};
 use crate::daemon::api::{ApiContext, change};
 use crate::daemon::monitor::event_log::AUTHOR;
-use crate::deploy::release::{Release, ReleaseFailure, Stage};
+use crate::deploy::release::{Release, ReleaseFailure, SnapshotState, Stage};
+use crate::model::Component;
 use crate::registry::edit::{EditError, EditOutcome};
+use crate::registry::rows::Entry;
 use crate::registry::rows::projects::{BeginRelease, ReleaseOwner};
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
-pub(super) async fn run(
-    context: &ApiContext,
-    checked: &ValidatedComponent,
-    job: ComponentName,
-    call: Option<CallId>,
-    ends_instances: bool,
-) -> Result<EditOutcome, ApiError> {
-    let ValidatedComponent { new, old, .. } = checked;
-    let name = &new.name;
-    let Ok(_upgrade_waits) = Arc::clone(&context.deploys).try_read_owned() else {
-        return Err(busy(name, "cannot be changed while this node is upgraded"));
-    };
-    let mut wanted = DesiredComponent {
-        doc: new.to_doc(),
-        ..DesiredComponent::default()
-    };
-    if checked.has_explicit_kind {
-        wanted.doc["kind"] = serde_json::json!(new.kind);
-    }
-    let target = ProjectSnapshot {
-        components: [(name.clone(), wanted)].into(),
-        jobs: [job.clone()].into(),
-        migrations: [(name.clone(), job.clone())].into(),
-        call,
-        bindings: checked
-            .home
-            .iter()
-            .map(|binding| (name.clone(), binding.clone()))
-            .collect(),
-        ends_instances,
-        ..ProjectSnapshot::default()
-    };
-    let (owner, id) = (
-        ReleaseOwner::Component(name.clone()),
-        context.admission.random(),
-    );
-    let base = {
-        let definitions = context.catalog.read();
-        check_unlocked(&definitions, &[name.clone(), job.clone()].into())?;
-        if definitions.component(name).map(|entry| entry.version)
-            != old.as_ref().map(|entry| entry.version)
-        {
-            return Err(lost_race(name));
-        }
-        (
-            definitions.projects.of(&owner).cloned(),
-            definitions.snapshot(&target.members(), &[]),
-        )
-    };
-    let release = Release {
-        author: AUTHOR.try_with(Clone::clone).ok(),
-        ..Release::new(base.0.as_deref(), id, Clock::wall(), context.view.me())
-    };
-    let begin = BeginRelease {
-        name: owner,
-        release,
-        target,
-        base,
-    };
-    match context.try_edit(begin.into()).await {
-        Err(EditError::Conflict) => return Err(lost_race(name)),
-        result => result.map_err(change::to_api_error)?,
-    };
-    let problem = outcome(context, name, id).await?;
-    let version = context
-        .catalog
-        .read()
-        .component(name)
-        .map(|entry| entry.version);
-    let Some(ReleaseFailure { component, text }) = problem else {
-        return Ok(EditOutcome {
-            version,
-            created: old.is_none(),
-            changed: true,
-            warnings: Vec::from_iter(
-                old.as_ref()
-                    .and_then(|old| new.orphaned_data_warning(&old.value)),
-            ),
-            ..EditOutcome::default()
-        });
-    };
-    if component.as_ref() == Some(name) {
-        let message = format!(
-            "component {name} was not changed, although the job that runs before a change has run: {text}"
-        );
-        return Err(ApiError::conflict(
-            message,
-            version.map(|version| version.to_string()).as_deref(),
-        ));
-    }
-    let message = format!(
-        "nothing was changed, because the job {job}, which runs before a change, failed: {text}"
-    );
-    Err(ApiError::new(ErrorCode::Upstream, message)
-        .hint(format!("`maelctl logs {job}` shows its output")))
+/// The planned release of a single component.
+pub(in crate::daemon::api) struct ComponentRelease<'a> {
+    pub(in crate::daemon::api) target: ProjectSnapshot,
+    /// For a rollback, the revision to restore.
+    pub(in crate::daemon::api) undo_to: Option<u32>,
+    new: &'a Component,
+    snapshots: BTreeMap<String, SnapshotState>,
 }
 
-/// Waits for a release to finish, and returns the failure reason, if any.
-async fn outcome(
-    context: &ApiContext,
-    name: &ComponentName,
-    id: u64,
-) -> Result<Option<ReleaseFailure>, ApiError> {
+impl<'a> ComponentRelease<'a> {
+    pub(in crate::daemon::api) fn new(
+        new: &'a Component,
+        has_explicit_kind: bool,
+        job: Option<ComponentName>,
+    ) -> Self {
+        let mut wanted = DesiredComponent {
+            doc: new.to_doc(),
+            ..DesiredComponent::default()
+        };
+        if has_explicit_kind {
+            wanted.doc["kind"] = serde_json::json!(new.kind);
+        }
+        let target = ProjectSnapshot {
+            components: [(new.name.clone(), wanted)].into(),
+            jobs: job.iter().cloned().collect(),
+            migrations: job.into_iter().map(|job| (new.name.clone(), job)).collect(),
+            ..ProjectSnapshot::default()
+        };
+        Self {
+            target,
+            undo_to: None,
+            new,
+            snapshots: BTreeMap::new(),
+        }
+    }
+
+    /// Adds the snapshots that the change needs. Unprotected volumes are reported in `notes`.
+    pub(in crate::daemon::api) fn plan_snapshots(
+        &mut self,
+        context: &ApiContext,
+        notes: &mut Vec<String>,
+    ) {
+        let owner = ReleaseOwner::Component(self.new.name.clone());
+        self.snapshots = context.component_snapshots(&owner, &self.target, notes);
+    }
+
+    pub(super) fn describe_snapshots(&self) -> impl Iterator<Item = String> {
+        self.snapshots
+            .keys()
+            .map(|volume| format!("a snapshot of volume {volume} is taken first"))
+    }
+
+    /// Whether anything must precede the change. If not, the caller writes it directly.
+    pub(in crate::daemon::api) fn is_needed(&self) -> bool {
+        !self.target.jobs.is_empty() || !self.snapshots.is_empty()
+    }
+
+    /// Replaces `old`, and reports the snapshots in `notes`.
+    pub(in crate::daemon::api) async fn run(
+        self,
+        context: &ApiContext,
+        old: Option<&Entry<Component>>,
+        notes: &mut Vec<String>,
+    ) -> Result<EditOutcome, ApiError> {
+        let Self {
+            target,
+            undo_to,
+            new,
+            snapshots,
+        } = self;
+        let name = &new.name;
+        let Ok(_upgrade_waits) = Arc::clone(&context.deploys).try_read_owned() else {
+            return Err(busy(name, "cannot be changed while this node is upgraded"));
+        };
+        let (owner, id) = (
+            ReleaseOwner::Component(name.clone()),
+            context.admission.random(),
+        );
+        let base = {
+            let definitions = context.catalog.read();
+            check_unlocked(&definitions, &(&target.members().components | &target.jobs))?;
+            if definitions.component(name).map(|entry| entry.version)
+                != old.map(|entry| entry.version)
+            {
+                return Err(lost_race(name));
+            }
+            (
+                definitions.projects.of(&owner).cloned(),
+                definitions.snapshot(&target.members(), &[]),
+            )
+        };
+        let release = Release {
+            undo_to,
+            snapshots,
+            author: AUTHOR.try_with(Clone::clone).ok(),
+            ..Release::new(base.0.as_deref(), id, Clock::wall(), context.view.me())
+        };
+        let begin = BeginRelease {
+            name: owner,
+            release,
+            target,
+            base,
+        };
+        match context.try_edit(begin.into()).await {
+            Err(EditError::Conflict) => return Err(lost_race(name)),
+            result => result.map_err(change::to_api_error)?,
+        };
+        let release = outcome(context, name, id).await?;
+        let version = context
+            .catalog
+            .read()
+            .component(name)
+            .map(|entry| entry.version);
+        let Stage::Failed(ReleaseFailure { component, text }) = &release.stage else {
+            let taken = snapshot_outcomes(&release).into_iter();
+            notes.extend(taken.map(|(volume, text)| format!("volume {volume}: {text}")));
+            return Ok(EditOutcome {
+                version,
+                created: old.is_none(),
+                changed: true,
+                warnings: Vec::from_iter(old.and_then(|old| new.orphaned_data_warning(&old.value))),
+                ..EditOutcome::default()
+            });
+        };
+        let commands = context
+            .catalog
+            .read()
+            .restore_commands(release.is_locked.then_some(&release));
+        let restore = String::from_iter(
+            commands
+                .iter()
+                .map(|command| format!("; {}", restore_advice(command))),
+        );
+        Err(match component {
+            Some(failed) if failed == name => {
+                let message = if release.ran.is_empty() {
+                    format!("component {name} was not changed: {text}")
+                } else {
+                    format!(
+                        "component {name} was not changed, although the job that runs before a change has run: {text}{restore}"
+                    )
+                };
+                ApiError::conflict(
+                    message,
+                    version.map(|version| version.to_string()).as_deref(),
+                )
+            }
+            Some(job) => {
+                let message = format!(
+                    "nothing was changed, because the job {job}, which runs before a change, failed: {text}"
+                );
+                ApiError::new(ErrorCode::Upstream, message)
+                    .hint(format!("`maelctl logs {job}` shows its output{restore}"))
+            }
+            None => ApiError::new(ErrorCode::Upstream, format!("nothing was changed: {text}")),
+        })
+    }
+}
+
+/// Waits for a release to finish.
+async fn outcome(context: &ApiContext, name: &ComponentName, id: u64) -> Result<Release, ApiError> {
     let (owner, mut changes) = (
         ReleaseOwner::Component(name.clone()),
         context.catalog.changes(),
@@ -127,10 +187,9 @@ async fn outcome(
         let release = row
             .as_ref()
             .and_then(|row| row.releases().find(|one| one.id == id));
-        match &release.ok_or_else(|| lost_race(name))?.stage {
-            Stage::Done => return Ok(None),
-            Stage::Failed(problem) => return Ok(Some(problem.clone())),
-            Stage::Rolling | Stage::GoingBack(_) => {}
+        let release = release.ok_or_else(|| lost_race(name))?;
+        if !release.is_open() {
+            return Ok(release.clone());
         }
         if context
             .stopping

@@ -67,6 +67,7 @@ impl ApiContext {
                         .get(source)
                         .is_some_and(|nodes| nodes.contains(&binding.node)),
                     host_path: binding.paths.contains(source),
+                    ..PlannedVolume::default()
                 };
                 volumes.insert((source, binding.node), volume);
             }

@@ -88,6 +88,7 @@ impl ApiContext {
             content.seeds.insert(volume, parsed("seeds", &digest)?);
         }
         content.host = spec.host;
+        content.policies = spec.snapshot_policies;
         content.external_volumes = spec.external_volumes;
         Ok((content, Vec::from_iter(unresolved)))
     }

@@ -32,7 +32,11 @@ pub(super) fn reasons(
     let Some(target) = target else {
         return vec!["its definitions have not reached this node".to_owned()];
     };
-    if !release.is_locked && !target.jobs.is_empty() {
+    if let Some((volume, _)) = release.next_snapshot() {
+        return vec![format!("the snapshot of volume {volume} has not finished")];
+    }
+    let needs_lock = !target.jobs.is_empty() || !release.snapshots.is_empty();
+    if needs_lock && !release.is_locked {
         return vec!["not all nodes have confirmed its deploy lock".to_owned()];
     }
     let names = target.components.keys().chain(target.external_jobs());

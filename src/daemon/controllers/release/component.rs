@@ -1,5 +1,5 @@
-//! The last step in the release of a single component: writes its definition after the migration. The
-//! rollout controller takes over from there, as for any other change.
+//! The last step in the release of a single component: writes its definition after the snapshots and
+//! the migration. The rollout controller takes over from there, as for any other change.
 
 use std::collections::BTreeSet;
 
@@ -26,20 +26,25 @@ pub(super) async fn commit(
     target: &ProjectSnapshot,
 ) -> Result<(), EditError> {
     let (new, precondition) = resolve(&context.catalog.read(), name, before, target)?;
-    let (component, binding) = context
-        .node_bindings
-        .bind(&context.catalog, new, &[], target.bindings.get(name))
-        .map_err(|error| EditError::Rejected(error.to_string()))?;
-    let put = components::PutComponent {
-        component,
-        has_explicit_kind: true,
-        expect: precondition,
-        ends: target.ends_instances,
-        home: binding,
-        serves: rollout_view::serves(&context.catalog, &context.view, name),
-        why: ChangeReason::Put,
+    let change = if let Some(revision) = observed.project.release.undo_to {
+        components::undo(name.clone(), Some(revision))
+    } else {
+        let (component, binding) = context
+            .node_bindings
+            .bind(&context.catalog, new, &[], target.bindings.get(name))
+            .map_err(|error| EditError::Rejected(error.to_string()))?;
+        let put = components::PutComponent {
+            component,
+            has_explicit_kind: true,
+            expect: precondition,
+            ends: target.ends_instances,
+            home: binding,
+            serves: rollout_view::serves(&context.catalog, &context.view, name),
+            why: ChangeReason::Put,
+        };
+        put.into()
     };
-    let edit = observed.with(Some(put.into()), |_, project| {
+    let edit = observed.with(Some(change), |_, project| {
         project.release.stage = Stage::Done
     });
     let author = observed.project.release.author.clone().unwrap_or_default();

@@ -1,0 +1,211 @@
+//! Plans the snapshots and snapshot settings of a release, and reports its unprotected volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::admin::api::{ApiError, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use crate::base::clock::Clock;
+use crate::base::hash::hash64;
+use crate::base::id::NodeId;
+use crate::daemon::api::ApiContext;
+use crate::daemon::snapshots;
+use crate::deploy::release::SnapshotState;
+use crate::model::snapshot::{PolicyUpdate, Protection, SnapshotHistory, SnapshotPolicy};
+use crate::registry::rows::projects::ReleaseOwner;
+use crate::registry::rows::releases::ProjectSnapshot;
+use crate::runtime::VolumeState;
+
+impl ApiContext {
+    /// Authorizes the changes to snapshot settings and adds them to the plan.
+    pub(super) fn plan_policies(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &mut ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        let mounted = self.writable_volumes(target);
+        for (volume, update) in std::mem::take(&mut target.policies) {
+            if !mounted.contains(&volume) {
+                plan.warnings.push(format!(
+                    "the snapshot settings of volume {volume:.80} are ignored, because no service of the project writes to it"
+                ));
+                continue;
+            }
+            let old = self.catalog.read().snapshot_policies.get(&volume);
+            let new = old.updated(&update).map_err(|(field, error)| {
+                ApiError::invalid(format!("volume {volume}: {field}: {error}"))
+            })?;
+            if new != old {
+                self.may_change_volume(&volume)?;
+                plan.changes.push(PlannedChange {
+                    action: PlannedAction::Change,
+                    kind: "volume".to_owned(),
+                    name: volume.clone(),
+                    fields: changed_fields(&old, &new),
+                    effect: "changes its snapshot settings".to_owned(),
+                });
+            }
+            target.policies.insert(volume, update);
+        }
+        Ok(())
+    }
+
+    /// Adds the protection of each volume to the plan, and returns the snapshots to take.
+    pub(super) fn plan_snapshots(
+        &self,
+        owner: &ReleaseOwner,
+        plan: &mut ProjectPlan,
+        target: &mut ProjectSnapshot,
+        no_snapshot: bool,
+    ) -> BTreeMap<String, SnapshotState> {
+        let at_risk = self.existing_volumes_at_risk(owner, target);
+        for (volume, node) in &at_risk {
+            let node_id = node.to_string();
+            if !plan
+                .volumes
+                .iter()
+                .any(|one| one.name == *volume && one.node_id == node_id)
+            {
+                plan.volumes.push(PlannedVolume {
+                    name: volume.clone(),
+                    node: self.node_bindings.name(*node),
+                    node_id,
+                    ..PlannedVolume::default()
+                });
+            }
+        }
+        for volume in self.writable_volumes(target) {
+            if plan.volumes.iter().all(|one| one.name != volume) {
+                plan.warnings.push(format!(
+                    "volume {volume} is unprotected: snapshots do not cover volumes with a separate copy on each node"
+                ));
+            }
+        }
+        let wanted = self.catalog.read().volumes_at_risk(owner, target);
+        for volume in &mut plan.volumes {
+            let Some(node) = volume.node_id.parse().ok().filter(|_| !volume.host_path) else {
+                volume.unprotected = Some("snapshots do not cover bind mounts".to_owned());
+                continue;
+            };
+            let protection = self.protection_after(target, &volume.name, node);
+            volume.unprotected = impossible(&protection);
+            let is_wanted =
+                !no_snapshot && volume.unprotected.is_none() && wanted.contains(&volume.name);
+            volume.snapshot = is_wanted && at_risk.get(&volume.name) == Some(&node);
+            if is_wanted && !volume.snapshot && !volume.new {
+                volume.unprotected =
+                    Some("snapshots begin after Maelstrom has first mounted it".to_owned());
+            } else if let Protection::Failing(cause) = protection {
+                volume.unprotected = Some(format!("its last snapshot failed: {cause}"));
+                target
+                    .optional_snapshots
+                    .extend(volume.snapshot.then(|| volume.name.clone()));
+            }
+        }
+        // A snapshot is optional only if the confirmed plan said so.
+        let optional = serde_json::to_vec(&target.optional_snapshots).unwrap_or_default();
+        plan.base
+            .insert_str(0, &format!("{:08x}", hash64(&optional) >> 32));
+        let planned = plan.volumes.iter().filter(|volume| volume.snapshot);
+        planned
+            .map(|volume| (volume.name.clone(), SnapshotState::Pending))
+            .collect()
+    }
+
+    /// Returns the snapshots to take for a single component, and adds the impossible ones to `notes`.
+    /// None is optional, because the user has seen no plan.
+    pub(in crate::daemon::api) fn component_snapshots(
+        &self,
+        owner: &ReleaseOwner,
+        target: &ProjectSnapshot,
+        notes: &mut Vec<String>,
+    ) -> BTreeMap<String, SnapshotState> {
+        let mut planned = BTreeMap::new();
+        for (volume, node) in self.existing_volumes_at_risk(owner, target) {
+            match impossible(&snapshots::protection(&self.services, &volume, node)) {
+                Some(reason) => notes.push(format!("volume {volume} is unprotected: {reason}")),
+                None => _ = planned.insert(volume, SnapshotState::Pending),
+            }
+        }
+        planned
+    }
+
+    fn existing_volumes_at_risk(
+        &self,
+        owner: &ReleaseOwner,
+        target: &ProjectSnapshot,
+    ) -> BTreeMap<String, NodeId> {
+        let definitions = self.catalog.read();
+        let at_risk = definitions.volumes_at_risk(owner, target);
+        if at_risk.is_empty() {
+            return BTreeMap::new();
+        }
+        let mut owners = snapshots::owners(&definitions);
+        owners.retain(|volume, node| {
+            at_risk.contains(volume)
+                && definitions.volume_claims.expected(*node, volume) != VolumeState::Absent
+        });
+        owners
+    }
+
+    fn writable_volumes(&self, target: &ProjectSnapshot) -> BTreeSet<String> {
+        let (definitions, components) = (self.catalog.read(), target.components.iter());
+        components
+            .filter_map(|(name, wanted)| definitions.wanted(name, wanted).ok())
+            .flat_map(|component| component.writable_volumes())
+            .collect()
+    }
+
+    /// A volume's protection under the settings in `target`. Failures under other settings are ignored.
+    fn protection_after(&self, target: &ProjectSnapshot, volume: &str, node: NodeId) -> Protection {
+        let old = self.catalog.read().snapshot_policies.get(volume);
+        let new = target
+            .policies
+            .get(volume)
+            .and_then(|update| old.updated(update).ok());
+        let Some(new) = new.filter(|new| *new != old) else {
+            return snapshots::protection(&self.services, volume, node);
+        };
+        let support = self
+            .view
+            .status()
+            .nodes
+            .get(&node)
+            .map(|info| info.snapshots);
+        let node = (node, support.unwrap_or_default());
+        SnapshotHistory::default().protection(&new, node, &BTreeSet::new(), Clock::wall())
+    }
+}
+
+/// The reason why no snapshot can be attempted, if there is one.
+fn impossible(protection: &Protection) -> Option<String> {
+    match protection {
+        Protection::Disabled => Some("its snapshots are turned off".to_owned()),
+        Protection::Unsupported(support) => Some(format!("{support} on its node")),
+        Protection::Protected
+        | Protection::Pending
+        | Protection::LocalOnly
+        | Protection::Failing(_)
+        | Protection::Overdue(_) => None,
+    }
+}
+
+/// Omits the text of the dump command, which may contain a password.
+fn changed_fields(old: &SnapshotPolicy, new: &SnapshotPolicy) -> Vec<String> {
+    let (
+        from,
+        PolicyUpdate {
+            every,
+            keep,
+            max_freeze,
+            command,
+        },
+    ) = (new.diff(old), old.diff(new));
+    [
+        ("every", from.every, every),
+        ("keep", from.keep, keep),
+        ("max_freeze", from.max_freeze, max_freeze),
+    ]
+    .into_iter()
+    .filter_map(|(field, from, to)| Some(format!("{field}: {} -> {}", from?, to?)))
+    .chain(command.map(|_| "command".to_owned()))
+    .collect()
+}

@@ -1,0 +1,123 @@
+//! Takes a release's volume snapshots, one volume group at a time. The running operation is recorded
+//! in the release, so any node can report its progress or take over.
+
+use std::time::Duration;
+
+use super::{ROW_TIMEOUT, ReleaseController, ReleaseProgress};
+use crate::admin::api::OperationState;
+use crate::base::clock::Clock;
+use crate::daemon::rpc::RpcError;
+use crate::daemon::rpc::releases::GetLockHolder;
+use crate::daemon::rpc::snapshots::{GetOperation, StartSnapshot};
+use crate::daemon::snapshots::{self, operation::INTERRUPTED};
+use crate::deploy::release::{ReleaseFailure, SnapshotState, Stage};
+use crate::model::snapshot::Trigger;
+use crate::registry::edit::EditError;
+use crate::registry::rows::projects::ObservedRelease;
+use crate::registry::rows::releases::ProjectSnapshot;
+
+/// How long transient errors are retried. Covers a restart or upgrade of the volume's node.
+const RETRY_TIMEOUT: Duration = ROW_TIMEOUT;
+
+/// The new state of some volumes. `None` if there is nothing to record yet.
+type Update = Option<(Vec<String>, SnapshotState)>;
+
+impl ReleaseProgress {
+    /// Starts or polls the next snapshot. `waited` is the time since the last successful poll.
+    pub(super) async fn snapshot(
+        &mut self,
+        context: &ReleaseController,
+        observed: &ObservedRelease,
+        target: &ProjectSnapshot,
+        waited: Duration,
+    ) -> Result<(), EditError> {
+        let Some((volume, state)) = observed.project.release.next_snapshot() else {
+            return Ok(());
+        };
+        let update = match poll(context, observed, volume, state).await {
+            Ok(update) => update,
+            Err(_) if waited < RETRY_TIMEOUT => return Ok(()),
+            Err(cause) => Some((vec![volume.clone()], finished(Err(cause)))),
+        };
+        // A slow snapshot must not use up the timeout of the lock confirmation that follows it.
+        self.waiting_since = Some(context.clock.mono());
+        let Some((volumes, state)) = update else {
+            return Ok(());
+        };
+        let edit = if let Some(Err(cause)) = state.result()
+            && !target.optional_snapshots.contains(volume)
+        {
+            let text = format!(
+                "the pre-release snapshot of volume {volume} failed: {cause}; to deploy without a snapshot, add --no-snapshot"
+            );
+            observed.enter(Stage::GoingBack(ReleaseFailure {
+                component: None,
+                text,
+            }))
+        } else {
+            observed.with(None, move |_, project| {
+                for (volume, current) in &mut project.release.snapshots {
+                    if volumes.contains(volume) && current.result().is_none() {
+                        current.clone_from(&state);
+                    }
+                }
+            })
+        };
+        context.writer.edit(edit).await.map(drop)
+    }
+}
+
+/// Polls the volume's operation, or starts one if its node has none. Errors are transient.
+async fn poll(
+    context: &ReleaseController,
+    observed: &ObservedRelease,
+    volume: &str,
+    state: &SnapshotState,
+) -> Result<Update, String> {
+    let (cluster, only) = (&context.cluster, vec![volume.to_owned()]);
+    let unavailable =
+        |node, error: RpcError| format!("node {} is unavailable ({error})", cluster.name(node));
+    if let SnapshotState::Running { node, operation } = state {
+        let response = cluster.call(*node, &GetOperation(operation.clone())).await;
+        if let Some(view) = response.map_err(|error| unavailable(*node, error))? {
+            let cause = view.error.unwrap_or_default();
+            return match (view.state, view.snapshot) {
+                (OperationState::Running, _) => Ok(None),
+                (OperationState::Succeeded, Some(id)) => Ok(Some((view.volumes, finished(Ok(id))))),
+                _ if cause.starts_with(INTERRUPTED) => Err(cause),
+                _ => Ok(Some((only, finished(Err(cause))))),
+            };
+        }
+    }
+    let node = snapshots::owners(&context.catalog.read()).remove(volume);
+    let node = node.ok_or("the volume is no longer bound to a node")?;
+    // The node needs the snapshot settings that were written with this release, and a competing
+    // release must finish its migration first.
+    let request = GetLockHolder(observed.project.members.components.clone());
+    let holder = cluster.call(node, &request).await;
+    match holder.map_err(|error| unavailable(node, error))? {
+        Some(holder) if holder.release == observed.project.release.id => {}
+        Some(_) => return Ok(None),
+        None => {
+            let name = cluster.name(node);
+            return Err(format!(
+                "the release has not replicated to node {name}, whose disk may be full"
+            ));
+        }
+    }
+    let request = StartSnapshot {
+        volumes: [volume.to_owned()].into(),
+        trigger: Trigger::Release,
+    };
+    let started = cluster.call(node, &request).await;
+    let started = started.map_err(|error| unavailable(node, error))?;
+    let operation = started.map_err(|error| error.message)?.id;
+    Ok(Some((only, SnapshotState::Running { node, operation })))
+}
+
+fn finished(result: Result<String, String>) -> SnapshotState {
+    SnapshotState::Finished {
+        at: Clock::wall(),
+        result,
+    }
+}
