@@ -126,6 +126,24 @@ impl Context {
         ))
     }
 
+    /// Asks for confirmation, unless `yes` is set.
+    pub(crate) fn require_confirmation(&self, prompt: &str, yes: bool) -> Result<(), Failure> {
+        if yes {
+            return Ok(());
+        }
+        if !io::stdin().is_terminal() {
+            return Err(
+                Failure::usage("this needs a confirmation, but stdin is not a terminal")
+                    .hint("nothing was changed; add --yes to confirm"),
+            );
+        }
+        if self.confirm(&format!("{prompt} [y/N] "))? {
+            Ok(())
+        } else {
+            Err(Failure::new(Exit::Failure, "nothing was changed"))
+        }
+    }
+
     /// Prints a value in the selected format: `name` for `-o name`, `text` for human-readable
     /// output.
     pub(crate) fn show(

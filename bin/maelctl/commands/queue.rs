@@ -1,13 +1,11 @@
 //! `maelctl queue`: subcommands for the queues that event sources consume, with the shared selector
-//! flags and confirmation prompt.
-
-use std::io::IsTerminal as _;
+//! flags.
 
 use clap::Subcommand;
 use maelstrom::base::id::SourceName;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::names;
 
 mod ls;
@@ -58,24 +56,6 @@ pub(crate) struct QueueSelector {
     /// Event source that consumes the queue (required if the queue name is ambiguous)
     #[arg(long, value_name = "NAME", add = names::sources())]
     source: Option<SourceName>,
-}
-
-/// Asks for confirmation, unless `yes` is set.
-fn confirm(prompt: &str, yes: bool, context: &Context) -> Result<(), Failure> {
-    if yes {
-        return Ok(());
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(
-            Failure::usage("this needs a confirmation, but stdin is not a terminal")
-                .hint("nothing was changed; add --yes to confirm"),
-        );
-    }
-    if context.confirm(&format!("{prompt} [y/N] "))? {
-        Ok(())
-    } else {
-        Err(Failure::new(Exit::Failure, "nothing was changed"))
-    }
 }
 
 /// Pluralizes a count: `1 message`, `2 messages`.

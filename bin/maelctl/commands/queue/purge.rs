@@ -2,7 +2,7 @@
 
 use maelstrom::admin::api::PurgeQuery;
 
-use super::{QueueSelector, confirm, messages};
+use super::{QueueSelector, messages};
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -28,10 +28,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     } else {
         "queue"
     };
-    confirm(
+    context.require_confirmation(
         &format!("Delete all messages of {what} {queue}? This cannot be undone."),
         args.yes,
-        context,
     )?;
     let query = PurgeQuery {
         source: source.clone(),

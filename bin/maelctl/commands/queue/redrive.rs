@@ -2,7 +2,7 @@
 
 use maelstrom::admin::api::{RedriveQuery, RedriveResponse};
 
-use super::{QueueSelector, confirm, messages};
+use super::{QueueSelector, messages};
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -34,10 +34,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let amount = args
         .max
         .map_or_else(|| "all".to_owned(), |max| format!("up to {max}"));
-    confirm(
+    context.require_confirmation(
         &format!("Move {amount} dead letters back to queue {queue}?"),
         args.yes,
-        context,
     )?;
     let mut moved = 0;
     let redriven = loop {
