@@ -483,6 +483,7 @@ impl Activation {
                 let is_target = |candidate: &scale_down::DrainCandidate<'_>| *candidate.id == id;
                 self.drain_where(now.mono, &StopReason::OperatorRequest, out, is_target);
             }
+            ActivationInput::ResetBackoff => self.starts.redefined(),
             ActivationInput::Evict(id, by) => self.evict(&id, &by, now, out),
             ActivationInput::Preempt(id, by) => self.preempt(&id, by, now.mono, out),
             ActivationInput::SampleUsage => self.sample_usage(now.mono, out),

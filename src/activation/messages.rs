@@ -113,6 +113,8 @@ pub enum ActivationInput {
     TooLarge,
     /// An operator requested termination of this instance.
     Terminate(InstanceId),
+    /// The component's volumes were restored, so earlier start failures no longer apply.
+    ResetBackoff,
     /// Stop an unused instance: the named component needs its memory.
     Evict(InstanceId, ComponentName),
     /// Drain an instance even if it is busy: the named component needs memory for its first one.

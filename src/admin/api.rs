@@ -19,6 +19,7 @@ mod paths;
 mod project;
 mod query;
 mod queue;
+mod restore;
 mod rollout;
 mod schedule;
 mod snapshot;
@@ -53,6 +54,10 @@ pub use query::{
 };
 pub use queue::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,
+};
+pub use restore::{
+    ImportQuery, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep, RestoredVolume,
+    VolumeContent,
 };
 pub use rollout::{
     BakeView, NodePlacementView, PlacementPlanView, RevisionOutcome, RevisionView, RolloutNode,

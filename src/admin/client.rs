@@ -30,6 +30,7 @@ mod http_client;
 mod offsite;
 mod port_owner;
 mod projects;
+mod restore;
 mod snapshots;
 mod ssh;
 mod stream;

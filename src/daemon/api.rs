@@ -54,6 +54,7 @@ mod port_forward;
 mod projects;
 mod queue_service;
 mod queues;
+mod restore;
 mod rollouts;
 mod rotation;
 mod schedules;
@@ -202,6 +203,8 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(snapshots::start_snapshot))
         .routes(routes!(snapshots::set_snapshot_policy))
         .routes(routes!(snapshots::get_operation))
+        .routes(routes!(restore::plan_restore))
+        .routes(routes!(restore::start_restore))
         .routes(routes!(volumes::remove_volume))
         .routes(routes!(volumes::accept_volume))
         .routes(routes!(volume_moves::get_move, volume_moves::move_volume))
@@ -255,6 +258,8 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(projects::undo_project))
         .routes(routes!(rollouts::undo_component))
         .routes(routes!(blobs::put_blob))
+        .routes(routes!(restore::export_volume))
+        .routes(routes!(restore::import_volume))
         .routes(routes!(calls::get_call, calls::end_call))
         .routes(routes!(invoke::invoke))
         .routes(routes!(port_forward::connect_to_component))

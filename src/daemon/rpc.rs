@@ -116,6 +116,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<pollers::ListQueueErrors>(&services.queue_statuses)
         .route::<releases::GetLockHolder>(&services.catalog)
         .route::<snapshots::GetOperation>(services)
+        .route::<snapshots::StartRestore>(services)
         .route::<snapshots::StartSnapshot>(services)
         .route::<volume_moves::GetMove>(services)
         .route::<volume_moves::StartMove>(services)

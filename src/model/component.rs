@@ -39,6 +39,7 @@ pub use node_binding::NodeBinding;
 pub use privileges::User;
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
+pub use volumes::check_name as check_volume_name;
 
 /// A validated component definition.
 ///

@@ -12,7 +12,9 @@ use crate::output::{bytes, optional};
 
 pub(super) mod move_to;
 pub(crate) mod operation;
+mod restore;
 mod snapshot;
+mod transfer;
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -33,6 +35,12 @@ pub(crate) enum Volume {
     Snapshot(snapshot::TakeArgs),
     /// List snapshots
     Snapshots(snapshot::ListArgs),
+    /// Restore or clone volumes from snapshots
+    Restore(restore::Args),
+    /// Write the contents of a volume to a tar archive
+    Export(transfer::ExportArgs),
+    /// Create a volume or replace its contents from a tar archive
+    Import(transfer::ImportArgs),
     /// Change the snapshot schedule, retention or method of a volume
     Set(snapshot::SetArgs),
     /// Move a volume and the components that mount it to another node
@@ -77,6 +85,9 @@ pub(crate) async fn run(command: Volume, context: &Context) -> Result<(), Failur
         Volume::Ls => list(context).await,
         Volume::Snapshot(args) => snapshot::take(&args, context).await,
         Volume::Snapshots(args) => snapshot::list(&args, context).await,
+        Volume::Restore(args) => restore::run(&args, context).await,
+        Volume::Export(args) => transfer::export(&args, context).await,
+        Volume::Import(args) => transfer::import(&args, context).await,
         Volume::Set(args) => snapshot::set(args, context).await,
         Volume::Move(args) => move_to::run(&args, context).await,
         Volume::Accept(args) => accept(&args, context).await,

@@ -173,3 +173,19 @@ fn planned_instance_starts_after_operator_stop_cooldown() {
     harness.pass(Duration::from_secs(2));
     assert_eq!(harness.starts().len(), 1);
 }
+
+#[test]
+fn restore_resets_the_start_backoff() {
+    let mut harness = Harness::new(|c| c.min_instances = 1);
+    harness.target(1, 1);
+    let id = harness.starts().pop().expect("a start");
+    harness.handle_input(ActivationInput::StartFailed {
+        id,
+        phase: Phase::Start,
+        reason: "volume data is missing".into(),
+        log: Vec::new(),
+    });
+    assert!(harness.starts().is_empty());
+    harness.handle_input(ActivationInput::ResetBackoff);
+    assert_eq!(harness.starts().len(), 1);
+}

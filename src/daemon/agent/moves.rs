@@ -30,13 +30,13 @@ pub(crate) mod source;
 pub(crate) mod target;
 
 /// The largest frame in bytes.
-const FRAME_MAX: usize = 1 << 20;
+pub(crate) const FRAME_MAX: usize = 1 << 20;
 
 /// Timeout for a transfer that makes no progress. A busy disk can stall for seconds.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for each non-transfer step: pulling images, stopping instances or flushing the disk.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Timeout for acquiring the move lock, whose holder may just be cleaning up.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -88,7 +88,7 @@ impl VolumeMover {
         move_lock.await.map_err(|_| MoveError::Busy)
     }
 
-    fn copier(&self) -> Result<&VolumeCopier, MoveError> {
+    pub(crate) fn copier(&self) -> Result<&VolumeCopier, MoveError> {
         self.copier.as_ref().ok_or(MoveError::Unsupported)
     }
 
@@ -107,7 +107,7 @@ impl VolumeMover {
     }
 
     /// Removes a move's temporary Docker resources. On failure, the next move retries.
-    async fn clear(&self) {
+    pub(crate) async fn clear(&self) {
         if let Some(copier) = &self.copier
             && let Err(error) = copier.clear().await
         {
@@ -116,7 +116,7 @@ impl VolumeMover {
     }
 
     /// Resolves when `node` is down or has left, well before its stream would fail.
-    async fn gone(&self, node: NodeId) {
+    pub(crate) async fn gone(&self, node: NodeId) {
         while self.view.status().nodes.contains_key(&node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -124,7 +124,7 @@ impl VolumeMover {
 }
 
 /// Runs `work` with the timeout `limit`. `step` names the operation in the timeout error.
-pub(super) async fn within<T, E: From<StepTimeout>>(
+pub(crate) async fn within<T, E: From<StepTimeout>>(
     limit: Duration,
     step: &'static str,
     work: impl Future<Output = Result<T, E>>,
@@ -133,7 +133,10 @@ pub(super) async fn within<T, E: From<StepTimeout>>(
     tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
-async fn write_frame(send: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), MoveError> {
+pub(crate) async fn write_frame(
+    send: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+) -> Result<(), MoveError> {
     let write = async {
         send.write_u32(bytes.len() as u32).await?;
         send.write_all(bytes).await
@@ -142,7 +145,7 @@ async fn write_frame(send: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Resu
     within(STALL_TIMEOUT, "sending a part of the copy", write).await
 }
 
-async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, MoveError> {
+pub(crate) async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, MoveError> {
     let length = receive.read_u32().await.map_err(MoveError::Disconnected)? as usize;
     if length > FRAME_MAX {
         return Err(MoveError::FrameTooLarge(length));

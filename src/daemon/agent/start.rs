@@ -235,7 +235,7 @@ pub(crate) fn start(
         missed,
         disk: registry.disk.clone(),
     };
-    services.run(config, node, joining, inbox, workers, shutdown)
+    Arc::new(services).run(config, node, joining, inbox, workers, shutdown)
 }
 
 /// The node task's input channels, other than those for peers and the catalog.
@@ -284,7 +284,7 @@ fn new_node(
 impl Services {
     /// Starts the node task, and serves the requests that other nodes forward.
     fn run(
-        self,
+        self: Arc<Self>,
         config: &Config,
         node: Node,
         joining: JoinContext,
@@ -331,12 +331,13 @@ impl Services {
             moves: Arc::clone(&self.moves),
             name: config.name.clone(),
             repositories: Arc::clone(&self.snapshots.store),
+            services: Arc::downgrade(&self),
             sessions: Arc::clone(&self.sessions),
         });
         let serve = streams::serve(self.cluster.clone(), server, peer_requests.clone());
         telemetry::spawn_critical("peer requests", serve);
         AgentHandle {
-            services: Arc::new(self),
+            services: self,
             task,
             is_planned,
             fatal,

@@ -2,9 +2,10 @@
 //! stream that is not a forwarded event starts with a [`StreamRequest`].
 
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::Services;
 use super::blobs::ClusterBlobs;
 use super::moves::{self, VolumeMover};
 use super::sessions::ExecSessions;
@@ -14,6 +15,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::logs;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::daemon::snapshots::store::RepositoryStore;
+use crate::daemon::snapshots::transfer;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::{
     Forwarder, IncomingRpc, OpenStreamFuture, PeerStream, PeerStreamOpener, StreamHandoff,
@@ -65,6 +67,8 @@ pub(crate) struct PeerStreamServer {
     pub(crate) moves: Arc<VolumeMover>,
     pub(crate) name: NodeName,
     pub(crate) repositories: Arc<RepositoryStore>,
+    /// Upgraded only by requests that end when shutdown begins.
+    pub(crate) services: Weak<Services>,
     pub(crate) sessions: Arc<ExecSessions>,
 }
 
@@ -127,6 +131,11 @@ async fn handle_stream_request(
             Arc::clone(&server.repositories)
                 .serve(request, stream)
                 .await;
+        }
+        Some(StreamRequest::Archive) => {
+            if let Some(services) = server.services.upgrade() {
+                transfer::serve(services, stream).await;
+            }
         }
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
         Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,

@@ -6,6 +6,7 @@
 mod definitions;
 mod endpoints;
 mod tls;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;

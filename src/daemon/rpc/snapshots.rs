@@ -1,4 +1,4 @@
-//! RPCs that take volume snapshots and report the progress of volume operations.
+//! RPCs that take and restore volume snapshots, and report the progress of volume operations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcResult};
-use crate::admin::api::{ApiError, OperationView};
+use crate::admin::api::{ApiError, OperationView, RestoreQuery, RestoreStep};
 use crate::daemon::agent::Services;
 use crate::daemon::snapshots;
 use crate::model::snapshot::Trigger;
@@ -37,6 +37,24 @@ impl Rpc for StartSnapshot {
                 let created = snapshots::create(&services, &lock, self.trigger, &progress).await;
                 created.map(drop)
             }))
+    }
+}
+
+/// Starts a restore whose target is the receiving node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StartRestore {
+    pub(crate) step: RestoreStep,
+    pub(crate) options: RestoreQuery,
+}
+
+impl Rpc for StartRestore {
+    const METHOD: &'static str = "start_restore";
+    const TIMEOUT: Duration = StartSnapshot::TIMEOUT;
+    type Response = Result<OperationView, ApiError>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        Ok(snapshots::restore::start(&services, self, None))
     }
 }
 

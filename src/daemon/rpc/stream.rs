@@ -38,6 +38,8 @@ pub(crate) enum StreamRequest {
     KeepBlobs(Artifact),
     /// Opens a session with a snapshot repository.
     Repository(SessionRequest),
+    /// Exports or imports a volume as a tar archive.
+    Archive,
 }
 
 /// A request to run a command in an instance on the receiving node.

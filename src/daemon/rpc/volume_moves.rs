@@ -211,7 +211,7 @@ async fn check_host_paths(
 
 /// The reason why a component cannot follow its volumes to another node.
 #[derive(Debug, thiserror::Error)]
-enum FitError {
+pub(crate) enum FitError {
     #[error("{0} also keeps data in a folder of its node")]
     BindMount(ComponentName),
     #[error("{component} cannot run there: node {node} {reason}")]
@@ -223,7 +223,7 @@ enum FitError {
 }
 
 /// Checks that a component could run on `node` if it were bound there.
-fn check_fit(
+pub(crate) fn check_fit(
     services: &Services,
     component: &Component,
     node: NodeId,

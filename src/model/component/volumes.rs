@@ -181,7 +181,8 @@ pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> 
 }
 
 /// Validates a volume or network name.
-pub(super) fn check_name(text: &str) -> Result<String, ValueError> {
+/// Validates a name for the container runtime, such as that of a volume.
+pub fn check_name(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     let fits = text.len() <= 255
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())

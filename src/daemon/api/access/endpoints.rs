@@ -97,6 +97,9 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "queues/{name}/purge", Admin, Cluster),
     ("POST", "queues/{name}/redrive", Admin, Cluster),
     ("GET", "rates", View, Cluster),
+    // The handlers of restores, exports and imports authorize each volume.
+    ("POST", "restores", Deploy, Cluster),
+    ("POST", "restores/plan", Deploy, Cluster),
     ("GET POST", "rotation", Admin, Cluster),
     ("GET", "snapshots", View, Cluster),
     ("GET", "sources", View, Cluster),
@@ -117,6 +120,8 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "volumes/{name}/snapshots", Deploy, Cluster),
     ("DELETE", "volumes/{name}", Admin, Cluster),
     ("POST", "volumes/{name}/accept", Admin, Cluster),
+    ("POST", "volumes/{name}/export", Deploy, Cluster),
+    ("POST", "volumes/{name}/import", Deploy, Cluster),
     ("GET", "volumes/{name}/move", View, Cluster),
     ("POST", "volumes/{name}/move", Admin, Cluster),
 ];
@@ -222,6 +227,8 @@ pub(super) fn authorize(
         "volumes/{name}" => (Subject::Volume(name), "removed"),
         "volumes/{name}/snapshots" => (Subject::Volume(name), "a snapshot was requested"),
         "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
+        "volumes/{name}/export" => (Subject::Volume(name), "an export was started"),
+        "volumes/{name}/import" => (Subject::Volume(name), "an import was started"),
         "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
         _ => return Ok(None),
     };

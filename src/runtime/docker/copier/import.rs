@@ -45,12 +45,10 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Keeps [`VolumeCopier::clear`] out of the exchanges of a canceled [`VolumeCopier::keep`].
 static EXCHANGE: Mutex<()> = Mutex::new(());
 
-/// An import that ends with [`VolumeCopier::keep`] or [`VolumeCopier::clear`].
+/// An import that [`VolumeCopier::keep`] has not committed yet.
 #[derive(Debug)]
 pub struct PendingImport {
     targets: BTreeMap<String, Target>,
-    /// The container that created the missing volumes.
-    helper: Option<String>,
 }
 
 impl PendingImport {
@@ -105,7 +103,7 @@ impl Target {
 
 impl VolumeCopier {
     /// Prepares to replace these volumes, which may be in use. Missing ones are created without the
-    /// ownership marker. The caller holds the move lock, and calls [`Self::clear`] after a failure.
+    /// ownership marker. The caller holds the move lock, and calls [`Self::clear`] at the end.
     ///
     /// # Errors
     /// A volume is not accessible or cannot be created.
@@ -118,11 +116,10 @@ impl VolumeCopier {
                 missing.push(name.clone());
             }
         }
-        let mut helper = None;
         if !missing.is_empty() {
-            helper = Some(self.create_helper(&missing, None).await?);
+            self.create_helper(&missing, None).await?;
         }
-        self.create_targets(names, helper).await
+        self.create_targets(names).await
     }
 
     /// Begins an import, and fills it with the output of [`Self::export`] for the same names.
@@ -159,7 +156,7 @@ impl VolumeCopier {
         if on_disk(move || Some(live?.metadata().ok()?.uid())).await != Some(Some(0)) {
             return self.upload(&helper, archive).await;
         }
-        let import = self.create_targets(&names, Some(helper)).await?;
+        let import = self.create_targets(&names).await?;
         let (tree, prefix) = (import.dir(name).join("data"), Path::new(VOLUMES).join(name));
         consume(archive, ByteCounter::default(), move |input, cancel| {
             extract(input, &tree, Origin::Seed(&prefix), cancel)
@@ -168,8 +165,9 @@ impl VolumeCopier {
         self.keep(import).await
     }
 
-    /// Durably replaces the content of the volumes with the imported trees, and deletes the old
-    /// content. Each volume is replaced atomically. The caller keeps containers from using them.
+    /// Durably replaces the content of the volumes with the imported trees. Each volume is replaced
+    /// atomically, and the caller keeps containers from using them. The old content is left to
+    /// [`Self::clear`], so that deleting it does not prolong the downtime.
     ///
     /// # Errors
     /// A container writes to a volume, or the data could not be persisted.
@@ -184,19 +182,11 @@ impl VolumeCopier {
                 container: writer.container,
             });
         }
-        blocking(move |cancel| commit(&targets, cancel)).await?;
-        // The volumes have been replaced, so a failure to clean up must not fail the import.
-        if let Some(helper) = import.helper
-            && let Err(error) = self.remove_helper(&helper).await
-        {
-            tracing::warn!(%error, helper, "cannot remove the helper container of an import");
-        }
-        self.remove_import_dirs().await;
-        Ok(())
+        blocking(move |cancel| commit(&targets, cancel)).await
     }
 
-    /// Undoes this node's uncommitted imports, including those of a previous daemon. Never removes a
-    /// volume that existed before its import.
+    /// Undoes this node's uncommitted imports and deletes what committed ones have replaced, also for
+    /// a previous daemon. Never removes a volume that existed before its import.
     ///
     /// # Errors
     /// Docker fails to remove a helper container or a volume.
@@ -204,7 +194,7 @@ impl VolumeCopier {
         self.remove_import_dirs().await;
         let filter = vec![format!("{LABEL_IMPORT}={}", self.0.owner.node)];
         for helper in events::list_labelled(&self.0, filter).await? {
-            // If a concurrent commit already removed the helper, this call fails and the volumes
+            // If a concurrent upload already removed the helper, this call fails and the volumes
             // are preserved.
             self.remove_helper(&helper.id.unwrap_or_default()).await?;
             for mount in helper.mounts.unwrap_or_default() {
@@ -230,18 +220,14 @@ impl VolumeCopier {
         format!("import-{}", self.0.owner.node)
     }
 
-    async fn create_targets(
-        &self,
-        names: &[String],
-        helper: Option<String>,
-    ) -> Result<PendingImport, CopyError> {
+    async fn create_targets(&self, names: &[String]) -> Result<PendingImport, CopyError> {
         let mut targets = BTreeMap::new();
         for name in names {
             let (live, imports) = (self.data_dir(name).await?, self.imports_name());
             let target = blocking(move |_| Ok(Target::create(live, &imports)?)).await?;
             targets.insert(name.clone(), target);
         }
-        Ok(PendingImport { targets, helper })
+        Ok(PendingImport { targets })
     }
 
     /// Deletes uncommitted and replaced trees. What cannot be deleted must not block other imports.

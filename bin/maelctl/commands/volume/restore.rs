@@ -1,0 +1,311 @@
+//! `maelctl volume restore`: shows a restore plan, asks for confirmation, and executes the plan.
+
+use maelstrom::admin::api::{
+    InstanceView, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
+    RestoredVolume, VolumeContent, rfc3339,
+};
+use maelstrom::model::instance::InstanceState;
+
+use super::operation;
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::time_spec::{self, TimeSpec};
+use crate::wait::WaitOptions;
+use crate::{interrupt, names};
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl volume restore pgdata                        # from the latest snapshot
+  maelctl volume restore pgdata --at 2h                # from at least two hours ago
+  maelctl volume restore pgdata --as staging_pgdata    # clone the volume
+  maelctl volume restore --project shop
+  maelctl volume restore --from node1                  # after losing node1
+";
+
+const AFTER_HELP: &str = "\
+    The command shows a plan and asks for confirmation. If the volume's node is available, the \
+    volume is restored in place, and a snapshot of the replaced data lets you undo the restore. \
+    Otherwise, the components that mount the volume move to another node, where all of their \
+    volumes are restored. A volume counts as lost if it is missing or its node is unavailable. You \
+    can safely repeat an interrupted restore. If only some volumes are restored, maelctl exits with \
+    code 9.";
+
+/// Number of polls (about 20 s) for which start failures are tolerated, because a component may
+/// depend on another one that is still starting.
+const FAILED_POLLS_MAX: u32 = 100;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = EXAMPLES,
+    after_help = AFTER_HELP,
+    group = clap::ArgGroup::new("selection").required(true)
+)]
+pub(crate) struct Args {
+    /// Names of the volumes
+    #[arg(value_name = "VOLUME", group = "selection", add = names::volumes())]
+    volumes: Vec<String>,
+    /// Restore a project's lost volumes, or all of its volumes if none is lost or --at is given
+    #[arg(long, value_name = "NAME", group = "selection", add = names::projects())]
+    project: Option<String>,
+    /// Restore the lost volumes of this node
+    #[arg(long, value_name = "NODE", group = "selection", add = names::nodes())]
+    from: Option<String>,
+    /// Restore all lost volumes
+    #[arg(long, group = "selection")]
+    all: bool,
+    /// Snapshot ID, or a time such as 2h or "yesterday 14:05" to use the last snapshot up to then
+    #[arg(long, value_name = "ID|TIME")]
+    at: Option<String>,
+    /// Restore into a new volume with this name, and leave the original volume unchanged
+    #[arg(long = "as", value_name = "NAME", conflicts_with_all = ["project", "from", "all"])]
+    clone_as: Option<String>,
+    /// Recreate lost volumes that have no snapshot as empty volumes
+    #[arg(long)]
+    allow_empty: bool,
+    /// Show the plan without restoring anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    options: RestoreOptions,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct RestoreOptions {
+    /// Name or ID of the target node (default: the volume's node if it is available)
+    #[arg(long, value_name = "NODE", add = names::nodes())]
+    pub(super) on: Option<String>,
+    /// Proceed even if a majority of the nodes is not reachable
+    #[arg(long)]
+    pub(super) force: bool,
+    /// Replace existing data without taking a snapshot of it first
+    #[arg(long)]
+    pub(super) no_snapshot: bool,
+    /// Skip the confirmation prompt
+    #[arg(short, long)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) wait: WaitOptions,
+}
+
+pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let options = &args.options;
+    let time = args.at.as_deref().and_then(parse_time);
+    let (_, time) = time_spec::range(None, time, context.now)?;
+    let selector = RestoreSelector {
+        volumes: args.volumes.clone(),
+        project: args.project.clone(),
+        from: args.from.clone(),
+        all: args.all,
+        at: time.map(rfc3339).or_else(|| args.at.clone()),
+        node: options.on.clone(),
+        clone_as: args.clone_as.clone(),
+        import: false,
+        allow_empty: args.allow_empty,
+        force: options.force,
+    };
+    let mut plan = context.client.plan_restore(&selector).await?;
+    print_plan(&plan, options, context);
+    if plan.steps.is_empty() {
+        return context.show(
+            &plan,
+            "",
+            "no selected volume is lost, so nothing was restored",
+        );
+    }
+    if args.dry_run {
+        return show_result(&plan, "would be restored", context);
+    }
+    if args.clone_as.is_none() {
+        context.require_confirmation("Restore these volumes?", options.yes)?;
+    }
+
+    let query = RestoreQuery {
+        force: options.force,
+        no_snapshot: options.no_snapshot,
+    };
+    let steps = std::mem::take(&mut plan.steps);
+    let restored = context
+        .each(&steps, async |step| {
+            let started = context.client.start_restore(step, query).await?;
+            watch(started, &step.volumes, context).await?;
+            plan.steps.push(step.clone());
+            Ok(())
+        })
+        .await;
+    if !plan.steps.is_empty() {
+        show_result(&plan, "restored", context)?;
+    }
+    restored?;
+    // Wait only after the last step, because a component may depend on one of a later step.
+    wait_until_ready(&plan, options.wait, context).await?;
+    if plan.skipped.is_empty() {
+        Ok(())
+    } else {
+        Err(
+            Failure::new(Exit::Partial, "some volumes were not restored")
+                .hint(plan.skipped.join("\n")),
+        )
+    }
+}
+
+/// Parses `--at` as a time. Snapshot IDs such as `1234567d` or `20260131` would also parse as one.
+fn parse_time(text: &str) -> Option<TimeSpec> {
+    let is_id = text.len() >= 6 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    text.parse().ok().filter(|_| !is_id)
+}
+
+pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: &Context) {
+    for step in &plan.steps {
+        let to = &step.node;
+        for volume in &step.volumes {
+            let (content, loss) = match &volume.content {
+                VolumeContent::Snapshot {
+                    id,
+                    created_at,
+                    verified_at,
+                    ..
+                } => (
+                    format!("snapshot {id} ({} old)", context.ago(created_at)),
+                    format!(
+                        "changes from the last {} are lost",
+                        context.ago(verified_at)
+                    ),
+                ),
+                VolumeContent::Archive => (
+                    "archive".to_owned(),
+                    "the current data is replaced".to_owned(),
+                ),
+                VolumeContent::Empty => (
+                    "no snapshot, starts empty".to_owned(),
+                    "all data is lost".to_owned(),
+                ),
+            };
+            let effect = match &volume.from {
+                None => format!("new volume on node {to}"),
+                Some(from) if from == to => format!("in place on node {to}; {loss}"),
+                Some(from) => format!("from node {from} to node {to}; {loss}"),
+            };
+            context.print_status(&format!("volume {}: {content}, {effect}", volume.name));
+        }
+        if !step.components.is_empty() {
+            let components = step.components.join(", ");
+            context.print_status(&format!(
+                "components that restart on node {to}: {components}"
+            ));
+        }
+    }
+    for reason in &plan.skipped {
+        context.print_status(&format!("skipped: {reason}"));
+    }
+    for warning in &plan.warnings {
+        context.print_status(&format!("warning: {warning}"));
+    }
+    if options.no_snapshot {
+        context.print_status("warning: with --no-snapshot, replaced data cannot be recovered");
+    }
+}
+
+/// Shows the progress of a restore and, if it has replaced data, how to undo it.
+pub(super) async fn watch(
+    started: OperationView,
+    volumes: impl IntoIterator<Item = &RestoredVolume>,
+    context: &Context,
+) -> Result<(), Failure> {
+    let finished = operation::watch(context, started).await?;
+    if let Some(id) = &finished.snapshot {
+        let replaced = volumes
+            .into_iter()
+            .filter(|volume| !volume.lost && volume.from.as_ref() == Some(&finished.node));
+        let names = Vec::from_iter(replaced.map(|volume| volume.name.as_str())).join(" ");
+        context.print_status(&format!(
+            "to undo this, run `maelctl volume restore {names} --at {id}`"
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn show_result(
+    plan: &RestorePlan,
+    verb: &str,
+    context: &Context,
+) -> Result<(), Failure> {
+    let (mut names, mut lines) = (Vec::new(), Vec::new());
+    for step in &plan.steps {
+        for volume in &step.volumes {
+            let note = if volume.content == VolumeContent::Empty {
+                " (empty)"
+            } else {
+                ""
+            };
+            names.push(volume.name.as_str());
+            lines.push(format!(
+                "volume {} {verb} on node {}{note}",
+                volume.name, step.node
+            ));
+        }
+    }
+    context.show(plan, names.join("\n"), lines.join("\n"))
+}
+
+/// Waits until the components that should be running are ready on their target nodes.
+pub(super) async fn wait_until_ready(
+    plan: &RestorePlan,
+    wait: WaitOptions,
+    context: &Context,
+) -> Result<(), Failure> {
+    for step in &plan.steps {
+        for name in &step.restarted {
+            context.print_status(&format!("waiting for component {name} to become ready"));
+            let ready = wait_for_component(name, step, wait, context);
+            interrupt::detach_on_interrupt(ready, "the components are still starting").await?;
+        }
+    }
+    Ok(())
+}
+
+async fn wait_for_component(
+    name: &str,
+    step: &RestoreStep,
+    wait: WaitOptions,
+    context: &Context,
+) -> Result<(), Failure> {
+    let not_ready = format!("the data was written, but component {name} is not ready");
+    let hint = format!("check `maelctl logs {name}` and `maelctl explain {name}`");
+    let (component, mut failed_polls) = (name.parse().ok(), 0);
+    wait.until(&not_ready, &hint, async || {
+        let mut nodes = context.client.rollout(name).await?.nodes.into_iter();
+        let Some(status) = nodes.find(|status| status.node == step.node) else {
+            return Ok(None);
+        };
+        if status.ready > 0 {
+            // The replicated status may still describe the stopped instance, so ask the node too.
+            let instances = context.client.instances(component.as_ref()).await?;
+            let is_ready = |instance: &InstanceView| {
+                instance.node == step.node
+                    && matches!(instance.state, InstanceState::Ready | InstanceState::Frozen)
+            };
+            return Ok(instances.items.iter().any(is_ready).then_some(()));
+        }
+        if let Some(problem) = status.problem {
+            failed_polls += 1;
+            if failed_polls > FAILED_POLLS_MAX && status.coming == 0 {
+                return Err(
+                    Failure::new(Exit::Failure, format!("{not_ready}: {problem}")).hint(&hint),
+                );
+            }
+        }
+        Ok(None)
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_ids_are_not_parsed_as_times() {
+        assert!(parse_time("2d").is_some() && parse_time("2026-01-31").is_some());
+        assert!(parse_time("0000012d").is_none() && parse_time("20260131").is_none());
+    }
+}

@@ -1,0 +1,111 @@
+//! API types for restoring and importing volumes.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+/// Selects the volumes and snapshots of a restore. Exactly one of `volumes`, `project`, `from` and
+/// `all` is required. A volume is *lost* if it is missing or its node is unavailable.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RestoreSelector {
+    pub volumes: Vec<String>,
+    /// Selects a project's lost volumes. Selects all of its volumes if none is lost or `at` is set.
+    pub project: Option<String>,
+    /// Selects the lost volumes of the node with this name or ID.
+    pub from: Option<String>,
+    /// Selects all lost volumes.
+    pub all: bool,
+    /// A snapshot ID, or a timestamp that selects the last snapshot up to that time.
+    pub at: Option<String>,
+    /// The name or ID of the target node.
+    pub node: Option<String>,
+    /// Restores the only selected volume under this new name.
+    pub clone_as: Option<String>,
+    /// Plans the import of an archive into the only selected volume.
+    pub import: bool,
+    /// Recreates lost volumes that have no snapshot as empty volumes.
+    pub allow_empty: bool,
+    /// Proceeds without a quorum. Requires the admin role.
+    pub force: bool,
+}
+
+/// The result of a dry run.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub struct RestorePlan {
+    pub steps: Vec<RestoreStep>,
+    /// The reasons why some of the selected volumes cannot be restored.
+    pub skipped: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// Volumes that one operation restores on one node.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct RestoreStep {
+    /// The name of the target node.
+    pub node: String,
+    pub node_id: String,
+    pub volumes: Vec<RestoredVolume>,
+    /// The components that mount the volumes, whose instances are stopped.
+    pub components: Vec<String>,
+    /// The subset of `components` that starts again without waiting for an event.
+    pub restarted: Vec<String>,
+}
+
+/// One volume of a restore.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct RestoredVolume {
+    pub name: String,
+    pub content: VolumeContent,
+    /// The name of the volume's current node. Absent for a new or deleted volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// Whether the volume is missing or its node is unavailable.
+    pub lost: bool,
+    /// Identifies the volume's current node and restore epoch. The restore is rejected if either
+    /// has changed since the dry run.
+    pub version: String,
+}
+
+/// The data that a volume receives.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum VolumeContent {
+    Snapshot {
+        /// The volume that the snapshot was taken of.
+        volume: String,
+        id: String,
+        created_at: String,
+        /// When the volume last matched the snapshot. Later changes are lost.
+        verified_at: String,
+    },
+    /// An uploaded tar archive.
+    Archive,
+    Empty,
+}
+
+/// Query parameters for starting a restore.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct RestoreQuery {
+    /// Proceeds without a quorum. Requires the admin role.
+    pub force: bool,
+    /// Replaces existing data without taking a snapshot of it first.
+    pub no_snapshot: bool,
+}
+
+/// Query parameters for importing an archive.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct ImportQuery {
+    /// The name or ID of the target node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Allows the import to replace an existing volume.
+    pub replace: bool,
+    /// Proceeds without a quorum. Requires the admin role.
+    pub force: bool,
+    /// Replaces existing data without taking a snapshot of it first.
+    pub no_snapshot: bool,
+}

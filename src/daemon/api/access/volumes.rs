@@ -1,0 +1,62 @@
+//! Authorization of access to volume data, which confers control over the components that use it.
+
+use std::collections::BTreeSet;
+
+use super::Caller;
+use crate::admin::api::{ApiError, Role};
+use crate::base::id::ComponentName;
+use crate::daemon::api::ApiContext;
+use crate::daemon::rpc::volumes::volume_users;
+use crate::registry::rows::volume_restores;
+
+impl Caller {
+    /// Requires the admin role. `what` completes the phrase "may not ...".
+    pub(in crate::daemon::api) fn require_admin(&self, what: &str) -> Result<(), ApiError> {
+        if self.role() == Role::Admin {
+            return Ok(());
+        }
+        Err(self.deny(what).hint("that needs the role admin"))
+    }
+}
+
+impl ApiContext {
+    /// Checks that the caller may read and replace the data of a volume and of its snapshots. That
+    /// requires permission to change all of its current and former users or, if it has none, a
+    /// name within the caller's scope.
+    pub(in crate::daemon::api) fn may_change_volume(&self, volume: &str) -> Result<(), ApiError> {
+        let caller = Caller::current()?;
+        if caller.role() != Role::Deploy {
+            return caller.require_admin(&format!("access the data of volume {volume}"));
+        }
+        let users = volume_users(&self.catalog)
+            .remove(volume)
+            .unwrap_or_default();
+        let mut users: BTreeSet<ComponentName> =
+            users.iter().filter_map(|name| name.parse().ok()).collect();
+        let is_managed = {
+            let definitions = self.catalog.read();
+            let is_managed =
+                !users.is_empty() || !volume_restores::owners(&definitions, volume).is_empty();
+            let history = definitions.snapshots.get(volume);
+            for snapshot in history.iter().flat_map(|history| &history.snapshots) {
+                users.extend(snapshot.components.iter().cloned());
+            }
+            is_managed
+        };
+        if users.is_empty() {
+            caller.require("volume", volume)?;
+            if !is_managed && !self.nodes_with_volume(volume).is_empty() {
+                return caller.require_admin(&format!("access the unmanaged volume {volume}"));
+            }
+        }
+        users
+            .iter()
+            .try_for_each(|user| self.may_use(&caller, user))
+    }
+
+    /// Checks that the caller may create a volume with this name.
+    pub(in crate::daemon::api) fn may_create_volume(&self, volume: &str) -> Result<(), ApiError> {
+        Caller::current()?.require("volume", volume)?;
+        self.may_change_volume(volume)
+    }
+}

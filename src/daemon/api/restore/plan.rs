@@ -1,0 +1,568 @@
+//! Plans a restore: selects the volumes, a snapshot for each, and their target nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{conflict, resolve_node, unknown_volume};
+use crate::admin::api::{
+    ApiError, ErrorCode, RestorePlan, RestoreSelector, RestoreStep, RestoredVolume, VolumeContent,
+    rfc3339,
+};
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::daemon::api::ApiContext;
+use crate::daemon::monitor::volumes::node_name;
+use crate::daemon::rpc::volumes::ListVolumes;
+use crate::daemon::snapshots::takeover::{self, TakeoverError};
+use crate::daemon::snapshots::{self, restore};
+use crate::model::component::Kind;
+use crate::model::snapshot::{Location, Replica, Snapshot, Trigger};
+use crate::registry::rows::volume_restores;
+
+/// Number of rejected nodes that an error message lists.
+const REJECTIONS_SHOWN: usize = 5;
+
+type Volumes = BTreeSet<String>;
+
+pub(super) async fn plan(
+    context: &ApiContext,
+    selector: &RestoreSelector,
+) -> Result<RestorePlan, ApiError> {
+    let mut planner = Planner::new(context, selector).await?;
+    let mut pending = planner.select()?;
+    let mut errors = Vec::new();
+    while let Some(first) = pending.first().cloned() {
+        let group = context.catalog.read().group([first]).volumes;
+        let selected = &pending & &group;
+        pending = &pending - &group;
+        let warnings = planner.warnings.len();
+        if let Err(error) = planner.add_group(selected, group).await {
+            planner.warnings.truncate(warnings);
+            if !errors.contains(&error) {
+                errors.push(error);
+            }
+        }
+    }
+    let skipped = Vec::from_iter(errors.iter().map(ToString::to_string));
+    if let Some(first) = errors.first().filter(|_| planner.steps.is_empty()) {
+        return Err(ApiError::new(first.code, skipped.join("; ")));
+    }
+    planner.warn_about_remaining();
+    Ok(RestorePlan {
+        steps: planner.steps.into_values().collect(),
+        skipped,
+        warnings: planner.warnings,
+    })
+}
+
+/// Volumes with the same key and target node are restored in one operation.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum StepKey {
+    Project(String),
+    Group(Volumes),
+}
+
+struct Planner<'a> {
+    context: &'a ApiContext,
+    selector: &'a RestoreSelector,
+    /// The node that the user has chosen.
+    target: Option<NodeId>,
+    /// The live nodes with a working runtime.
+    available: BTreeSet<NodeId>,
+    /// The node of each volume, and the lost volumes, as they will be after `steps`.
+    owners: BTreeMap<String, NodeId>,
+    lost: Volumes,
+    /// The volumes of each project.
+    projects: BTreeMap<String, Volumes>,
+    steps: BTreeMap<(StepKey, NodeId), RestoreStep>,
+    warnings: Vec<String>,
+}
+
+impl<'a> Planner<'a> {
+    async fn new(context: &'a ApiContext, selector: &'a RestoreSelector) -> Result<Self, ApiError> {
+        let target = match &selector.node {
+            Some(name) => Some(resolve_node(context, name).await?),
+            None => None,
+        };
+        let mut available = context.cluster.live_nodes();
+        available.retain(|node| {
+            context
+                .view
+                .status()
+                .nodes
+                .get(node)
+                .is_none_or(|info| !info.is_runtime_lost)
+        });
+        let listed = context
+            .cluster
+            .gather(available.clone(), &ListVolumes)
+            .await;
+        let unresponsive = context.cluster.names(&(&listed.missing & &available));
+        let warnings = unresponsive
+            .iter()
+            .map(|node| format!("node {node} did not respond, so its missing volumes are unknown"));
+
+        let definitions = context.catalog.read();
+        let mut owners = snapshots::owners(&definitions);
+        for volume in selector.volumes.iter().chain(&selector.clone_as) {
+            if let Some(node) = volume_restores::owners(&definitions, volume).pop_first() {
+                owners.entry(volume.clone()).or_insert(node);
+            }
+        }
+        let mut lost = Volumes::new();
+        for (volume, node) in &owners {
+            let mut local = listed.responses.get(node).into_iter().flatten();
+            if !available.contains(node) || local.any(|one| one.name == *volume && one.missing) {
+                lost.insert(volume.clone());
+            }
+        }
+        let projects = definitions.projects.iter().map(|(name, project)| {
+            let members = project.members.components.iter();
+            let mounts = members
+                .filter_map(|name| definitions.component(name))
+                .flat_map(|entry| entry.value.named_volumes());
+            (
+                name.to_string(),
+                mounts.map(|mount| mount.source.clone()).collect(),
+            )
+        });
+        Ok(Self {
+            context,
+            selector,
+            target,
+            available,
+            owners,
+            lost,
+            projects: projects.collect(),
+            steps: BTreeMap::new(),
+            warnings: warnings.collect(),
+        })
+    }
+
+    /// Returns the selected volumes. A clone is selected under its new name.
+    fn select(&mut self) -> Result<Volumes, ApiError> {
+        let (context, selector) = (self.context, self.selector);
+        let RestoreSelector {
+            volumes,
+            project,
+            from,
+            all,
+            clone_as,
+            import,
+            ..
+        } = selector;
+        if (*import || clone_as.is_some()) && volumes.len() != 1 {
+            return Err(ApiError::invalid(
+                "a clone or an import takes exactly one volume",
+            ));
+        }
+        let is_unknown =
+            |name: &&String| !self.owners.contains_key(*name) && self.history(name).is_empty();
+        if let Some(name) = volumes.iter().find(is_unknown).filter(|_| !*import) {
+            return Err(unknown_volume(context, name));
+        }
+        if let Some(name) = clone_as
+            .as_ref()
+            .filter(|name| self.owners.contains_key(*name))
+        {
+            return Err(
+                conflict(format!("volume {name} already exists")).hint("choose another name")
+            );
+        }
+        match (volumes.is_empty(), project, from, *all) {
+            (false, None, None, false) => Ok(volumes
+                .iter()
+                .map(|name| clone_as.as_ref().unwrap_or(name).clone())
+                .collect()),
+            (true, Some(project), None, false) => self.select_project(project),
+            (true, None, Some(from), false) => {
+                // Match by volume, because the membership no longer knows a removed node.
+                let on_node = self.owners.iter().filter(|(volume, node)| {
+                    node.to_string() == *from || node_name(context, volume, **node) == *from
+                });
+                let on_node: Volumes = on_node.map(|(volume, _)| volume.clone()).collect();
+                if on_node.is_empty()
+                    && context
+                        .node_bindings
+                        .with(|nodes| nodes.named(from))
+                        .is_empty()
+                {
+                    return Err(ApiError::new(
+                        ErrorCode::NotFound,
+                        format!("no volume is on a node named {from:.80}"),
+                    ));
+                }
+                Ok(&on_node & &self.lost)
+            }
+            (true, None, None, true) => Ok(self.lost.clone()),
+            _ => Err(ApiError::invalid(
+                "set exactly one of volumes, project, from and all",
+            )),
+        }
+    }
+
+    fn select_project(&mut self, project: &str) -> Result<Volumes, ApiError> {
+        let unknown =
+            || ApiError::not_found("project", project, self.projects.keys().map(String::as_str));
+        let all = self.projects.get(project).ok_or_else(unknown)?;
+        // Recovering from a loss must not roll back the volumes that survived it.
+        let mut selected = all & &self.lost;
+        if selected.is_empty() || self.selector.at.is_some() {
+            selected.extend(
+                all.iter()
+                    .filter(|name| !self.history(name).is_empty())
+                    .cloned(),
+            );
+        }
+        if selected.is_empty() {
+            return Err(conflict(format!(
+                "project {project} has no volume with a snapshot"
+            )));
+        }
+        for name in all.difference(&selected) {
+            self.warnings.push(format!(
+                "volume {name} is intact and keeps its current data"
+            ));
+        }
+        Ok(selected)
+    }
+
+    /// Plans the restore of the `selected` members of a volume group.
+    async fn add_group(&mut self, selected: Volumes, group: Volumes) -> Result<(), ApiError> {
+        let context = self.context;
+        let owner = group.iter().find_map(|name| self.owners.get(name)).copied();
+        let in_place = owner.filter(|node| {
+            self.available.contains(node) && self.target.is_none_or(|target| target == *node)
+        });
+        let names = if owner == in_place { selected } else { group };
+        let mut chosen = BTreeMap::new();
+        for name in &names {
+            if !(self.selector.import && self.selector.volumes.contains(name)) {
+                chosen.insert(name.clone(), self.choose_snapshot(name, &names));
+            }
+        }
+        let has_data = self.selector.import || chosen.values().any(Option::is_some);
+        let mut volumes = Vec::new();
+        for name in &names {
+            let content = match chosen.get(name) {
+                None => VolumeContent::Archive,
+                Some(None) => self.without_snapshot(name, has_data)?,
+                Some(Some(snapshot)) => VolumeContent::Snapshot {
+                    volume: self.source(name).to_owned(),
+                    id: snapshot.id.clone(),
+                    created_at: rfc3339(snapshot.taken),
+                    verified_at: rfc3339(snapshot.verified),
+                },
+            };
+            let version = restore::version(&context.catalog.read(), name);
+            volumes.push(RestoredVolume {
+                name: name.clone(),
+                content,
+                from: owner.map(|node| self.owner_name(name, node)),
+                lost: self.lost.contains(name),
+                version,
+            });
+        }
+        let chosen = Vec::from_iter(chosen.into_values().flatten());
+        if chosen.windows(2).any(|pair| pair[0].id != pair[1].id) {
+            self.warnings.push(format!(
+                "the snapshots of {} are from different points in time",
+                list(&names)
+            ));
+        }
+        let candidates = match in_place.or(self.target) {
+            Some(node) => vec![node],
+            None => self.rank_nodes(&names, &chosen),
+        };
+        if owner.is_none() {
+            self.check_unused_names(&names).await?;
+        }
+        let node = self
+            .first_eligible(candidates, &names, !chosen.is_empty())
+            .await?;
+        if let Some(owner) = owner.filter(|owner| *owner != node) {
+            self.warn_about_failover(&names, owner);
+        }
+        self.add_step(node, names, volumes);
+        Ok(())
+    }
+
+    /// The name of a volume's node, with its ID if a replacement has taken over the name.
+    fn owner_name(&self, volume: &str, owner: NodeId) -> String {
+        let name = node_name(self.context, volume, owner);
+        let is_namesake = |node: &NodeId| self.context.cluster.name(*node) == name;
+        if !self.available.contains(&owner) && self.available.iter().any(is_namesake) {
+            format!("{owner} (the former {name})")
+        } else {
+            name
+        }
+    }
+
+    /// The volume whose snapshots are restored into volume `name`.
+    fn source<'b>(&'b self, name: &'b str) -> &'b str {
+        match (&self.selector.clone_as, self.selector.volumes.first()) {
+            (Some(clone), Some(source)) if clone == name => source,
+            _ => name,
+        }
+    }
+
+    /// A volume's snapshots, newest first.
+    fn history(&self, volume: &str) -> Vec<Snapshot> {
+        let definitions = self.context.catalog.read();
+        let history = definitions.snapshots.get(volume);
+        history
+            .map(|history| history.snapshots.clone())
+            .unwrap_or_default()
+    }
+
+    /// Chooses the newest matching snapshot that is readable for all volumes of `group` that share
+    /// it, so that they are restored to one instant.
+    fn choose_snapshot(&mut self, name: &str, group: &Volumes) -> Option<Snapshot> {
+        let source = self.source(name).to_owned();
+        let mut history = self.history(&source);
+        let until = match &self.selector.at {
+            None => Wall(u64::MAX),
+            Some(at) => match history.iter().find(|snapshot| snapshot.id == *at) {
+                Some(exact) => return Some(exact.clone()),
+                // For a volume that was not named, another volume's snapshot ID stands for its time.
+                None => Wall::parse(at).or_else(|| {
+                    self.time_of(at)
+                        .filter(|_| !self.selector.volumes.contains(&source))
+                })?,
+            },
+        };
+        // Times are displayed in whole seconds.
+        history
+            .retain(|one| one.trigger != Trigger::Restore && one.taken.0 / 1000 <= until.0 / 1000);
+        let live = self.context.cluster.live_nodes();
+        let is_reachable = |replica: &Replica| match replica.location {
+            Location::Node(node) => live.contains(&node),
+            Location::Offsite => true,
+        };
+        let unreadable: BTreeSet<String> = group
+            .iter()
+            .flat_map(|member| self.history(self.source(member)))
+            .filter(|snapshot| {
+                !snapshot
+                    .replicas
+                    .iter()
+                    .any(|one| is_reachable(one) && !one.is_damaged)
+            })
+            .map(|snapshot| snapshot.id)
+            .collect();
+        let readable = history
+            .iter()
+            .find(|snapshot| !unreadable.contains(&snapshot.id));
+        // A damaged repository may still hold everything that one snapshot needs.
+        let chosen = readable.or_else(|| {
+            history
+                .iter()
+                .find(|one| one.replicas.iter().any(is_reachable))
+        })?;
+        if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
+            self.warnings.push(format!(
+                "the newer snapshot {} of volume {source} is damaged or unreachable",
+                newest.id
+            ));
+        }
+        if chosen.retired.is_some() && self.owners.contains_key(&source) {
+            self.warnings.push(format!(
+                "snapshot {} is of an earlier, deleted volume named {source}",
+                chosen.id
+            ));
+        }
+        Some(chosen.clone())
+    }
+
+    fn time_of(&self, id: &str) -> Option<Wall> {
+        let definitions = self.context.catalog.read();
+        let mut all = definitions
+            .snapshots
+            .iter()
+            .flat_map(|(_, history)| &history.snapshots);
+        all.find(|snapshot| snapshot.id == id)
+            .map(|snapshot| snapshot.taken)
+    }
+
+    /// Decides whether a volume may start empty. By default it may only if it never had a snapshot
+    /// and would otherwise block the recovery of the rest of its group.
+    fn without_snapshot(
+        &self,
+        name: &String,
+        group_has_data: bool,
+    ) -> Result<VolumeContent, ApiError> {
+        let (source, is_lost) = (self.source(name), self.lost.contains(name));
+        let has_none = self.history(source).is_empty();
+        let is_implied = has_none && group_has_data && !self.selector.volumes.contains(name);
+        // A mistyped --at must not empty a volume.
+        let may_be_empty = is_lost && (has_none || self.selector.at.is_none());
+        if may_be_empty && (is_implied || self.selector.allow_empty) {
+            return Ok(VolumeContent::Empty);
+        }
+        let mut message = format!("volume {source} has no snapshot");
+        if !has_none {
+            let condition = if self.selector.at.is_some() {
+                "matches --at and is"
+            } else {
+                "is"
+            };
+            message +=
+                &format!(" that {condition} reachable (see `maelctl volume snapshots {source}`)");
+        }
+        if may_be_empty {
+            message += &format!(
+                "; `maelctl volume restore {name} --allow-empty` recreates it without its data"
+            );
+        }
+        Err(ApiError::new(ErrorCode::NotFound, message))
+    }
+
+    fn project_of(&self, names: &Volumes) -> Option<(&String, &Volumes)> {
+        self.projects
+            .iter()
+            .find(|(_, volumes)| !volumes.is_disjoint(names))
+    }
+
+    /// Orders the available nodes by preference: with the project's other volumes, eligible for
+    /// its other lost volumes' components, with a replica, and with the fewest volumes.
+    fn rank_nodes(&self, names: &Volumes, snapshots: &[Snapshot]) -> Vec<NodeId> {
+        let project = self.project_of(names).map_or(names, |(_, volumes)| volumes);
+        let lost = project & &self.lost;
+        let mut nodes = Vec::from_iter(self.available.iter().copied());
+        nodes.sort_by_cached_key(|node| {
+            (
+                project
+                    .iter()
+                    .all(|name| self.owners.get(name) != Some(node)),
+                restore::check_target(self.context, &lost, *node, true).is_err(),
+                snapshots
+                    .iter()
+                    .any(|one| one.replica(Location::Node(*node)).is_none()),
+                self.owners.values().filter(|owner| *owner == node).count(),
+            )
+        });
+        nodes
+    }
+
+    /// Rejects a new volume that would shadow an unmanaged one on another node.
+    async fn check_unused_names(&self, names: &Volumes) -> Result<(), ApiError> {
+        for name in names {
+            // The replicated status may still list a removed volume, so ask the node itself.
+            for node in self.context.nodes_with_volume(name) {
+                if let Err(TakeoverError::Exists { volume, node }) =
+                    takeover::check(self.context, names, node, true).await
+                {
+                    return Err(conflict(format!(
+                        "an unmanaged volume {volume} already exists on node {node}; remove it there with `docker volume rm {volume}`, or choose another name"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn first_eligible(
+        &self,
+        candidates: Vec<NodeId>,
+        names: &Volumes,
+        needs_restic: bool,
+    ) -> Result<NodeId, ApiError> {
+        let mut rejections = Vec::new();
+        for node in candidates {
+            if let Err(error) = restore::check_target(self.context, names, node, needs_restic) {
+                rejections.push(error.to_string());
+                continue;
+            }
+            match takeover::check(self.context, names, node, self.selector.force).await {
+                Ok(()) => return Ok(node),
+                Err(
+                    error @ (TakeoverError::StaleCopy { .. }
+                    | TakeoverError::Exists { .. }
+                    | TakeoverError::Target(..)),
+                ) => {
+                    rejections.push(error.to_string());
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        rejections.truncate(REJECTIONS_SHOWN);
+        rejections.insert(0, format!("no eligible node for volume {}", list(names)));
+        Err(conflict(rejections.join("; ")))
+    }
+
+    fn add_step(&mut self, node: NodeId, names: Volumes, volumes: Vec<RestoredVolume>) {
+        let context = self.context;
+        let components = restore::components(&context.catalog.read(), &names);
+        self.lost = &self.lost - &names;
+        self.owners
+            .extend(names.iter().map(|name| (name.clone(), node)));
+        let key = match self.project_of(&names) {
+            Some((project, _)) => StepKey::Project(project.clone()),
+            None => StepKey::Group(names),
+        };
+        let step = self
+            .steps
+            .entry((key, node))
+            .or_insert_with(|| RestoreStep {
+                node: context.node_bindings.name(node),
+                node_id: node.to_string(),
+                volumes: Vec::new(),
+                components: Vec::new(),
+                restarted: Vec::new(),
+            });
+        step.volumes.extend(volumes);
+        for component in components {
+            step.components.push(component.name.to_string());
+            if component.kind != Kind::Job
+                && component.min_instances > 0
+                && !component.overrides.is_stopped
+            {
+                step.restarted.push(component.name.to_string());
+            }
+        }
+    }
+
+    fn warn_about_failover(&mut self, names: &Volumes, owner: NodeId) {
+        let node = self.owner_name(names.first().map_or("", String::as_str), owner);
+        let warning = if self.available.contains(&owner) {
+            format!(
+                "node {node} keeps the current data as a stale copy; `maelctl volume move` relocates a volume without data loss"
+            )
+        } else {
+            format!(
+                "if node {node} is cut off but still running, it keeps accepting writes, which are lost when it reconnects; power it off first"
+            )
+        };
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+        let paths = self
+            .context
+            .catalog
+            .read()
+            .group(names.clone())
+            .host_paths();
+        for path in paths {
+            self.warnings.push(format!(
+                "host path {path} has no snapshots, so its data stays on node {node}"
+            ));
+        }
+    }
+
+    /// Points to the lost volumes of the affected projects that the user has not named.
+    fn warn_about_remaining(&mut self) {
+        let named = Volumes::from_iter(self.selector.volumes.iter().cloned());
+        for (project, volumes) in &self.projects {
+            let remaining = &(volumes & &self.lost) - &named;
+            if !remaining.is_empty() && !volumes.is_disjoint(&named) {
+                self.warnings.push(format!(
+                    "project {project} has more lost volumes ({}); restore them with `maelctl volume restore --project {project}`",
+                    list(&remaining)
+                ));
+            }
+        }
+    }
+}
+
+fn list(names: &Volumes) -> String {
+    Vec::from_iter(names.iter().map(String::as_str)).join(", ")
+}

@@ -1,0 +1,294 @@
+//! Executes a restore or an import on its target node.
+//!
+//! The new data is written beside the volumes while the application keeps running, and is swapped in
+//! only once it is complete. An interrupted restore can therefore simply be repeated.
+
+use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::operation::Progress;
+use super::takeover::{Takeover, TakeoverError};
+use super::{SnapshotError, transfer};
+use crate::activation::ActivationInput;
+use crate::admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
+use crate::base::id::{ComponentName, NodeId};
+use crate::daemon::agent::Services;
+use crate::daemon::agent::moves::error::MoveError;
+use crate::daemon::agent::moves::{STEP_TIMEOUT, within};
+use crate::daemon::agent::task::Message;
+use crate::daemon::rpc::snapshots::StartRestore;
+use crate::daemon::rpc::volume_moves::{FitError, check_fit};
+use crate::model::Component;
+use crate::model::component::{VolumeKind, Workload};
+use crate::model::event_kind::EventKind;
+use crate::model::snapshot::{SnapshotSupport, Trigger};
+use crate::observe::events::Subject;
+use crate::proxy::PeerStream;
+use crate::registry::rows::{Definitions, volume_restores};
+use crate::runtime::docker::CopyError;
+
+/// An error from restoring or importing volumes. Nodes are identified by name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    #[error("node {0} is busy with another restore, import or move; try again after it")]
+    Busy(String),
+    #[error("node {0} is down or its container engine is unavailable")]
+    Unavailable(String),
+    #[error("on node {0}, {1}")]
+    Unsupported(String, SnapshotSupport),
+    #[error("another restore or move has changed volume {0} since this restore was planned")]
+    Outdated(String),
+    #[error("snapshot {id} of volume {volume} has expired, or is not known on the target node yet")]
+    UnknownSnapshot { volume: String, id: String },
+    #[error("cannot fetch the image of component {0}: {1}")]
+    Image(ComponentName, MoveError),
+    #[error("the request has no archive")]
+    NoArchive,
+    #[error("the upload is incomplete, so nothing was changed: {0}")]
+    Upload(MoveError),
+    #[error("cannot unpack the archive, so nothing was changed: {0}")]
+    Archive(CopyError),
+    #[error(
+        "cannot take a snapshot of the current data, so nothing was changed (use --no-snapshot to replace it anyway): {0}"
+    )]
+    UndoSnapshot(SnapshotError),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error(transparent)]
+    Fit(#[from] FitError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error(transparent)]
+    Takeover(#[from] TakeoverError),
+}
+
+/// Starts a restore on this node. `upload` carries the archive of an import.
+pub(crate) fn start(
+    services: &Arc<Services>,
+    request: StartRestore,
+    upload: Option<PeerStream>,
+) -> Result<OperationView, ApiError> {
+    let names = BTreeSet::from_iter(
+        request
+            .step
+            .volumes
+            .iter()
+            .map(|volume| volume.name.clone()),
+    );
+    let (operations, services) = (&services.snapshots.operations, Arc::clone(services));
+    operations.spawn(names.clone(), |progress| async move {
+        let Ok(_move_lock) = services.moves.acquire_lock().await else {
+            return Err(RestoreError::Busy(services.cluster.name(services.me.node)));
+        };
+        let result = Box::pin(execute(&services, &request, &names, upload, &progress)).await;
+        services.moves.clear().await;
+        for volume in &request.step.volumes {
+            record_event(&services, volume, result.as_ref().err());
+        }
+        result
+    })
+}
+
+/// A precondition for optimistic concurrency control, which changes when a volume is created,
+/// removed, moved or restored.
+pub(crate) fn version(definitions: &Definitions, volume: &str) -> String {
+    let owner = volume_restores::owners(definitions, volume).pop_first();
+    let version = owner.map(|node| format!("{node}-{:x}", super::epoch(definitions, volume)));
+    version.unwrap_or_default()
+}
+
+/// The components that mount any of `volumes`.
+pub(crate) fn components(
+    definitions: &Definitions,
+    volumes: &BTreeSet<String>,
+) -> Vec<Arc<Component>> {
+    let group = definitions.group(volumes.clone()).components.into_values();
+    group
+        .filter(|component| {
+            component
+                .named_volumes()
+                .any(|mount| volumes.contains(&mount.source))
+        })
+        .collect()
+}
+
+/// Checks that `node` can write `volumes` and run the components that would move there with them.
+pub(crate) fn check_target(
+    services: &Services,
+    volumes: &BTreeSet<String>,
+    node: NodeId,
+    needs_restic: bool,
+) -> Result<(), RestoreError> {
+    let name = services.node_bindings.name(node);
+    let support = services
+        .view
+        .status()
+        .nodes
+        .get(&node)
+        .filter(|info| !info.is_runtime_lost)
+        .map(|info| info.snapshots);
+    match support {
+        None => return Err(RestoreError::Unavailable(name)),
+        // A node that has just started has not reported its support yet.
+        Some(SnapshotSupport::Available | SnapshotSupport::Unknown) => {}
+        Some(SnapshotSupport::NoRestic) if !needs_restic => {}
+        Some(support) => return Err(RestoreError::Unsupported(name, support)),
+    }
+    let components = components(&services.catalog.read(), volumes);
+    for component in components {
+        if component
+            .home
+            .as_ref()
+            .is_none_or(|binding| binding.node != node)
+        {
+            // Host paths block a move, but must not block a recovery. The plan warns about them.
+            let mut component = Arc::unwrap_or_clone(component);
+            component
+                .volumes
+                .retain(|mount| mount.kind != VolumeKind::Bind);
+            check_fit(services, &component, node, &name)?;
+        }
+    }
+    Ok(())
+}
+
+async fn execute(
+    services: &Arc<Services>,
+    StartRestore { step, options }: &StartRestore,
+    names: &BTreeSet<String>,
+    mut upload: Option<PeerStream>,
+    progress: &Progress,
+) -> Result<(), RestoreError> {
+    let (copier, me) = (super::copier(services)?, services.me.node);
+    progress.phase(
+        format!("preparing node {}", services.cluster.name(me)),
+        None,
+    );
+    copier.check_access()?;
+    copier.clear().await?;
+    for volume in &step.volumes {
+        if version(&services.catalog.read(), &volume.name) != volume.version {
+            return Err(RestoreError::Outdated(volume.name.clone()));
+        }
+    }
+    check_target(services, names, me, false)?;
+    let mut takeover = Takeover::begin(services, names, options.force).await?;
+    let components = components(&services.catalog.read(), names);
+    for component in &components {
+        if let Workload::Image(image) = &component.workload {
+            let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
+            let fetched = within(STEP_TIMEOUT, "the pull", fetch).await;
+            fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause))?;
+        }
+    }
+    let mut existing = Vec::new();
+    for name in names {
+        // A volume that was recreated empty cannot be snapshotted, and has nothing to preserve.
+        if copier.has(name).await?
+            && (services.volume_guard.check_not_missing(name).await.is_ok()
+                || copier.usage(name).await?.apparent_bytes > 0)
+        {
+            existing.push(name.clone());
+        }
+    }
+
+    let import = copier
+        .begin_import(&Vec::from_iter(names.iter().cloned()))
+        .await?;
+    // Receive the archive first, because its sender is waiting.
+    let mut volumes = Vec::from_iter(&step.volumes);
+    volumes.sort_by_key(|volume| volume.content != VolumeContent::Archive);
+    for volume in volumes {
+        populate(
+            services,
+            volume,
+            &import.dir(&volume.name),
+            upload.take(),
+            progress,
+        )
+        .await?;
+    }
+
+    let needs_snapshot = !existing.is_empty() && !options.no_snapshot;
+    progress.phase("waiting for running snapshots and exports", None);
+    let lock = services.snapshots.lock(existing).await;
+    progress.phase("stopping writers", None);
+    takeover.stop_writers().await?;
+    if needs_snapshot {
+        let created = super::create(services, &lock, Trigger::Restore, progress).await;
+        created.map_err(RestoreError::UndoSnapshot)?;
+    }
+    progress.phase("committing", None);
+    copier.keep(import).await?;
+    takeover.commit().await?;
+    for component in components {
+        let reset = Message::Input(component.name.clone(), ActivationInput::ResetBackoff);
+        // A send error means that the node is stopping.
+        let _ = services.messages.send(reset).await;
+    }
+    Ok(())
+}
+
+/// Writes a volume's new contents to `dir/data`.
+async fn populate(
+    services: &Services,
+    target: &RestoredVolume,
+    dir: &Path,
+    upload: Option<PeerStream>,
+    progress: &Progress,
+) -> Result<(), RestoreError> {
+    let tree = dir.join("data");
+    match &target.content {
+        VolumeContent::Snapshot { volume, id, .. } => {
+            let snapshot = services
+                .catalog
+                .read()
+                .snapshots
+                .get(volume)
+                .and_then(|history| history.find(id))
+                .cloned();
+            let snapshot = snapshot.ok_or_else(|| RestoreError::UnknownSnapshot {
+                volume: volume.clone(),
+                id: id.clone(),
+            })?;
+            Ok(super::download(services, volume, &snapshot, dir, progress).await?)
+        }
+        VolumeContent::Archive => {
+            let copied = progress.phase(format!("importing {}", target.name), None);
+            transfer::receive_archive(upload.ok_or(RestoreError::NoArchive)?, tree, copied).await
+        }
+        VolumeContent::Empty => {
+            tokio::fs::create_dir(&tree).await?;
+            // The mode of a new Docker volume, regardless of the daemon's umask.
+            Ok(tokio::fs::set_permissions(tree, Permissions::from_mode(0o755)).await?)
+        }
+    }
+}
+
+fn record_event(services: &Services, target: &RestoredVolume, error: Option<&RestoreError>) {
+    let action = match &target.content {
+        VolumeContent::Snapshot { volume, id, .. } => {
+            format!("restored from snapshot {id} of volume {volume}")
+        }
+        VolumeContent::Archive => "imported from an archive".to_owned(),
+        VolumeContent::Empty => "recreated without data".to_owned(),
+    };
+    let (kind, text) = match error {
+        None => (EventKind::Action, action),
+        Some(error) => (EventKind::Failed, format!("could not be {action}: {error}")),
+    };
+    tracing::info!(volume = target.name, "{text}");
+    let component = services.catalog.read().users(&target.name).pop_first();
+    services.event_log.note(
+        kind,
+        Subject::Volume(target.name.clone()),
+        component.as_ref(),
+        &text,
+    );
+}
