@@ -218,3 +218,6 @@ impl<R: AsyncRead + Unpin> Read for BlockingReader<'_, R> {
         Ok(count)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,406 @@
+//! Tests the copier on real file systems, with GNU tar as the reference for archives.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::process::Command;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use rustix::fs::{CWD, RenameFlags, XattrFlags};
+use tar::{EntryType, Header};
+
+use super::staging::{Staging, Writers};
+use super::*;
+use crate::base::hash::hash64;
+
+/// A directory with the subdirectories `live` and `outside`.
+struct Sandbox(tempfile::TempDir);
+
+impl Sandbox {
+    fn new() -> Self {
+        // `/tmp` may be a tmpfs, on which no file is ever clean.
+        let target = std::env::current_exe().unwrap().with_file_name("");
+        let sandbox = Self(tempfile::tempdir_in(target).unwrap());
+        sandbox.sh("mkdir live outside; echo secret >outside/file");
+        sandbox
+    }
+
+    /// Fills `live` with everything that a copy has to preserve.
+    fn filled() -> Self {
+        let sandbox = Self::new();
+        sandbox.sh(r#"cd live; long=$(printf '%0200d' 0)
+            mkdir -p dir/$long empty; head -c 300000 /dev/urandom >dir/$long/big
+            ln dir/$long/big twin; ln -s ../outside/file link; ln -s /$long dangling; mkfifo fifo
+            echo x >dir/plain; echo y >"$(printf 'a\n\377')"; echo z >program
+            truncate -s 1M hole; truncate -s 4M dir/$long/sparse
+            for at in 1 2 3 4 5 6; do echo x | dd of=dir/$long/sparse bs=512K seek=$at conv=notrunc; done
+            [ "$(id -u)" != 0 ] || chown -hR 3000000:71 .
+            chmod 4755 program; chmod 2750 empty .; touch -d @-1.25 program"#);
+        // The ID 10 is a newline in the binary form.
+        let acl = acl::from_text(b"user::rwx,user:10:rw-,group::---,mask::rw-,other::---").unwrap();
+        for (path, name, value) in [
+            ("live", "user.a=%3D", &b"\0\n\xff"[..]),
+            ("live/twin", "system.posix_acl_access", &acl),
+            ("live/dir", "system.posix_acl_default", &acl),
+        ] {
+            rustix::fs::setxattr(sandbox.path(path), name, value, XattrFlags::empty()).unwrap();
+        }
+        sandbox
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn sh(&self, script: &str) -> Vec<u8> {
+        let output = Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(&self.0)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{script}: {}",
+            output.stderr.escape_ascii()
+        );
+        output.stdout
+    }
+
+    /// Describes a tree without using the code under test.
+    fn describe(&self, root: &str) -> BTreeMap<PathBuf, String> {
+        let (mut pending, mut entries) = (vec![PathBuf::new()], BTreeMap::new());
+        while let Some(name) = pending.pop() {
+            let path = self.path(root).join(&name);
+            let meta = path.symlink_metadata().unwrap();
+            if meta.is_dir() {
+                pending.extend(
+                    path.read_dir()
+                        .unwrap()
+                        .map(|entry| name.join(entry.unwrap().file_name())),
+                );
+            }
+            let is_sparse = meta.blocks() * 512 + (512 << 10) < meta.len();
+            let content = meta
+                .is_file()
+                .then(|| (hash64(&fs::read(&path).unwrap()), meta.nlink(), is_sparse));
+            let xattrs = [
+                "user.a=%3D",
+                "system.posix_acl_access",
+                "system.posix_acl_default",
+            ]
+            .map(|name| {
+                let mut value = [0; 100];
+                rustix::fs::lgetxattr(&path, name, &mut value)
+                    .ok()
+                    .map(|length| value[..length].to_vec())
+            });
+            let status = (
+                meta.uid(),
+                meta.gid(),
+                meta.mode(),
+                meta.mtime(),
+                meta.mtime_nsec(),
+            );
+            entries.insert(
+                name,
+                format!(
+                    "{status:?} {content:?} {xattrs:?} {:?}",
+                    path.read_link().ok()
+                ),
+            );
+        }
+        entries
+    }
+
+    #[track_caller]
+    fn assert_copy(&self, copy: &str) {
+        assert_eq!(self.describe("live"), self.describe(copy));
+    }
+
+    async fn pack(&self) -> Result<Vec<u8>, CopyError> {
+        Ok(pack(self.path("live"))
+            .try_collect::<Vec<_>>()
+            .await?
+            .concat())
+    }
+
+    async fn unpack(&self, tar: Vec<u8>) -> Result<Usage, CopyError> {
+        writer::remove_tree(&self.path("copy"))?;
+        unpack(
+            io::Cursor::new(tar),
+            self.path("copy"),
+            ByteCounter::default(),
+        )
+        .await
+    }
+
+    fn staging(&self) -> Staging {
+        Staging::open(
+            &self.path("live"),
+            &self.path("private"),
+            &CancellationToken::new(),
+        )
+        .unwrap()
+    }
+
+    /// Runs one pass. Returns whether it was consistent, the version, and the bytes that were read.
+    fn stage(&self, writers: Writers) -> (bool, u64, u64) {
+        let (mut staging, copied) = (self.staging(), ByteCounter::default());
+        let pass = staging
+            .update(writers, &copied, &CancellationToken::new())
+            .unwrap();
+        (
+            pass.is_consistent,
+            staging.save(None).unwrap().version,
+            copied.load(Ordering::Relaxed),
+        )
+    }
+
+    /// Stages until every entry is clean, and returns the version.
+    fn settle(&self) -> u64 {
+        for _ in 0..100 {
+            if let (true, version, 0) = self.stage(Writers::Running) {
+                return version;
+            }
+            std::thread::sleep(Duration::from_millis(250));
+        }
+        panic!("the volume never became clean");
+    }
+}
+
+const STAGED: &str = "private/staging/data";
+
+/// Builds an archive from the types, names and link targets of empty entries.
+fn tar_of(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
+    let mut tar = Vec::new();
+    for (kind, name, target) in entries {
+        let mut header = Header::new_gnu();
+        header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+        header.set_link_name_literal(target).unwrap();
+        header.set_entry_type(*kind);
+        header.set_uid(rustix::process::geteuid().as_raw().into());
+        header.set_gid(rustix::process::getegid().as_raw().into());
+        header.set_mode(0o700);
+        header.set_size(if kind.is_gnu_longname() { 1 << 40 } else { 0 });
+        header.set_cksum();
+        tar.extend(header.as_bytes());
+    }
+    [tar, vec![0; 1024]].concat()
+}
+
+#[tokio::test]
+async fn archives_preserve_everything_and_are_compatible_with_gnu_tar() {
+    let sandbox = Sandbox::filled();
+    let outside = sandbox.describe("outside");
+    let tar = sandbox.pack().await.unwrap();
+    assert!(tar.len() < 1 << 20, "holes take no space");
+    fs::write(sandbox.path("x.tar"), &tar).unwrap();
+    assert_eq!(sandbox.unpack(tar).await.unwrap().files, 9);
+    sandbox.assert_copy("copy");
+    assert_eq!(sandbox.describe("outside"), outside);
+
+    sandbox.sh("mkdir gnu; tar -xpf x.tar -C gnu --acls --xattrs");
+    sandbox.assert_copy("gnu");
+    sandbox
+        .unpack(sandbox.sh("tar -cS --xattrs -C live ."))
+        .await
+        .unwrap();
+    sandbox.assert_copy("copy");
+    sandbox
+        .unpack(sandbox.sh("tar -cS --format gnu -C live ."))
+        .await
+        .unwrap();
+    sandbox.sh("diff -r --no-dereference -x fifo live copy");
+}
+
+#[tokio::test]
+async fn hostile_archives_are_rejected() {
+    use EntryType::{Char, Directory, GNULongName, Link, Regular, Symlink};
+    let sandbox = Sandbox::new();
+    let outside = sandbox.describe("outside");
+    let exit = (Symlink, "exit", "../outside");
+    for (tar, reason) in [
+        (
+            tar_of(&[(Regular, "a/../../outside/new", "")]),
+            "outside the volume",
+        ),
+        (tar_of(&[(Regular, "/proc/new", "")]), "outside the volume"),
+        (
+            tar_of(&[(Link, "a", "../outside/file")]),
+            "outside the volume",
+        ),
+        (tar_of(&[exit, (Regular, "exit/new", "")]), "symbolic link"),
+        (
+            tar_of(&[exit, (Link, "a", "exit/file")]),
+            "not in the archive",
+        ),
+        (tar_of(&[exit, (Directory, "exit/", "")]), "duplicate"),
+        (
+            tar_of(&[(Symlink, "a", "../outside/file"), (Regular, "a", "")]),
+            "duplicate",
+        ),
+        (tar_of(&[(Symlink, ".", "../outside")]), "duplicate"),
+        (tar_of(&[(Char, "null", "")]), "device"),
+        (tar_of(&[(GNULongName, "a", "")]), "too large"),
+        (tar_of(&[exit]).repeat(2), "end marker"),
+        (tar_of(&[]), "empty"),
+        (Vec::new(), "empty"),
+        (vec![0x1f; 2048], "corrupt"),
+    ] {
+        let result = sandbox.unpack(tar).await;
+        assert!(
+            matches!(&result, Err(CopyError::Archive(text)) if text.contains(reason)),
+            "{reason}: {result:?}"
+        );
+        assert_eq!(sandbox.describe("outside"), outside);
+    }
+}
+
+#[tokio::test]
+async fn an_archive_that_is_truncated_anywhere_is_rejected() {
+    let sandbox = Sandbox::new();
+    sandbox.sh("echo x >live/a; truncate -s 1M live/b");
+    let tar = sandbox.pack().await.unwrap();
+    for length in (0..tar.len()).step_by(256) {
+        let error = sandbox.unpack(tar[..length].to_vec()).await.unwrap_err();
+        assert!(error.to_string().contains("truncated"), "{length}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_missing_root_entry_is_derived_from_the_files_or_the_live_volume() {
+    let sandbox = Sandbox::new();
+    for (file, root) in [("600", b"700\n"), ("644", b"755\n")] {
+        let tar = sandbox.sh(&format!(
+            "chmod 710 live; tar -c --mode {file} outside/file"
+        ));
+        sandbox
+            .staging()
+            .replace(&mut &tar[..], &CancellationToken::new())
+            .unwrap();
+        assert_eq!(sandbox.sh(&format!("stat -c %a {STAGED}")), b"710\n");
+        sandbox.unpack(tar).await.unwrap();
+        assert_eq!(sandbox.sh("stat -c %a copy"), root);
+    }
+}
+
+#[test]
+fn staging_mirrors_every_change_and_touches_nothing_else() {
+    let sandbox = Sandbox::filled();
+    let ctimes = || sandbox.sh(&format!("find {STAGED} -printf '%i %C@ %p\n'"));
+    let (_, mut version, _) = sandbox.stage(Writers::Running);
+    sandbox.assert_copy(STAGED);
+    let before = ctimes();
+    assert_eq!(sandbox.settle(), version);
+    assert_eq!(ctimes(), before);
+
+    for change in [
+        // The files in the directory come back with the same ctime.
+        "mv dir away",
+        "mv away dir",
+        "echo more >>twin",
+        "rm twin; echo separate >twin",
+        "ln -f dir/plain twin",
+        "touch -r twin ../time; echo y >twin; touch -r ../time twin",
+        "truncate -s 0 dir/*/sparse; truncate -s 4M dir/*/sparse",
+        "chmod 600 program",
+        "rm link; echo file >link",
+        "rm -r dir; ln -s ../outside dir",
+        "rm dir; mkdir dir; echo new >dir/file",
+    ] {
+        sandbox.sh(&format!("cd live; {change}"));
+        let (is_consistent, next, _) = sandbox.stage(Writers::Running);
+        assert!(!is_consistent && next != version, "{change}");
+        assert_eq!(
+            sandbox.describe("live"),
+            sandbox.describe(STAGED),
+            "{change}"
+        );
+        version = next;
+    }
+    assert_eq!(sandbox.sh("cat outside/*"), b"secret\n");
+}
+
+#[test]
+fn a_write_right_after_a_pass_is_copied() {
+    let sandbox = Sandbox::new();
+    let file = File::create(sandbox.path("live/file")).unwrap();
+    for byte in 0..50 {
+        file.write_all_at(&[byte], 0).unwrap();
+        sandbox.stage(Writers::Running);
+        assert_eq!(fs::read(sandbox.path(STAGED).join("file")).unwrap(), [byte]);
+    }
+}
+
+#[test]
+fn a_write_during_the_freeze_is_detected() {
+    let sandbox = Sandbox::new();
+    sandbox.sh("echo x >live/file");
+    let frozen = Writers::Frozen(staging::now());
+    assert!(sandbox.stage(frozen).0);
+    sandbox.sh("sleep 0.1; echo y >live/file");
+    assert!(!sandbox.stage(frozen).0);
+}
+
+#[test]
+fn the_index_is_distrusted_after_a_crash_or_a_reboot() {
+    let sandbox = Sandbox::new();
+    sandbox.sh("echo x >live/file");
+    let crash = || drop(sandbox.staging());
+    let reboot = || drop(sandbox.sh("printf other-id | dd of=private/staging.index conv=notrunc"));
+    for interrupt in [&crash as &dyn Fn(), &reboot] {
+        let version = sandbox.settle();
+        sandbox.sh(&format!("echo y >{STAGED}/file"));
+        interrupt();
+        assert_ne!(sandbox.settle(), version);
+        sandbox.assert_copy(STAGED);
+    }
+}
+
+#[test]
+fn swapping_entries_for_links_and_fifos_neither_leaks_nor_blocks() {
+    let sandbox = Sandbox::new();
+    sandbox.sh(r#"out=$PWD/outside; cd live; mkdir a; touch a/file c e; ln -s "$out" b; ln -s "$out/file" d; mkfifo f"#);
+    let stop = CancellationToken::new();
+    std::thread::scope(|scope| {
+        let _guard = stop.clone().drop_guard();
+        scope.spawn(|| {
+            while !stop.is_cancelled() {
+                for pair in [["a", "b"], ["c", "d"], ["e", "f"]] {
+                    let [one, other] = pair.map(|name| sandbox.path("live").join(name));
+                    rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).unwrap();
+                }
+            }
+        });
+        for _ in 0..300 {
+            // Only the file outside has content.
+            assert_eq!(sandbox.stage(Writers::Running).2, 0);
+        }
+    });
+    sandbox.stage(Writers::Running);
+    sandbox.assert_copy(STAGED);
+}
+
+#[tokio::test]
+async fn a_tree_that_is_too_deep_is_an_error_and_can_be_removed() {
+    let sandbox = Sandbox::new();
+    let mut dir = reader::open_dir(CWD, sandbox.path("live").as_os_str()).unwrap();
+    for _ in 0..3000 {
+        rustix::fs::mkdirat(&dir, "deep", rustix::fs::Mode::RWXU).unwrap();
+        dir = reader::open_dir(&dir, "deep".as_ref()).unwrap();
+    }
+    drop(dir);
+    let error = sandbox.pack().await.unwrap_err();
+    assert!(error.to_string().contains("too long"), "{error}");
+    writer::remove_tree(&sandbox.path("live")).unwrap();
+    assert!(!sandbox.path("live").exists());
+}
+
+#[test]
+fn punching_holes_keeps_content_and_metadata() {
+    let sandbox = Sandbox::filled();
+    sandbox.sh("cp -a --sparse=never live copy");
+    punch_holes(&sandbox.path("copy")).unwrap();
+    sandbox.assert_copy("copy");
+}
