@@ -15,6 +15,7 @@ use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
 
 mod databases;
+mod freeze;
 mod releases;
 mod replication;
 mod shop;
