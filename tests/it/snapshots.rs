@@ -18,6 +18,7 @@ mod databases;
 mod freeze;
 mod releases;
 mod replication;
+mod restore;
 mod shop;
 mod status;
 
@@ -172,7 +173,16 @@ impl Fleet {
         node.put("components", name, &document.to_string());
         let route = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
         node.put("sources", name, &route.to_string());
-        self.await_ready(name)
+        let host = self.await_ready(name);
+        // The node binding is written shortly after the first instance becomes ready.
+        let path = format!("/v1/components/{name}");
+        self.until(&format!("{name} is pinned"), || {
+            document["volumes"].is_null()
+                || self
+                    .running()
+                    .all(|node| node.get_json(&path)["home"].is_object())
+        });
+        host
     }
 
     /// Waits until all running nodes report a ready instance on the same running host. Returns it.
