@@ -16,6 +16,7 @@ use crate::support::maelctl;
 
 mod databases;
 mod freeze;
+mod offsite;
 mod releases;
 mod replication;
 mod restore;
