@@ -15,6 +15,7 @@ use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
 
 mod databases;
+mod fencing;
 mod freeze;
 mod offsite;
 mod releases;

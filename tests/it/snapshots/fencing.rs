@@ -1,0 +1,79 @@
+//! Fencing of a volume's former owner: at boot, and on contact.
+
+use super::Fleet;
+
+fn has_problem(fleet: &Fleet, host: usize, key: &str) -> bool {
+    let problem = &fleet.node(host).get_json("/v1/overview")["problems"][key];
+    problem.is_object() && problem["until"].is_null()
+}
+
+/// Deploys `db` on `n0` with a snapshot that lacks the last write.
+fn start(test: &str, hosts: u8) -> Fleet {
+    let fleet = Fleet::start(test, hosts);
+    let pinned = serde_json::json!({"volumes": ["data:/data"], "constraints": ["node=n0"]});
+    fleet.deploy_with("db", &pinned);
+    fleet.write(0, "data", "saved");
+    fleet.ok(1, "volume snapshot data");
+    fleet.write(0, "data", "diverged");
+    fleet
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
+    let mut fleet = start("fence3", 3);
+    fleet.power_off(0);
+    fleet.await_membership();
+    fleet.ok(1, "volume restore data --on n1 --yes");
+    assert_eq!(fleet.await_ready("db"), 1);
+
+    fleet.machines.hosts.split(&[0], &[1, 2]);
+    fleet.boot(0);
+    fleet.until("n0 is fenced", || has_problem(&fleet, 0, "fenced/n0"));
+    assert_eq!(fleet.node(0).ask("db.localhost", "/").0, 503);
+    assert!(fleet.node(0).instances().is_empty());
+    assert!(fleet.ok(0, "comp show db").contains("node unfence n0"));
+    fleet.fails(0, "exec --new db -- true", "fenced");
+
+    fleet.ok(0, "node unfence n0");
+    assert_eq!(fleet.read(0, "db"), "diverged");
+
+    // An adopted instance keeps serving behind the gate.
+    fleet.until("n0 is unfenced", || !has_problem(&fleet, 0, "fenced/n0"));
+    fleet.kill_daemon(0);
+    fleet.boot(0);
+    assert_eq!(fleet.read(0, "db"), "diverged");
+
+    fleet.machines.hosts.heal();
+    let is_diverged = || has_problem(&fleet, 1, "diverged-volume/n0");
+    fleet.until("the copy is reported", is_diverged);
+    assert_eq!(fleet.await_ready("db"), 1);
+    assert_eq!(fleet.read(0, "db"), "saved");
+    assert!(
+        fleet
+            .ok(0, "events")
+            .contains("diverged copy of volume data")
+    );
+    fleet.fails(1, "volume restore data --on n0 --yes", "stale copy");
+    fleet.ok(1, "volume rm data --on n0");
+    fleet.until("the problem is resolved", || !is_diverged());
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn restore_in_a_pair_needs_force_and_fences_on_contact() {
+    let fleet = start("fence2", 2);
+    fleet.machines.hosts.split(&[0], &[1]);
+    fleet.until("n0 is down", || has_problem(&fleet, 1, "node/n0"));
+    fleet.fails(1, "volume restore data --on n1 --yes", "--force");
+    fleet.ok(1, "volume restore data --on n1 --yes --force");
+    assert_eq!(fleet.read(1, "db"), "saved");
+    assert_eq!(fleet.read(0, "db"), "diverged");
+
+    fleet.machines.hosts.heal();
+    fleet.until("n0 has stopped its writer", || {
+        let instances = fleet.node(0).instances();
+        instances.len() == 1 && instances[0]["node"] == "n1"
+    });
+    assert_eq!(fleet.read(0, "db"), "saved");
+}
