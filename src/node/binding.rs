@@ -196,7 +196,8 @@ mod tests {
 
     use super::*;
     use crate::model::node_mode::NodeMode;
-    use crate::node::status::ComponentLoad;
+    use crate::node::status::{ComponentLoad, node_of};
+    use crate::placement::{PlacementSnapshot, Planner, PlannerInput};
 
     /// Test cluster with live, down and removed nodes.
     struct TestCluster {
@@ -327,6 +328,63 @@ mod tests {
             None,
             "it stays"
         );
+    }
+
+    fn numbered((index, doc): (usize, &Value)) -> Component {
+        let mut component = component(doc);
+        component.name = format!("c{index}").parse().expect("a name");
+        component
+    }
+
+    /// Places a project on three nodes, given where data exists. Returns each component's node.
+    fn place(
+        docs: &[Value],
+        existing: &[(&str, u64)],
+        preferred: Option<u64>,
+    ) -> Result<Vec<u64>, VolumeNodeConflict> {
+        let cluster = TestCluster::new(&[("n1", "", true), ("n2", "", true), ("n3", "", true)]);
+        let mut planner = Planner::of(&PlannerInput::default());
+        for (id, info) in &cluster.status.nodes {
+            planner.handle_node(*id, node_of(*id, info));
+        }
+        planner.settle();
+        let components = Vec::from_iter(docs.iter().enumerate().map(numbered));
+        let mut data = DataLocations::default();
+        for (source, node) in existing {
+            data.nodes
+                .insert((*source).to_owned(), [NodeId(*node)].into());
+        }
+        let placement = PlacementSnapshot::of(&planner);
+        let placed = cluster.places().place_project(
+            &components,
+            &data,
+            preferred.map(NodeId),
+            &placement,
+        )?;
+        Ok(placed.bindings.values().map(|one| one.node.0).collect())
+    }
+
+    #[test]
+    fn project_shares_a_node_unless_data_constraints_or_memory_prevent_it() {
+        let with = |source: &str, constraints: &[&str]| json!({"volumes": [format!("{source}:/data")], "constraints": constraints});
+        let free = [with("a", &[]), with("/srv", &[]), json!({})];
+        for node in 1..=3 {
+            assert_eq!(place(&free, &[], Some(node)), Ok(vec![node; 3]));
+            assert_eq!(place(&free, &[("/srv", node)], Some(1)), Ok(vec![node; 3]));
+        }
+        let apart = [("a", 1), ("/srv", 2)];
+        assert_eq!(place(&free[..2], &apart, None), Ok(vec![1, 2]));
+        assert!(place(&[json!({"volumes": ["a:/a", "/srv:/b"]})], &apart, None).is_err());
+        for only_n3 in [&["node=n3"][..], &["node!=n1", "node!=n2"]] {
+            let project = [with("a", &[]), with("/srv", only_n3)];
+            assert_eq!(place(&project, &[], None), Ok(vec![3, 3]));
+            assert_eq!(place(&project, &apart, None), Ok(vec![1, 3]));
+        }
+        let large = ["a:/a", "b:/b"].map(|mount| json!({"volumes": [mount], "memory": "600MiB"}));
+        let nodes = place(&large, &[], None).expect("placed");
+        assert_ne!(nodes[0], nodes[1]);
+        let global = json!({"volumes": ["a:/a"], "instances": {"global": true}});
+        assert_eq!(place(&[global.clone(), global], &[], None), Ok(Vec::new()));
     }
 
     #[test]

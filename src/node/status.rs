@@ -863,7 +863,7 @@ fn presence(state: State, was: Option<NodeLiveness>, is_frozen: bool) -> NodeLiv
 
 /// Converts a node's report for placement. `None` if its name is invalid, which nodes check at
 /// startup.
-fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
+pub(super) fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
     let mib = u32::try_from(node_info.memory >> 20).unwrap_or(u32::MAX);
     let engine = if node_info.runtime == Engine::Docker.to_string() {
         Engine::Docker

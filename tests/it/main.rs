@@ -66,6 +66,7 @@ mod supervisor;
 mod transport;
 mod upgrade;
 mod users;
+mod volume_placement;
 mod volumes;
 mod week;
 mod workers;

@@ -1,0 +1,130 @@
+//! Tests where a project's volumes and host paths are placed, on nodes with separate Docker engines.
+
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::engine::IMAGE;
+use crate::support::machines::DockerHosts;
+use crate::support::workstation::{Workstation, assert_has};
+
+fn service(volumes: &[&str]) -> Value {
+    json!({
+        "image": IMAGE, "expose": [8080], "volumes": volumes,
+        "environment": {"BIND": "0.0.0.0", "PORT": "8080"}, "stop_grace_period": "1s",
+        "x-maelstrom": {"memory": "16MiB", "pull": "never"},
+    })
+}
+
+fn await_instances(cluster: &Cluster, count: usize, node: &str) {
+    cluster.until(&format!("{count} instances are ready on {node}"), || {
+        let mut all = cluster.nodes[0].instances();
+        all.retain(|one| one["component"] != "shop-lazy");
+        let is_there = |one: &Value| one["state"] == "ready" && one["node"] == node;
+        all.len() == count && all.iter().all(is_there)
+    });
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
+    let machines = DockerHosts::start("together", 3);
+    for engine in &machines.engines {
+        engine.call(
+            "POST",
+            "/containers/create?name=base",
+            Some(&json!({"Image": IMAGE})),
+        );
+        engine.call(
+            "POST",
+            "/commit?container=base&repo=cache&tag=1&changes=VOLUME%20/data",
+            None,
+        );
+    }
+    let volume_counts = || {
+        Vec::from_iter(machines.engines.iter().map(|engine| {
+            let entries = engine.volumes().read_dir().expect("a directory").flatten();
+            entries
+                .filter(|one| one.path().join("_data").exists())
+                .count()
+        }))
+    };
+    let (cluster, laptop) = (machines.cluster(), Workstation::new());
+    let node = &cluster.nodes[0];
+    let mut project = json!({
+        "name": "shop",
+        "services": {"db": service(&["old:/data"]), "web": service(&["media:/media"])},
+        "volumes": {"old": {"external": true}, "media": {}},
+    });
+    project["services"]["web"]["deploy"] = json!({"replicas": 2});
+    laptop.write("compose.yaml", &project.to_string());
+    assert_has(
+        &laptop.expect(1, node, "diff"),
+        &["external volume old was not found"],
+    );
+
+    machines.engines[2].call("POST", "/volumes/create", Some(&json!({"Name": "old"})));
+    let expected = [
+        "volume old is on node n2",
+        "volume shop_media will be on node n2",
+    ];
+    node.until("the plan follows the existing volume", || {
+        let (_, plan) = laptop.run(node, "diff");
+        expected.iter().all(|line| plan.contains(line))
+    });
+    assert_has(&laptop.expect(0, node, "apply"), &expected);
+    await_instances(&cluster, 3, "n2");
+
+    // Image volumes are discovered on whichever node tries the first start.
+    for (name, min) in [("cache", 1), ("lazy", 0)] {
+        let mut added = service(&[]);
+        (added["image"], added["x-maelstrom"]["min"]) = (json!("cache:1"), json!(min));
+        project["services"][name] = added;
+    }
+    laptop.write("compose.yaml", &project.to_string());
+    node.until("n2 has reported the image", || {
+        laptop.run(node, "diff").1.contains("default to node n2")
+    });
+    laptop.expect(0, node, "apply");
+    await_instances(&cluster, 4, "n2");
+    assert_eq!(volume_counts(), [0, 0, 4]);
+
+    assert_has(
+        &laptop.expect(0, node, "node drain n2"),
+        &["--move-volumes"],
+    );
+    assert_eq!(volume_counts(), [0, 0, 4]);
+    laptop.expect(0, node, "node drain n2 --move-volumes --wait");
+    match volume_counts()[..] {
+        [4, 0, _] => await_instances(&cluster, 4, "n0"),
+        [0, 4, _] => await_instances(&cluster, 4, "n1"),
+        ref split => panic!("{split:?}"),
+    }
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_writable_host_path_pins_its_writers_and_readers() {
+    let machines = DockerHosts::start("host-path", 2);
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cluster, laptop) = (machines.cluster(), Workstation::new());
+    let (node, path) = (&cluster.nodes[0], dir.path().display());
+    let services = json!({
+        "app": service(&[&format!("{path}:/files"), "data:/data"]),
+        "proxy": service(&[&format!("{path}/public:/www:ro")]),
+    });
+    let project = json!({"name": "shop", "services": services, "volumes": {"data": {}}});
+    laptop.write("compose.yaml", &project.to_string());
+    let plan = laptop.expect(0, node, "apply");
+    let is_first = plan.contains(&format!("host path {path} will be on node n0"));
+    let (owner, other) = if is_first { ("n0", "n1") } else { ("n1", "n0") };
+    await_instances(&cluster, 2, owner);
+
+    let refusal = laptop.expect(6, node, &format!("volume move shop_data {other}"));
+    assert_has(&refusal, &["shop-proxy shares a host path"]);
+    let drain = laptop.expect(9, node, &format!("node drain {owner} --wait"));
+    assert_has(
+        &drain,
+        &["cannot move: host path", "shop-proxy can only run on"],
+    );
+    await_instances(&cluster, 2, owner);
+}
