@@ -41,7 +41,7 @@ impl Activation {
                 .values()
                 .any(|instance| instance.state == State::Ready);
         let count = self.target.count.max(u32::from(replaces || has_demand));
-        if self.ignored_port.is_some() {
+        if self.ignored_port.is_some() && self.has_fixed_host_port() {
             count.min(1)
         } else {
             count
@@ -178,18 +178,16 @@ impl Activation {
     /// Whether two instances can never run side by side on this node: the user asked for it, or
     /// their ports would collide.
     pub(super) fn is_exclusive(&self) -> bool {
-        let Component {
-            workload,
-            network,
-            restart_order,
-            ..
-        } = &*self.component;
-        let fixed_port = match workload {
+        self.has_fixed_host_port() || self.component.restart_order == UpdateOrder::StopFirst
+    }
+
+    /// Whether all instances would listen on the same port in the host's network namespace.
+    fn has_fixed_host_port(&self) -> bool {
+        match self.component.workload {
             Workload::Command(_) => {
                 self.component.named_port().is_some() || self.ignored_port.is_some()
             }
-            Workload::Image(_) => network.as_deref() == Some("host"),
-        };
-        fixed_port || *restart_order == UpdateOrder::StopFirst
+            Workload::Image(_) => self.component.network.as_deref() == Some("host"),
+        }
     }
 }

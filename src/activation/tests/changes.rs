@@ -307,3 +307,16 @@ fn replicas_that_share_a_volume_are_replaced_one_at_a_time() {
     }
     assert!(harness.starts().is_empty());
 }
+
+#[test]
+fn a_hard_coded_port_limits_processes_but_not_containers_to_one_per_node() {
+    for (workload, starts) in [("command", 0), ("image", 1)] {
+        let doc = serde_json::json!({workload: "a"});
+        let (mut harness, id) =
+            Harness::warm(|c| *c = Component::parse(&c.name, &doc).expect("valid"));
+        let detected = ([127, 0, 0, 1], 8000).into();
+        harness.handle_input(ActivationInput::AddressChanged(id, detected));
+        harness.target(2, 2);
+        assert_eq!(harness.starts().len(), starts, "{workload}");
+    }
+}
