@@ -29,6 +29,10 @@ pub const RETIRED_RETENTION: Duration = DAY.saturating_mul(7);
 /// Number of recent snapshots kept for each [`Trigger`].
 const KEEP_LAST: usize = 3;
 
+/// Number of pre-release and of pre-restore snapshots kept for a day, so that a few retries of a
+/// destructive migration do not displace the snapshot from before its first attempt.
+const UNDO_MAX: usize = 10;
+
 /// Maximum number of manual snapshots kept for [`SnapshotPolicy::keep`].
 const MANUAL_MAX: usize = 20;
 
@@ -314,10 +318,12 @@ impl SnapshotHistory {
             let count = counts.entry(snapshot.trigger).or_default();
             *count += 1;
             let is_recent = newest.since(snapshot.taken) <= policy.keep;
+            let is_undo_point = *count <= UNDO_MAX && newest.since(snapshot.taken) <= DAY;
             let mut keep = match snapshot.trigger {
-                Trigger::Scheduled | Trigger::Release => *count <= KEEP_LAST,
+                Trigger::Scheduled => *count <= KEEP_LAST,
+                Trigger::Release => *count <= KEEP_LAST || is_undo_point,
                 Trigger::Manual => *count <= MANUAL_MAX && is_recent,
-                Trigger::Restore => return *count <= KEEP_LAST && is_recent,
+                Trigger::Restore => return *count <= KEEP_LAST && is_recent || is_undo_point,
             };
             let day = snapshot.taken.0 / 1000 / DAY.as_secs();
             keep |= days.len() <= days_max && days.insert(day);

@@ -74,6 +74,19 @@ fn less_durable_snapshots_do_not_displace_replicated_ones() {
 }
 
 #[test]
+fn retried_releases_keep_the_first_snapshot_for_a_day() {
+    let mut history = SnapshotHistory::default();
+    let release = |hour| Snapshot {
+        trigger: Trigger::Release,
+        ..snapshot(hour, PEERS)
+    };
+    extend(&mut history, (0..5).map(release));
+    assert_eq!(ids(&history), "4 3 2 1 0");
+    extend(&mut history, [snapshot(30, PEERS)]);
+    assert_eq!(ids(&history), "30 4 3 2");
+}
+
+#[test]
 fn snapshots_of_a_deleted_volume_last_seven_days() {
     let mut history = hourly(0..2, PEERS);
     history.retire(at(2));
