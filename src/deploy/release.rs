@@ -28,7 +28,7 @@ use crate::model::bake::BAKE_TIME_MAX;
 
 mod snapshots;
 
-pub use snapshots::{SnapshotState, restore_points};
+pub use snapshots::{SnapshotFailure, SnapshotState, restore_points};
 
 /// Time all components must stay ready before a release completes. Many applications start and
 /// respond, then exit on first use of a missing dependency.

@@ -22,6 +22,8 @@ pub struct OperationView {
     pub warnings: Vec<String>,
     /// The failure reason.
     pub error: Option<String>,
+    /// Whether a shutdown or an upgrade caused the failure, so that a retry may succeed.
+    pub interrupted: bool,
 }
 
 /// The state of a volume operation.

@@ -19,9 +19,6 @@ const RUNNING_MAX: usize = 32;
 /// Number of operations remembered, so that clients can still read their results.
 const RETAINED: usize = 256;
 
-/// Prefix of the error of an operation that can be retried once its daemon has restarted.
-pub(crate) const INTERRUPTED: &str = "interrupted by a shutdown or upgrade";
-
 /// The handle through which an operation reports its progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
@@ -42,6 +39,7 @@ impl Default for Progress {
             snapshot: None,
             warnings: Vec::new(),
             error: None,
+            interrupted: false,
         };
         Self {
             view: Arc::new(Mutex::new(view)),
@@ -130,9 +128,13 @@ impl Operations {
         telemetry::spawn("volume operation result", async move {
             let result = task.await;
             let mut view = progress.view.lock();
+            view.interrupted = matches!(result, Ok(None));
             view.error = match result {
                 Ok(Some(result)) => result.err().map(|error| error.to_string()),
-                Ok(None) => Some(format!("{INTERRUPTED} of node {}; try again", view.node)),
+                Ok(None) => Some(format!(
+                    "interrupted by a shutdown or upgrade of node {}; try again",
+                    view.node
+                )),
                 Err(_) => Some("internal error; see the log of maelstromd".to_owned()),
             };
             view.state = if view.error.is_some() {

@@ -19,7 +19,7 @@ pub enum SnapshotState {
     Finished {
         at: Wall,
         /// The snapshot's ID, or the reason why the release continued without one.
-        result: Result<String, String>,
+        result: Result<String, SnapshotFailure>,
     },
     Running {
         node: NodeId,
@@ -28,9 +28,16 @@ pub enum SnapshotState {
     Pending,
 }
 
+/// The recorded error message of a failed snapshot.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
+#[error("{0}")]
+pub struct SnapshotFailure(pub String);
+
 impl SnapshotState {
     /// `None` until the snapshot has finished.
-    pub fn result(&self) -> Option<&Result<String, String>> {
+    pub fn result(&self) -> Option<&Result<String, SnapshotFailure>> {
         match self {
             Self::Finished { result, .. } => Some(result),
             Self::Running { .. } | Self::Pending => None,

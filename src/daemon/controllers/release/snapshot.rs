@@ -9,8 +9,8 @@ use crate::base::clock::Clock;
 use crate::daemon::rpc::RpcError;
 use crate::daemon::rpc::releases::GetLockHolder;
 use crate::daemon::rpc::snapshots::{GetOperation, StartSnapshot};
-use crate::daemon::snapshots::{self, operation::INTERRUPTED};
-use crate::deploy::release::{ReleaseFailure, SnapshotState, Stage};
+use crate::daemon::snapshots;
+use crate::deploy::release::{ReleaseFailure, SnapshotFailure, SnapshotState, Stage};
 use crate::model::snapshot::Trigger;
 use crate::registry::edit::EditError;
 use crate::registry::rows::projects::ObservedRelease;
@@ -21,6 +21,19 @@ const RETRY_TIMEOUT: Duration = ROW_TIMEOUT;
 
 /// The new state of some volumes. `None` if there is nothing to record yet.
 type Update = Option<(Vec<String>, SnapshotState)>;
+
+/// An error that is retried for [`RETRY_TIMEOUT`]. Nodes are identified by name.
+#[derive(Debug, thiserror::Error)]
+enum TransientError {
+    #[error("node {0} is unavailable ({1})")]
+    Unavailable(String, RpcError),
+    #[error("the volume is no longer bound to a node")]
+    Unbound,
+    #[error("the release has not replicated to node {0}, whose disk may be full")]
+    NotReplicated(String),
+    #[error("{0}")]
+    Remote(String),
+}
 
 impl ReleaseProgress {
     /// Starts or polls the next snapshot. `waited` is the time since the last successful poll.
@@ -37,7 +50,10 @@ impl ReleaseProgress {
         let update = match poll(context, observed, volume, state).await {
             Ok(update) => update,
             Err(_) if waited < RETRY_TIMEOUT => return Ok(()),
-            Err(cause) => Some((vec![volume.clone()], finished(Err(cause)))),
+            Err(cause) => Some((
+                vec![volume.clone()],
+                finished(Err(SnapshotFailure(cause.to_string()))),
+            )),
         };
         // A slow snapshot must not use up the timeout of the lock confirmation that follows it.
         self.waiting_since = Some(context.clock.mono());
@@ -67,16 +83,15 @@ impl ReleaseProgress {
     }
 }
 
-/// Polls the volume's operation, or starts one if its node has none. Errors are transient.
+/// Polls the volume's operation, or starts one if its node has none.
 async fn poll(
     context: &ReleaseController,
     observed: &ObservedRelease,
     volume: &str,
     state: &SnapshotState,
-) -> Result<Update, String> {
+) -> Result<Update, TransientError> {
     let (cluster, only) = (&context.cluster, vec![volume.to_owned()]);
-    let unavailable =
-        |node, error: RpcError| format!("node {} is unavailable ({error})", cluster.name(node));
+    let unavailable = |node, error| TransientError::Unavailable(cluster.name(node), error);
     if let SnapshotState::Running { node, operation } = state {
         let response = cluster.call(*node, &GetOperation(operation.clone())).await;
         if let Some(view) = response.map_err(|error| unavailable(*node, error))? {
@@ -84,13 +99,13 @@ async fn poll(
             return match (view.state, view.snapshot) {
                 (OperationState::Running, _) => Ok(None),
                 (OperationState::Succeeded, Some(id)) => Ok(Some((view.volumes, finished(Ok(id))))),
-                _ if cause.starts_with(INTERRUPTED) => Err(cause),
-                _ => Ok(Some((only, finished(Err(cause))))),
+                _ if view.interrupted => Err(TransientError::Remote(cause)),
+                _ => Ok(Some((only, finished(Err(SnapshotFailure(cause)))))),
             };
         }
     }
     let node = snapshots::owners(&context.catalog.read()).remove(volume);
-    let node = node.ok_or("the volume is no longer bound to a node")?;
+    let node = node.ok_or(TransientError::Unbound)?;
     // The node needs the snapshot settings that were written with this release, and a competing
     // release must finish its migration first.
     let request = GetLockHolder(observed.project.members.components.clone());
@@ -98,12 +113,7 @@ async fn poll(
     match holder.map_err(|error| unavailable(node, error))? {
         Some(holder) if holder.release == observed.project.release.id => {}
         Some(_) => return Ok(None),
-        None => {
-            let name = cluster.name(node);
-            return Err(format!(
-                "the release has not replicated to node {name}, whose disk may be full"
-            ));
-        }
+        None => return Err(TransientError::NotReplicated(cluster.name(node))),
     }
     let request = StartSnapshot {
         volumes: [volume.to_owned()].into(),
@@ -111,11 +121,13 @@ async fn poll(
     };
     let started = cluster.call(node, &request).await;
     let started = started.map_err(|error| unavailable(node, error))?;
-    let operation = started.map_err(|error| error.message)?.id;
+    let operation = started
+        .map_err(|error| TransientError::Remote(error.message))?
+        .id;
     Ok(Some((only, SnapshotState::Running { node, operation })))
 }
 
-fn finished(result: Result<String, String>) -> SnapshotState {
+fn finished(result: Result<String, SnapshotFailure>) -> SnapshotState {
     SnapshotState::Finished {
         at: Clock::wall(),
         result,
