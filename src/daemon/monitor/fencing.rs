@@ -40,7 +40,8 @@ impl Monitor {
         if let Some(first) = diverged.first() {
             let text = format!(
                 "Its diverged copy of volume {} may have writes that the restored volume lacks. Save \
-                 what you need, then run `maelctl volume rm {first} --on {node}`.",
+                 it with `maelctl volume export {first} FILE --on {node}`, then run \
+                 `maelctl volume rm {first} --on {node}`.",
                 diverged.join(", ")
             );
             problems.push(problem(ProblemKind::DivergedVolume, text));

@@ -38,9 +38,6 @@ pub(crate) async fn stage(
     for volume in &lock.volumes {
         let last_move = services.catalog.read().volume_moves.get(volume).cloned();
         let access = last_move.map(|last| last.access(services.me.node));
-        if access == Some(VolumeAccess::Stale) {
-            return Err(SnapshotError::Stale(volume.clone()));
-        }
         services.volume_guard.check_not_missing(volume).await?;
         match copier.has(volume).await {
             Ok(true) => {}
@@ -57,7 +54,7 @@ pub(crate) async fn stage(
             Err(error) => return Err(error.into()),
         }
         let policy = services.catalog.read().snapshot_policies.get(volume);
-        let is_stopped = access == Some(VolumeAccess::Paused);
+        let is_stopped = access.is_some_and(|access| access != VolumeAccess::Open);
         if let Some(command) = policy.command.as_ref().filter(|_| !is_stopped)
             && let Some(component) = dump::writer(services, volume)
         {

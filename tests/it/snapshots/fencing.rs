@@ -55,6 +55,11 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
             .contains("diverged copy of volume data")
     );
     fleet.fails(1, "volume restore data --on n0 --yes", "stale copy");
+    assert!(
+        fleet
+            .ok(1, "volume export data --on n0")
+            .contains("diverged")
+    );
     fleet.ok(1, "volume rm data --on n0");
     fleet.until("the problem is resolved", || !is_diverged());
 }

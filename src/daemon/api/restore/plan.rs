@@ -535,6 +535,8 @@ impl<'a> Planner<'a> {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
+        let newer = Vec::from_iter(names.iter().filter_map(|name| self.newer_copy(name)));
+        self.warnings.extend(newer);
         let paths = self
             .context
             .catalog
@@ -546,6 +548,24 @@ impl<'a> Planner<'a> {
                 "host path {path} has no snapshots, so its data stays on node {node}"
             ));
         }
+    }
+
+    /// Describes the copy that a move left behind, if no snapshot was taken after that move.
+    fn newer_copy(&self, volume: &str) -> Option<String> {
+        let source = {
+            let definitions = self.context.catalog.read();
+            let last = definitions.volume_moves.get(volume)?;
+            let snapshot = definitions.snapshots.get(volume)?.current(last.epoch)?;
+            (last.holder() != last.from && snapshot.node != last.holder()).then_some(last.from)?
+        };
+        let node = self.context.node_bindings.name(source);
+        self.context.nodes_with_volume(volume).contains(&source).then(|| {
+            format!(
+                "the stale copy of volume {volume} on node {node} is newer than its latest snapshot; \
+                 to use it, run `maelctl volume export {volume} {volume}.tar --on {node}` and \
+                 `maelctl volume import {volume} {volume}.tar` after this restore"
+            )
+        })
     }
 
     /// Points to the lost volumes of the affected projects that the user has not named.
