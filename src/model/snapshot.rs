@@ -145,7 +145,7 @@ pub struct ScheduleStatus {
     pub error: Option<String>,
     /// Why the last attempt stored fewer replicas than it should have.
     pub warning: Option<String>,
-    /// Consecutive attempts with an error or a warning.
+    /// Consecutive attempts in which staging or an upload failed.
     pub failures: u32,
 }
 
@@ -349,7 +349,12 @@ impl SnapshotHistory {
             RETRY_DELAY.saturating_mul(2u32.saturating_pow(status.failures - 1))
         } else if self.latest().is_none_or(|latest| latest.retired.is_some()) {
             INITIAL_DELAY
-        } else if is_under_replicated || self.current(status.epoch).is_none() {
+        } else if is_under_replicated
+            || self
+                .current(status.epoch)
+                .is_none_or(|current| current.verified < status.since)
+        {
+            // This includes a volume that was moved or restored after its last snapshot.
             RETRY_DELAY
         } else {
             every

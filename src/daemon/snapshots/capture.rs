@@ -46,9 +46,10 @@ pub(crate) async fn stage(
                 continue;
             }
             Err(error @ CopyError::CustomDriver(_)) => {
+                let error = SnapshotError::from(error);
                 progress.warn(error.to_string());
-                record_attempt(services, [volume.clone()], Some(error.to_string()), None).await;
-                skipped = Some(error.into());
+                record_attempt(services, [volume.clone()], Err(&error)).await;
+                skipped = Some(error);
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -106,26 +107,18 @@ pub(crate) async fn create(
             // Recording the failure of a pre-release snapshot would let a plain retry of the release
             // proceed without one, since its plan would show the volume as unprotected.
             if matches!(trigger, Trigger::Scheduled | Trigger::Manual) {
-                record_attempt(
-                    services,
-                    lock.volumes.clone(),
-                    Some(error.to_string()),
-                    None,
-                )
-                .await;
+                record_attempt(services, lock.volumes.clone(), Err(&error)).await;
             }
             return Err(error);
         }
     };
-    let warning = (!replication.problems.is_empty()).then(|| replication.problems.join("; "));
     let id = captured.values().next().map(|(one, _)| one.id.clone());
     let id = id.unwrap_or_default();
     progress.set_snapshot(&id);
     record_attempt(
         services,
         Vec::from_iter(captured.into_keys()),
-        None,
-        warning.clone(),
+        Ok(&replication),
     )
     .await;
     if trigger != Trigger::Scheduled {
@@ -136,7 +129,7 @@ pub(crate) async fn create(
             &format!("snapshot {id} taken ({trigger})"),
         );
     }
-    match warning {
+    match replication.warning {
         Some(causes) if trigger == Trigger::Manual && !replication.is_remote => {
             return Err(SnapshotError::LocalOnly { id, causes });
         }
@@ -212,7 +205,10 @@ struct Replication {
     /// Whether a replica would survive the loss of this node.
     is_remote: bool,
     /// Why replicas are missing.
-    problems: Vec<String>,
+    warning: Option<String>,
+    /// Whether an upload failed, which calls for a backoff. A node that was down does not: its
+    /// replica is created as soon as it returns.
+    has_failed: bool,
 }
 
 async fn replicate(
@@ -239,6 +235,7 @@ async fn replicate(
             peers += 1;
         }
     }
+    let mut problems = Vec::new();
     if peers == REPLICAS {
         upload.problems.clear();
     } else {
@@ -249,7 +246,7 @@ async fn replicate(
                 "is down"
             };
             let name = services.cluster.name(node);
-            upload.problems.push(format!("node {name} {cause}"));
+            problems.push(format!("node {name} {cause}"));
         }
     }
     // A local replica still protects against a bad migration or an operator's mistake.
@@ -259,13 +256,15 @@ async fn replicate(
     let is_offsite = !(is_urgent && (peers > 0 || is_local))
         && offsite::repository(services).is_some()
         && upload.store(Location::Offsite).await;
-    let (is_remote, problems) = (peers > 0 || is_offsite, upload.problems);
+    let (is_remote, has_failed) = (peers > 0 || is_offsite, !upload.problems.is_empty());
+    problems.extend(upload.problems);
     if !is_remote && !is_local {
         return Err(SnapshotError::NotStored(problems.join("; ")));
     }
     Ok(Replication {
         is_remote,
-        problems,
+        warning: (!problems.is_empty()).then(|| problems.join("; ")),
+        has_failed,
     })
 }
 
@@ -363,15 +362,18 @@ pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64,
 async fn record_attempt(
     services: &Services,
     volumes: impl IntoIterator<Item = String>,
-    error: Option<String>,
-    warning: Option<String>,
+    result: Result<&Replication, &SnapshotError>,
 ) {
+    let (error, warning, has_failed) = match result {
+        Ok(stored) => (None, stored.warning.clone(), stored.has_failed),
+        Err(error) => (Some(error.to_string()), None, true),
+    };
     let me = services.me.node;
     let edit = snapshots::update(volumes, move |_, history, now| {
         let Some(status) = history.status.as_mut().filter(|status| status.node == me) else {
             return;
         };
-        status.failures = if error.is_some() || warning.is_some() {
+        status.failures = if has_failed {
             status.failures.saturating_add(1)
         } else {
             0

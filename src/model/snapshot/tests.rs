@@ -133,6 +133,12 @@ fn retries_back_off_up_to_the_interval() {
     let mut history = hourly(0..1, PEERS);
     assert_eq!(minutes(&history, false), Some(60));
     assert_eq!(minutes(&history, true), Some(1));
+    let mut moved = history.clone();
+    moved.status = Some(ScheduleStatus {
+        attempted: Wall(0),
+        ..ScheduleStatus::new(NodeId(2), 0, Wall(1))
+    });
+    assert_eq!(minutes(&moved, false), Some(1));
     for (failures, expected) in [(1, 1), (3, 4), (100, 60)] {
         history.status.as_mut().unwrap().failures = failures;
         assert_eq!(minutes(&history, true), Some(expected));
