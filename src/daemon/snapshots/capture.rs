@@ -321,7 +321,7 @@ impl Upload<'_> {
 /// Starts the schedule of a volume that is new on this node or was restored. Returns its epoch.
 pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64, SnapshotError> {
     let me = services.me.node;
-    let (epoch, has_arrived) = {
+    let (epoch, is_replaced) = {
         let definitions = services.catalog.read();
         let last_move = definitions.volume_moves.get(volume);
         let epoch = super::epoch(&definitions, volume);
@@ -336,7 +336,12 @@ pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64,
         if status.is_some_and(|status| (status.node, status.epoch) == (me, epoch)) {
             return Ok(epoch);
         }
-        (epoch, last_move.is_some_and(|last| last.holder() == me))
+        // A move, a restore and a host that rejoins with a new ID all take the claim along. If it
+        // stays behind, the component was pinned here without its data.
+        let has_claim = |node| definitions.volume_claims.on(node).contains(volume);
+        let is_replaced = status.is_some_and(|old| old.node != me && has_claim(old.node))
+            && last_move.is_none_or(|last| last.holder() != me);
+        (epoch, is_replaced)
     };
     let usage = super::copier(services)?.usage(volume).await;
     let bytes = usage.as_ref().ok().map(|usage| usage.bytes);
@@ -345,8 +350,7 @@ pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64,
         .filter(|error| matches!(error, CopyError::CustomDriver(_)));
     let error = error.map(|error| error.to_string());
     let edit = snapshots::update([volume.clone()], move |_, history, now| {
-        // The component was pinned here without its data, so this is a different volume.
-        if !has_arrived && history.status.as_ref().is_some_and(|old| old.node != me) {
+        if is_replaced {
             history.retire(now);
         }
         history.status = Some(ScheduleStatus {

@@ -82,3 +82,20 @@ fn restore_in_a_pair_needs_force_and_fences_on_contact() {
     });
     assert_eq!(fleet.read(0, "db"), "saved");
 }
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn snapshots_stay_with_a_volume_whose_host_gets_a_new_node_id() {
+    let mut fleet = start("reset", 2);
+    let saved = fleet.snapshots(0, "data").remove(0);
+    fleet.power_off(0);
+    fleet.await_membership();
+    fleet.ok(1, "node rm n0");
+    std::fs::remove_dir_all(fleet.data_dir(0)).expect("a data directory");
+    fleet.boot(0);
+    fleet.await_ready("db");
+    fleet.ok(0, "volume snapshot data");
+    let id = saved["id"].as_str().expect("an ID");
+    let plan = fleet.ok(0, &format!("volume restore data --at {id} --dry-run"));
+    assert!(!plan.contains("deleted volume"), "{plan}");
+}
