@@ -1,7 +1,7 @@
 //! `maelctl project` and `maelctl export`: manage projects created by `apply`. Also prints release
 //! plans and follows releases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
 use maelstrom::admin::api::{
@@ -339,7 +339,8 @@ pub(super) async fn remove(
     let volumes = volumes.items.into_iter();
     let volumes =
         volumes.filter(|volume| volume.components.iter().any(|one| components.contains(one)));
-    let volumes = Vec::from_iter(volumes.map(|volume| volume.name)).join(" ");
+    let volumes = BTreeSet::from_iter(volumes.map(|volume| volume.name));
+    let volumes = Vec::from_iter(volumes).join(" ");
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
         context.print_status(&format!(

@@ -87,9 +87,11 @@ impl AdmissionHandle {
             && let Some(volume) = binding.volumes.first()
             && !self.view.status().nodes.contains_key(&binding.node)
         {
+            // Replaces the per-node reasons, because problem texts are truncated.
             let node = &binding.name;
-            reason =
-                format!("{reason}; if node {node} is lost, run `maelctl volume restore {volume}`");
+            reason = format!(
+                "its node {node} is unavailable; if it is lost, run `maelctl volume restore {volume}`"
+            );
         }
         Err(Failure::Nowhere {
             component: component.name.clone(),

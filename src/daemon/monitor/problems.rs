@@ -15,7 +15,7 @@ use super::volumes::{self, VolumeStatus};
 use crate::admin::api::{EventSummary, NodeOutage, ProblemView};
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
-use crate::daemon::snapshots::offsite;
+use crate::daemon::snapshots::{offsite, takeover};
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{Filter, Subject};
@@ -76,9 +76,11 @@ impl Monitor {
             open.entry(format!("{}/{}", one.kind, one.subject))
                 .or_insert(one);
         }
+        let needs_force = takeover::is_degraded_pair(&self.services);
         let mut restores = BTreeMap::new();
         for (key, one) in &mut open {
-            let (recovery, command) = volumes::recovery(&self.lost_volumes(one, &volumes), now);
+            let (recovery, command) =
+                volumes::recovery(&self.lost_volumes(one, &volumes), now, needs_force);
             one.text.push_str(&recovery);
             restores.extend(command.map(|command| (key.clone(), command)));
             if one.kind == ProblemKind::Overloaded

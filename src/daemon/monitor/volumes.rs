@@ -24,6 +24,8 @@ pub(crate) struct VolumeStatus {
     /// Allocated size when it was last measured.
     pub(crate) bytes: Option<u64>,
     protection: Protection,
+    /// Whether another live node can store replicas.
+    has_storage_peer: bool,
     /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
     snapshot: Option<SnapshotView>,
 }
@@ -32,6 +34,14 @@ pub(crate) struct VolumeStatus {
 pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
     let owners = snapshots::owners(&services.catalog.read());
     let removed = services.node_bindings.removed.borrow().clone();
+    let mut storage = services.cluster.live_nodes();
+    storage.retain(|node| {
+        let status = services.view.status();
+        status
+            .nodes
+            .get(node)
+            .is_some_and(|info| info.snapshots.can_store())
+    });
     let status = |(name, node): (String, NodeId)| {
         let outage = outage(services, node);
         let counts = |replica: &Replica| match replica.location {
@@ -57,6 +67,7 @@ pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
             node_name: node_name(services, &name, node),
             bytes: bytes.or_else(|| latest.as_ref().map(|one| one.bytes)),
             protection: snapshots::protection(services, &name, node),
+            has_storage_peer: storage.iter().any(|other| *other != node),
             snapshot: latest.map(|one| snapshot_view(services, &name, &one)),
             name,
             node,
@@ -157,6 +168,12 @@ impl VolumeStatus {
             (None, Protection::Protected) => return (State::Protected, None),
             (None, Protection::Pending) => return (State::Pending, None),
             (None, Protection::Disabled) => return (State::Off, None),
+            (None, Protection::LocalOnly) if self.has_storage_peer => (
+                State::LocalOnly,
+                format!(
+                    "snapshots are stored only on node {node}; replication to another node is pending"
+                ),
+            ),
             (None, Protection::LocalOnly) => (
                 State::LocalOnly,
                 format!(
@@ -230,9 +247,23 @@ impl VolumeStatus {
     }
 }
 
+/// The words before a suggested restore command, and its flag. Without a quorum, only the operator
+/// can fence the lost node.
+pub(crate) fn restore_advice(needs_force: bool) -> (&'static str, &'static str) {
+    if needs_force {
+        ("power it off and run", " --force")
+    } else {
+        ("run", "")
+    }
+}
+
 /// Describes how to recover the volumes of a lost node. Returns the text and, if any volume has a
 /// snapshot, the restore command. The command comes first, because notifications are truncated.
-pub(super) fn recovery(lost: &[&VolumeStatus], now: Wall) -> (String, Option<String>) {
+pub(super) fn recovery(
+    lost: &[&VolumeStatus],
+    now: Wall,
+    needs_force: bool,
+) -> (String, Option<String>) {
     let (mut names, mut ages, mut without) = (Vec::new(), Vec::new(), Vec::new());
     for volume in lost {
         if let Some(age) = volume.describe_age(now) {
@@ -242,17 +273,18 @@ pub(super) fn recovery(lost: &[&VolumeStatus], now: Wall) -> (String, Option<Str
             without.push(volume.name.as_str());
         }
     }
+    let (action, flag) = restore_advice(needs_force);
     let command = lost.first().filter(|_| !names.is_empty()).map(|first| {
         if without.is_empty() {
-            format!("maelctl volume restore --from {}", first.node_name)
+            format!("maelctl volume restore --from {}{flag}", first.node_name)
         } else {
-            format!("maelctl volume restore {}", names.join(" "))
+            format!("maelctl volume restore {}{flag}", names.join(" "))
         }
     });
     let mut text = String::new();
     if let Some(command) = &command {
         let ages = ages.join(", ");
-        text = format!(" If the node will not return, run `{command}`. Snapshot age: {ages}.");
+        text = format!(" If the node will not return, {action} `{command}`. Snapshot age: {ages}.");
     }
     if !without.is_empty() {
         let names = without.join(", ");
@@ -289,6 +321,7 @@ mod tests {
             outage: None,
             bytes: None,
             protection,
+            has_storage_peer: false,
             snapshot: Some(snapshot),
         }
     }
@@ -328,6 +361,14 @@ mod tests {
     }
 
     #[test]
+    fn local_only_volume_asks_for_a_node_only_if_none_can_store_replicas() {
+        let mut volume = volume(Protection::LocalOnly);
+        assert!(volume.state().1.expect("a reason").contains("add a node"));
+        volume.has_storage_peer = true;
+        assert!(volume.state().1.expect("a reason").ends_with("is pending"));
+    }
+
+    #[test]
     fn damaged_replica_is_a_problem_until_it_is_replaced() {
         let mut volume = volume(Protection::Protected);
         assert_eq!(volume.problem(NOW), None);
@@ -355,12 +396,12 @@ mod tests {
             snapshot: None,
             ..volume(Protection::Disabled)
         };
-        let (text, _) = recovery(&[&data], NOW);
+        let (text, _) = recovery(&[&data], NOW, false);
         assert!(text.ends_with("`maelctl volume restore --from n1`. Snapshot age: data 12m."));
-        let (text, command) = recovery(&[&cache, &data], NOW);
+        let (text, command) = recovery(&[&cache, &data], NOW, false);
         assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
         assert!(text.ends_with("without a snapshot elsewhere: cache."));
-        assert_eq!(recovery(&[&cache], NOW).1, None);
-        assert_eq!(recovery(&[], NOW), (String::new(), None));
+        assert_eq!(recovery(&[&cache], NOW, false).1, None);
+        assert_eq!(recovery(&[], NOW, false), (String::new(), None));
     }
 }

@@ -91,6 +91,12 @@ pub(crate) fn is_fenced(services: &Services) -> bool {
     services.view.boot_gate() != BootGate::Open
 }
 
+/// Whether this is a two-node cluster that has lost its quorum, so that every restore needs `force`.
+pub(crate) fn is_degraded_pair(services: &Services) -> bool {
+    let members = members(services);
+    members.len() == 2 && !is_majority(&services.cluster.live_nodes(), &members)
+}
+
 /// Checks on any node that `volumes` can be restored on node `to`. `force` waives only the quorum.
 pub(crate) async fn check(
     services: &Services,

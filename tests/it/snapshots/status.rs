@@ -79,7 +79,7 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
         "{listing}"
     );
     fleet.fails(peer, "volume rm data", "is down");
-    let advice = format!("`maelctl volume restore --from n{owner}`. Snapshot age: data ");
+    let advice = format!("`maelctl volume restore --from n{owner} --force`. Snapshot age: data ");
     fleet.until("the alert has the restore command", || {
         webhook::alerts(&requests)
             .iter()
@@ -90,6 +90,10 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
     await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
     fleet.fails(peer, "volume rm data", "component db keeps its data");
     fleet.node(peer).api("DELETE", "/v1/components/db", "");
-    assert!(fleet.ok(peer, "volume rm data").contains("kept for 7 days"));
+    assert!(
+        fleet
+            .ok(peer, "volume rm data")
+            .contains("kept for 7 days, and the latest is ")
+    );
     assert!(fleet.ok(peer, "volume ls").contains("no volumes"));
 }

@@ -132,11 +132,12 @@ pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
 /// Points out that the former data of a removed or accepted volume can still be restored.
 pub(super) async fn note_retention(volume: &str, context: &Context) {
     if let Ok(list) = context.client.snapshots(Some(volume)).await
-        && list.items.first().is_some_and(|one| one.expires.is_some())
+        && let Some(latest) = list.items.first().filter(|one| one.expires.is_some())
     {
+        let age = context.ago(&latest.verified);
         let days = RETIRED_RETENTION.as_secs() / 86_400;
         context.print_status(&format!(
-            "note: existing snapshots are kept for {days} days; see `maelctl volume snapshots {volume}`"
+            "note: existing snapshots are kept for {days} days, and the latest is {age} old; see `maelctl volume snapshots {volume}`"
         ));
     }
 }
