@@ -236,7 +236,7 @@ async fn put(
     let job = context.job_before(&checked)?;
     let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
     if !no_snapshot {
-        release.plan_snapshots(context, &mut checked.notes);
+        release.plan_snapshots(context, &mut checked.notes)?;
     }
     if dry_run {
         checked.notes.extend(release.describe_snapshots());

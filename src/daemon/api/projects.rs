@@ -400,6 +400,9 @@ impl ApiContext {
         self.plan_policies(&mut plan, &mut target)?;
         let owner = ReleaseOwner::Project(name);
         let snapshots = self.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
+        if !plan.changes.is_empty() {
+            self.check_volume_nodes(snapshots.keys())?;
+        }
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::to_api_error(EditError::Conflict));
         }

@@ -95,7 +95,7 @@ pub(super) async fn undo_component(
         let release = release.insert(ComponentRelease::new(earlier, true, None));
         release.undo_to = Some(*number);
         if !no_snapshot {
-            release.plan_snapshots(&context, &mut notes);
+            release.plan_snapshots(&context, &mut notes)?;
         }
     }
     check_not_releasing(&context.catalog.read(), &name)?;

@@ -105,4 +105,10 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
             .contains("has_command: true")
     );
     fleet.fails(0, "project undo shop", "add --no-snapshot");
+
+    fleet.power_off(0);
+    fleet.await_membership();
+    let advice =
+        "n0, which is down; if the node will not return, run `maelctl volume restore shop_data`";
+    fleet.fails(2, &apply(&migrating), advice);
 }

@@ -88,6 +88,8 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
 
     fleet.ok(peer, &format!("node rm n{owner}"));
     await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
+    fleet.fails(peer, "comp set db --image next:2", "which is removed");
+    fleet.until("status is not green", || fleet.run(peer, "status").0 != 0);
     fleet.fails(peer, "volume rm data", "component db keeps its data");
     fleet.node(peer).api("DELETE", "/v1/components/db", "");
     assert!(

@@ -58,9 +58,10 @@ impl<'a> ComponentRelease<'a> {
         &mut self,
         context: &ApiContext,
         notes: &mut Vec<String>,
-    ) {
+    ) -> Result<(), ApiError> {
         let owner = ReleaseOwner::Component(self.new.name.clone());
         self.snapshots = context.component_snapshots(&owner, &self.target, notes);
+        context.check_volume_nodes(self.snapshots.keys())
     }
 
     pub(super) fn describe_snapshots(&self) -> impl Iterator<Item = String> {

@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::admin::api::{ApiError, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use crate::admin::api::{
+    ApiError, ErrorCode, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan,
+};
 use crate::base::clock::Clock;
 use crate::base::hash::hash64;
 use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
-use crate::daemon::snapshots;
+use crate::daemon::monitor::volumes::{node_name, outage, restore_advice};
+use crate::daemon::snapshots::{self, takeover};
 use crate::deploy::release::SnapshotState;
 use crate::model::snapshot::{PolicyUpdate, Protection, SnapshotHistory, SnapshotPolicy};
 use crate::registry::rows::projects::ReleaseOwner;
@@ -100,6 +103,13 @@ impl ApiContext {
                     .extend(volume.snapshot.then(|| volume.name.clone()));
             }
         }
+        let named = plan
+            .volumes
+            .iter()
+            .filter(|volume| !volume.host_path && !volume.new);
+        if let Err(lost) = self.check_volume_nodes(named.map(|volume| &volume.name)) {
+            plan.warnings.push(lost.message);
+        }
         // A snapshot is optional only if the confirmed plan said so.
         let optional = serde_json::to_vec(&target.optional_snapshots).unwrap_or_default();
         plan.base
@@ -126,6 +136,37 @@ impl ApiContext {
             }
         }
         planned
+    }
+
+    /// Fails if the node of one of these volumes is down or removed.
+    pub(in crate::daemon::api) fn check_volume_nodes<'a>(
+        &self,
+        volumes: impl Iterator<Item = &'a String>,
+    ) -> Result<(), ApiError> {
+        let owners = snapshots::owners(&self.catalog.read());
+        let (mut lost, mut causes) = (Vec::new(), Vec::new());
+        for volume in volumes {
+            if let Some(&node) = owners.get(volume)
+                && let Some(outage) = outage(&self.services, node)
+            {
+                let node = node_name(&self.services, volume, node);
+                causes.push(format!(
+                    "volume {volume} is on node {node}, which is {outage}"
+                ));
+                lost.push(volume.as_str());
+            }
+        }
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let (action, flag) = restore_advice(takeover::is_degraded_pair(&self.services));
+        let (causes, lost) = (causes.join("; "), lost.join(" "));
+        let message = format!(
+            "{causes}; if the node will not return, {action} `maelctl volume restore {lost}{flag}`"
+        );
+        Err(ApiError::new(ErrorCode::Conflict, message).hint(
+            "nothing was changed; try again after the node has returned or the restore is done",
+        ))
     }
 
     fn existing_volumes_at_risk(
