@@ -110,6 +110,26 @@ impl Cluster {
         name.unwrap_or_else(|| node.to_string())
     }
 
+    /// Whether a node is not live and a live node has its name, as after a host was reset.
+    pub(crate) fn is_name_reused(&self, node: NodeId) -> bool {
+        if node == self.me || self.live_peer(node).is_some() {
+            return false;
+        }
+        let name = self.name(node);
+        self.live_nodes()
+            .into_iter()
+            .any(|other| self.name(other) == name)
+    }
+
+    /// A node's name, or its ID if a live node has reused the name.
+    pub(crate) fn name_or_id(&self, node: NodeId) -> String {
+        if self.is_name_reused(node) {
+            node.to_string()
+        } else {
+            self.name(node)
+        }
+    }
+
     /// The sorted names of these nodes.
     pub(crate) fn names(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
         let mut names = Vec::from_iter(nodes.iter().map(|node| self.name(*node)));

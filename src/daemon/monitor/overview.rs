@@ -138,6 +138,9 @@ impl Monitor {
     }
 
     fn node_name(&self, node: NodeId) -> String {
+        if self.cluster.is_name_reused(node) {
+            return node.to_string();
+        }
         let status = self.view.status();
         let name = status
             .nodes

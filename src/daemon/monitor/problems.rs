@@ -146,7 +146,7 @@ impl Monitor {
         };
         let is_lost = |volume: &&VolumeStatus| match (problem.kind, volume.outage) {
             (ProblemKind::Node, Some(NodeOutage::Down)) => {
-                self.cluster.name(volume.node) == problem.subject
+                self.cluster.name_or_id(volume.node) == problem.subject
             }
             (ProblemKind::Unavailable, Some(_)) => bound_node() == Some(volume.node),
             _ => false,
@@ -304,7 +304,7 @@ impl Monitor {
         let members = self.cluster.members.load();
         let nodes = members.known.others.iter().chain(members.stopped.keys());
         let dead = nodes.filter_map(|node| {
-            let (since, name) = (self.down_since(*node)?, self.cluster.name(*node));
+            let (since, name) = (self.down_since(*node)?, self.cluster.name_or_id(*node));
             let (is_due, text) = if members.stopped.contains_key(node) {
                 let is_due =
                     now.since(since) >= GRACE_PERIOD || self.is_open(ProblemKind::Node, &name);
@@ -318,9 +318,17 @@ impl Monitor {
                     "Other nodes take over its instances, except those with a volume there.",
                 )
             };
+            let text = if self.cluster.is_name_reused(*node) {
+                format!(
+                    "Another node now has its name, {}. {text}",
+                    self.cluster.name(*node)
+                )
+            } else {
+                text.to_owned()
+            };
             let is_seen = members.all.iter().any(|member| member.peer.node == *node);
             (is_due && (is_seen || is_informed))
-                .then(|| problem(ProblemKind::Node, &name, since, text.to_owned()))
+                .then(|| problem(ProblemKind::Node, &name, since, text))
         });
         dead.collect()
     }

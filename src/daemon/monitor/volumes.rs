@@ -113,6 +113,7 @@ pub(crate) fn snapshot_view(
         let names = replicas.filter_map(|one| match one.location {
             Location::Node(node) => match outage(services, node) {
                 Some(NodeOutage::Removed) => None,
+                Some(_) if services.cluster.is_name_reused(node) => None,
                 // Restoring a cluster marks the replicas on all of its former nodes as damaged.
                 Some(_) if is_damaged => None,
                 _ => Some(services.cluster.name(node)),
