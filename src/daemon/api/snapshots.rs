@@ -1,5 +1,7 @@
 //! Handlers that take, list and configure volume snapshots, and report volume operations.
 
+use std::time::Duration;
+
 use axum::extract::{Path, State};
 
 use super::access::Caller;
@@ -16,6 +18,10 @@ use crate::daemon::rpc::volumes::volume_users;
 use crate::daemon::snapshots::{self, operation};
 use crate::model::snapshot::{PolicyUpdate, Snapshot, Trigger};
 use crate::registry::rows::snapshot_policies;
+
+/// A node binding is written shortly after its component's first instance becomes ready.
+const BINDING_TIMEOUT: Duration = Duration::from_secs(3);
+const BINDING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lists snapshots by volume, newest first, including those of recently deleted volumes.
 #[utoipa::path(
@@ -60,7 +66,7 @@ pub(super) async fn start_snapshot(
 ) -> ApiResult<OperationView> {
     context.may_change_volume(&name)?;
     require_volume(&context, &name)?;
-    let Some(node) = snapshots::owners(&context.catalog.read()).remove(&name) else {
+    let Some(node) = await_owner(&context, &name).await else {
         let message = format!("volume {name} has no data that is pinned to one node");
         let hint = "its component has not started yet, or has a separate volume on each node";
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
@@ -121,6 +127,17 @@ pub(super) async fn get_operation(
     let found = found.map_err(|_| unreachable(&context, &name, node))?;
     let found = found.filter(|one| one.volumes.contains(&name));
     found.map(Json).ok_or_else(unknown)
+}
+
+async fn await_owner(context: &ApiContext, volume: &str) -> Option<NodeId> {
+    let deadline = context.clock.mono().after(BINDING_TIMEOUT);
+    loop {
+        let owner = snapshots::owners(&context.catalog.read()).remove(volume);
+        if owner.is_some() || context.clock.mono() >= deadline {
+            return owner;
+        }
+        tokio::time::sleep(BINDING_POLL_INTERVAL).await;
+    }
 }
 
 fn require_volume(context: &ApiContext, name: &str) -> Result<(), ApiError> {
