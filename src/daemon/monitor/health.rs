@@ -22,16 +22,20 @@ pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(30);
 pub(super) type Faults = BTreeMap<ComponentName, (Now, Fault)>;
 
 impl Monitor {
-    /// Evaluates the components that have a minimum or an enabled event source. Nothing is expected
-    /// of the others, and their definitions stay unparsed.
+    /// Evaluates the components that have a minimum or an enabled event source, or are bound to a
+    /// removed node. Nothing is expected of the others, and their definitions stay unparsed.
     pub(super) fn update_faults(&self) {
+        let removed = self.services.node_bindings.removed.borrow().clone();
         let names: BTreeSet<ComponentName> = {
             let definitions = self.catalog.read();
             let sources = definitions.sources.values().map(|entry| &entry.value);
             let targets = sources
                 .filter(|source| source.enabled)
                 .map(|source| &source.component);
-            targets.chain(definitions.kept()).cloned().collect()
+            let mut names = BTreeSet::from_iter(definitions.node_bindings.on(&removed));
+            names.retain(|name| definitions.component(name).is_some());
+            names.extend(targets.chain(definitions.kept()).cloned());
+            names
         };
         let now = self.clock.now();
         let faults = names.into_iter().filter_map(|name| {
