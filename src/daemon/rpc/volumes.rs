@@ -10,13 +10,16 @@ use serde::{Deserialize, Serialize};
 use super::{Rpc, RpcError, RpcResult};
 use crate::admin::api::VolumeView;
 use crate::base::disk::on_disk;
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, NodeId};
 use crate::daemon::agent::Services;
 use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
+use crate::daemon::monitor::volumes::outage;
+use crate::daemon::snapshots::owners;
 use crate::model::component::VolumeKind;
 use crate::model::volume_move::VolumeAccess;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::node_bindings;
+use crate::runtime::VolumeState;
 
 /// Lists the node's volumes that belong to components. Unmanaged volumes must not be listed or
 /// removed.
@@ -49,11 +52,18 @@ impl Rpc for ListVolumes {
             }
             volumes.entry(name).or_default();
         }
+        let mut inherited = BTreeSet::new();
+        for (name, in_use) in &volumes {
+            if !in_use && is_inherited_stale_copy(&services, name).await {
+                inherited.insert(name.clone());
+            }
+        }
         let definitions = services.catalog.read();
         let moves = &definitions.volume_moves;
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
-            stale: (moves.get(&name))
-                .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
+            stale: inherited.contains(&name)
+                || (moves.get(&name))
+                    .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
             moving: moves.get(&name).is_some_and(|last| last.is_in_progress()),
             missing: absent.contains(&name) || recreated.contains(&name),
             recreated: recreated.contains(&name),
@@ -68,6 +78,29 @@ impl Rpc for ListVolumes {
             .filter(|volume| users.contains_key(&volume.name))
             .collect())
     }
+}
+
+/// Whether a local volume is a stale copy from before this host got a new node ID. The volume's
+/// owner must be live: otherwise this host could be the owner, with the current data.
+async fn is_inherited_stale_copy(services: &Services, volume: &str) -> bool {
+    let me = services.me.node;
+    let Some(last) = services.catalog.read().volume_moves.get(volume).cloned() else {
+        return false;
+    };
+    let is_lost = |node: &NodeId| outage(services, *node).is_some();
+    if last.holder() == me || is_lost(&last.holder()) || !last.stale.iter().any(is_lost) {
+        return false;
+    }
+    let is_unclaimed = {
+        let definitions = services.catalog.read();
+        definitions.volume_claims.expected(me, volume) == VolumeState::Absent
+            && owners(&definitions).get(volume) == Some(&last.holder())
+    };
+    is_unclaimed
+        && matches!(
+            services.runtime.volume_state(volume).await,
+            Ok(VolumeState::Marked)
+        )
 }
 
 /// Describes the unmanaged container, if any, whose use of these volumes prevents a component from

@@ -67,7 +67,7 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
 #[test]
 #[ignore = "requires root, dockerd and restic"]
 fn restore_in_a_pair_needs_force_and_fences_on_contact() {
-    let fleet = start("fence2", 2);
+    let mut fleet = start("fence2", 2);
     fleet.machines.hosts.split(&[0], &[1]);
     fleet.until("n0 is down", || has_problem(&fleet, 1, "node/n0"));
     fleet.fails(1, "volume restore data --on n1 --yes", "--force");
@@ -81,6 +81,26 @@ fn restore_in_a_pair_needs_force_and_fences_on_contact() {
         instances.len() == 1 && instances[0]["node"] == "n1"
     });
     assert_eq!(fleet.read(0, "db"), "saved");
+
+    // The host rejoins with the same name and a new ID. Its copy is still stale.
+    fleet.power_off(0);
+    fleet.await_membership();
+    std::fs::remove_dir_all(fleet.data_dir(0)).expect("a data directory");
+    fleet.boot(0);
+    let mut status = String::new();
+    fleet.until("status tells the two nodes apart", || {
+        status = fleet.run(1, "status").1;
+        status.contains("2 of 3 nodes up") && status.contains("now has its name, n0")
+    });
+    let id = &status.split_once("maelctl node rm ").expect(&status).1[..16];
+    fleet.ok(1, &format!("node rm {id}"));
+    fleet.until("the copy is listed as stale", || {
+        fleet.run(1, "volume ls").1.contains("old copy")
+    });
+    fleet.ok(1, "volume rm data --on n0");
+    assert!(fleet.snapshots(1, "data")[0]["expires"].is_null());
+    fleet.ok(1, "volume snapshot data");
+    assert_eq!(fleet.read(1, "db"), "saved");
 }
 
 #[test]
