@@ -22,6 +22,7 @@ pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod join_token;
 pub(crate) mod replica;
+pub(crate) mod restarts;
 pub(crate) mod saved_state;
 mod seed_probe;
 mod start;
@@ -85,6 +86,7 @@ pub(crate) struct Cluster {
     pub(crate) rpc_queue: RequestQueue,
     pub(crate) transport: Transport,
     pub(crate) members: Arc<ArcSwap<Members>>,
+    pub(crate) restarts: Arc<restarts::AnnouncedRestarts>,
 }
 
 impl Cluster {

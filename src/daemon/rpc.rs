@@ -111,6 +111,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<monitor::GetPaths>(&services.catalog)
         .route::<monitor::GetSample>(monitor)
         .route::<monitor::GetTime>(&Arc::new(()))
+        .route::<nodes::AnnounceRestart>(&services.cluster.restarts)
         .route::<nodes::DescribeNode>(&Arc::new(node))
         .route::<pollers::ListPollers>(services)
         .route::<pollers::ListQueueErrors>(&services.queue_statuses)

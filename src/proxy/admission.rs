@@ -9,6 +9,8 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use tokio::sync::SemaphorePermit;
+
 use crate::activation::endpoints::{Endpoint, EndpointSet};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
@@ -78,6 +80,13 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     /// Whether this node has not joined yet, or reaches fewer than half of the nodes, itself included.
     fn is_isolated(&self) -> bool {
         false
+    }
+
+    /// Reserves a slot in which an event that no node accepts can wait for a restarting peer. `None`
+    /// if no such peer may run the component, or too many events are waiting.
+    fn restart_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {
+        let _ = component;
+        None
     }
 
     /// Routes an event that found no free local permit. `avoid` lists the nodes already tried.

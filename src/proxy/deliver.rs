@@ -23,6 +23,9 @@ use crate::proxy::admission::{
 /// reason.
 const REJECTION_GRACE: Duration = Duration::from_millis(100);
 
+/// Retry interval of an event that waits for a restarting peer.
+const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Sends one kind of event, such as an HTTP request. Returning an error ends the delivery.
 pub(super) trait ProtocolSender {
     type Event;
@@ -184,7 +187,13 @@ impl<'a> Delivery<'a> {
                         }
                         tokio::time::sleep(delay).await;
                     }
-                    Some(DispatchAction::Fail(failure)) => return Err(self.explain(failure)),
+                    Some(DispatchAction::Fail(failure)) => {
+                        if !self.wait_for_restart(&failure).await {
+                            return Err(self.explain(failure));
+                        }
+                        // Only an event of cluster scope fails this way.
+                        *dispatch = DispatchState::default();
+                    }
                     None => {}
                 }
             }
@@ -203,6 +212,20 @@ impl<'a> Delivery<'a> {
             dispatch.instance_failed(is_sent);
         }
         Ok(DeliveryOutcome::Redirect(self.forwarding.take()))
+    }
+
+    /// Waits one retry interval if the failure may be due to a restarting peer. Returns whether to
+    /// dispatch the event again.
+    async fn wait_for_restart(&mut self, failure: &Failure) -> bool {
+        let may_retry = matches!(failure, Failure::Nowhere { .. })
+            && self.failed.is_empty()
+            && self.remaining() > RESTART_RETRY_INTERVAL;
+        if may_retry && let Some(_slot) = self.admission.restart_slot(self.component) {
+            tokio::time::sleep(RESTART_RETRY_INTERVAL).await;
+            self.waited += RESTART_RETRY_INTERVAL;
+            return true;
+        }
+        false
     }
 
     fn better_peer(&self) -> Option<NodeId> {

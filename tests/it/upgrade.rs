@@ -141,6 +141,27 @@ fn a_rolling_daemon_upgrade_serves_every_request_at_every_node() {
 }
 
 #[test]
+fn requests_at_other_nodes_wait_for_the_upgrade_of_the_only_eligible_node() {
+    let cluster = Cluster::start("upgrade-pinned", 2);
+    let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let component = json!({"command": [sample::testapp()], "constraints": ["node=n0"]});
+    owner.put("components", "api", &component.to_string());
+    let route = json!({"component": "api", "http": {"host": "api.localhost"}});
+    owner.put("sources", "api", &route.to_string());
+    cluster.until("it is served", || other.get("api.localhost") == 200);
+    let mut successors = Vec::new();
+    let responses = under_load(&[other.http; 2], "/", || {
+        owner.signal("USR2");
+        successors.push(SuccessorProcess::of(owner));
+        owner.until("it answers", || owner.is_responsive());
+        cluster.all_alive();
+    });
+    all_served(&cluster, &responses);
+    drop(successors);
+    assert_eq!(other.get("api.localhost"), 503);
+}
+
+#[test]
 fn a_daemon_whose_successor_would_not_start_keeps_running() {
     let dir = std::env::temp_dir().join(format!("maelstrom-upgrade-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("a directory");

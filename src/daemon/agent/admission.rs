@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::task::{INBOX_CAPACITY, Message};
 use crate::activation::ActivationInput;
@@ -19,7 +18,7 @@ use crate::activation::queue::Waiter;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
-use crate::daemon::cluster::Members;
+use crate::daemon::cluster::Cluster;
 use crate::model::Component;
 use crate::model::failure::Failure;
 use crate::model::node_mode::NodeMode;
@@ -30,6 +29,9 @@ use crate::proxy::admission::{
 };
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
+
+/// Maximum number of events that wait for restarting nodes.
+const RESTART_WAITERS_MAX: usize = 4096;
 
 /// The data plane's handle to the node task.
 #[derive(Debug)]
@@ -43,7 +45,8 @@ pub(crate) struct AdmissionHandle {
     random: AtomicU64,
     view: Arc<ClusterView>,
     catalog: Arc<Catalog>,
-    members: Arc<ArcSwap<Members>>,
+    cluster: Cluster,
+    restart_waiters: Semaphore,
 }
 
 impl AdmissionHandle {
@@ -54,7 +57,7 @@ impl AdmissionHandle {
         seed: u64,
         view: Arc<ClusterView>,
         catalog: Arc<Catalog>,
-        members: Arc<ArcSwap<Members>>,
+        cluster: Cluster,
     ) -> Self {
         let (tickets, random) = (AtomicU64::new(1), AtomicU64::new(seed));
         Self {
@@ -65,7 +68,8 @@ impl AdmissionHandle {
             random,
             view,
             catalog,
-            members,
+            cluster,
+            restart_waiters: Semaphore::new(RESTART_WAITERS_MAX),
         }
     }
 
@@ -223,7 +227,26 @@ impl Admission for AdmissionHandle {
     }
 
     fn is_isolated(&self) -> bool {
-        self.members.load().is_isolated()
+        self.cluster.members.load().is_isolated()
+    }
+
+    fn restart_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {
+        let restarting = self.cluster.restarting(self.now());
+        let is_affected = match &component.home {
+            Some(binding) => restarting.contains_key(&binding.node),
+            None => !restarting.is_empty(),
+        };
+        // Nodes that restart together would each wait for the other while draining their requests.
+        let me = self.view.me();
+        let status = self.view.status();
+        let is_stopping = status
+            .nodes
+            .get(&me)
+            .is_some_and(|info| info.draining && info.mode != NodeMode::Draining);
+        if !is_affected || is_stopping {
+            return None;
+        }
+        self.restart_waiters.try_acquire().ok()
     }
 
     fn is_drained(&self) -> bool {

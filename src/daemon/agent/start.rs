@@ -150,7 +150,7 @@ pub(crate) fn start(
         rng.next_u64(),
         Arc::clone(&view),
         Arc::clone(catalog),
-        Arc::clone(&cluster.members),
+        cluster.clone(),
     ));
     let files = AssetCache::open(config.data_dir.join("files"), Clock::wall);
     let options = proxy::Options {

@@ -11,6 +11,7 @@ use http::header::CONTENT_TYPE;
 
 use super::access::Caller;
 use super::nodes::find_node;
+use super::snapshots::await_restart;
 use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{
     ApiError, ErrorCode, ImportQuery, OperationView, RestorePlan, RestoreQuery, RestoreSelector,
@@ -65,6 +66,7 @@ pub(super) async fn start_restore(
     authorize_force(options.force)?;
     authorize_step(&context, &step)?;
     let node = parse_node_id(&step.node_id)?;
+    await_restart(&context, None).await?;
     let request = StartRestore { step, options };
     let started = context
         .cluster
@@ -116,6 +118,7 @@ pub(super) async fn export_volume(
     if !owners.contains(&node) {
         Caller::current()?.require_admin(&format!("export the unmanaged volume {name}"))?;
     }
+    await_restart(&context, Some(node)).await?;
     if !context.cluster.live_nodes().contains(&node) {
         return Err(super::snapshots::unreachable(&context, &name, node));
     }
@@ -200,6 +203,7 @@ async fn authorized_plan(
         validate_name(name)?;
         context.may_change_volume(name)?;
     }
+    await_restart(context, None).await?;
     let plan = plan::plan(context, selector).await?;
     for step in &plan.steps {
         authorize_step(context, step)?;

@@ -12,6 +12,7 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::id::NodeId;
+use crate::daemon::cluster::restarts::RestartPhase;
 use crate::daemon::monitor::volumes::{node_name, outage, snapshot_view};
 use crate::daemon::rpc::snapshots::{GetOperation, StartSnapshot};
 use crate::daemon::rpc::volumes::volume_users;
@@ -22,6 +23,11 @@ use crate::registry::rows::snapshot_policies;
 /// A node binding is written shortly after its component's first instance becomes ready.
 const BINDING_TIMEOUT: Duration = Duration::from_secs(3);
 const BINDING_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum wait for a restarting node, well within the API's request timeout.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Lists snapshots by volume, newest first, including those of recently deleted volumes.
 #[utoipa::path(
@@ -71,6 +77,7 @@ pub(super) async fn start_snapshot(
         let hint = "its component has not started yet, or has a separate volume on each node";
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     };
+    await_restart(&context, Some(node)).await?;
     let request = StartSnapshot {
         volumes: [name.clone()].into(),
         trigger: Trigger::Manual,
@@ -150,6 +157,33 @@ fn require_volume(context: &ApiContext, name: &str) -> Result<(), ApiError> {
         name,
         known.keys().map(String::as_str),
     ))
+}
+
+/// Waits while `node`, or any node if `None`, restarts in place, so that it is not taken for lost.
+pub(super) async fn await_restart(
+    context: &ApiContext,
+    node: Option<NodeId>,
+) -> Result<(), ApiError> {
+    let is_pending = |(peer, phase): &(NodeId, RestartPhase)| {
+        let status = context.view.status();
+        let is_synced = status
+            .nodes
+            .get(peer)
+            .is_some_and(|info| info.serves_sources && !info.draining);
+        node.is_none_or(|node| node == *peer) && (*phase == RestartPhase::Handover || !is_synced)
+    };
+    let deadline = context.clock.mono().after(RESTART_TIMEOUT);
+    loop {
+        let now = context.clock.mono();
+        let Some((peer, _)) = context.cluster.restarting(now).into_iter().find(is_pending) else {
+            return Ok(());
+        };
+        if now >= deadline {
+            let message = format!("node {} is restarting", context.cluster.name(peer));
+            return Err(ApiError::new(ErrorCode::Unavailable, message).hint("try again shortly"));
+        }
+        tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+    }
 }
 
 /// The error for a request that the node with a volume did not respond to.

@@ -90,6 +90,7 @@ pub(crate) async fn start(
         rpc_queue,
         transport,
         members,
+        restarts: Arc::default(),
     };
     Ok((cluster, joining, requests))
 }

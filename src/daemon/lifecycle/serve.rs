@@ -131,7 +131,10 @@ async fn run(config: Config) -> Result<(), ServeError> {
                     };
                     let result = tokio::select! {
                         result = preparation => result,
-                        _ = signals.end() => break None,
+                        _ = signals.end() => {
+                            daemon.announce_restart(false).await;
+                            break None;
+                        }
                     };
                     match result {
                         Ok(input) => {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::agent::task::Message;
+use crate::daemon::rpc::nodes::AnnounceRestart;
 use crate::daemon::servers::{MeshServer, Servers};
 use crate::daemon::{Daemon, OnShutdown};
 use crate::gossip::State;
@@ -68,6 +69,7 @@ impl Daemon {
             self.servers.close_connections(),
             self.calls.close_connections()
         );
+        self.announce_restart(true).await;
         let has_peers = self.has_peers();
         // Without peers this node must still start instances for requests, so it only gives up the
         // event sources.
@@ -118,6 +120,16 @@ impl Daemon {
             servers: self.servers,
             calls: self.calls,
         }
+    }
+
+    /// Tells the peers whether to wait for a successor. One that misses this sees an ordinary stop.
+    pub(super) async fn announce_restart(&self, is_restarting: bool) {
+        let services = &self.node.services;
+        let request = AnnounceRestart {
+            peer: services.me,
+            is_restarting,
+        };
+        services.cluster.gather_all(&request).await;
     }
 
     pub(in crate::daemon) fn has_peers(&self) -> bool {

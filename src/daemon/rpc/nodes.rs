@@ -1,4 +1,4 @@
-//! The RPC with which a node describes itself.
+//! The RPCs with which a node describes itself and announces a restart.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,9 +12,33 @@ use crate::base::clock::Clock;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::memory::memory;
 use crate::daemon::agent::task::{ComponentStatus, Message};
+use crate::daemon::cluster::restarts::AnnouncedRestarts;
 use crate::daemon::config::Config;
 use crate::daemon::monitor::{Monitor, load};
+use crate::gossip::Peer;
 use crate::model::node_mode::NodeMode;
+
+/// Tells a peer whether a successor will replace the calling process after it leaves.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AnnounceRestart {
+    pub(crate) peer: Peer,
+    pub(crate) is_restarting: bool,
+}
+
+impl Rpc for AnnounceRestart {
+    const METHOD: &'static str = "announce_restart";
+    type Response = ();
+    type State = AnnouncedRestarts;
+
+    async fn handle(self, restarts: Arc<AnnouncedRestarts>) -> RpcResult<Self> {
+        if self.is_restarting {
+            restarts.lock().insert(self.peer.node, self.peer.start);
+        } else {
+            restarts.lock().remove(&self.peer.node);
+        }
+        Ok(())
+    }
+}
 
 /// Handler state for the [`DescribeNode`] RPC.
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! Fencing of a volume's former owner: at boot, and on contact.
 
 use super::Fleet;
+use crate::support::successor::SuccessorProcess;
 
 fn has_problem(fleet: &Fleet, host: usize, key: &str) -> bool {
     let problem = &fleet.node(host).get_json("/v1/overview")["problems"][key];
@@ -16,6 +17,33 @@ fn start(test: &str, hosts: u8) -> Fleet {
     fleet.ok(1, "volume snapshot data");
     fleet.write(0, "data", "diverged");
     fleet
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn owner_that_is_upgraded_is_not_taken_for_lost() {
+    let fleet = start("reload", 3);
+    fleet.node(0).signal("USR2");
+    // Pausing the successor keeps the node away until the requests have arrived.
+    let successor = SuccessorProcess::of(fleet.node(0));
+    successor.signal("STOP");
+    std::thread::scope(|scope| {
+        let node = fleet.node(1);
+        let run = |args: &'static [&'static str]| {
+            scope.spawn(move || crate::support::maelctl::code_and_text(node, args))
+        };
+        let plan = run(&["volume", "restore", "data", "--dry-run"]);
+        let snapshot = run(&["volume", "snapshot", "data"]);
+        scope.spawn(|| {
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            successor.signal("CONT");
+        });
+        assert_eq!(fleet.read(2, "db"), "diverged");
+        let (code, text) = plan.join().expect("a plan");
+        assert!(code == 0 && text.contains("in place"), "{text}");
+        let (code, text) = snapshot.join().expect("a snapshot");
+        assert_eq!(code, 0, "{text}");
+    });
 }
 
 #[test]

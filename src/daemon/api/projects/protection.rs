@@ -144,9 +144,11 @@ impl ApiContext {
         volumes: impl Iterator<Item = &'a String>,
     ) -> Result<(), ApiError> {
         let owners = snapshots::owners(&self.catalog.read());
+        let restarting = self.cluster.restarting(self.clock.mono());
         let (mut lost, mut causes) = (Vec::new(), Vec::new());
         for volume in volumes {
             if let Some(&node) = owners.get(volume)
+                && !restarting.contains_key(&node)
                 && let Some(outage) = outage(&self.services, node)
             {
                 let node = node_name(&self.services, volume, node);

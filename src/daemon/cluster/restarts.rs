@@ -1,0 +1,80 @@
+//! Tracks peers that restart in place, for an upgrade or a reload. Membership reports a restart as
+//! an ordinary leave, so the node announces it first, and work that needs the node waits for it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::Cluster;
+use crate::base::id::NodeId;
+use crate::base::time::Mono;
+use crate::gossip::{Member, State};
+
+/// Time after the leave at which a node whose successor has not joined counts as stopped.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Time for a successor that has joined to sync and to publish its status.
+const SYNC_PERIOD: Duration = Duration::from_secs(5);
+
+/// For each peer, the start epoch of the last process that announced a restart.
+pub(crate) type AnnouncedRestarts = Mutex<BTreeMap<NodeId, u64>>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RestartPhase {
+    /// The old process is draining or has left.
+    Handover,
+    /// The successor has just joined, and may not be ready yet.
+    Rejoined,
+}
+
+impl RestartPhase {
+    fn of(member: &Member, announced: u64, now: Mono) -> Option<Self> {
+        let elapsed = now.since(member.since);
+        if member.peer.start == announced {
+            let is_expected = member.state == State::Left && elapsed < REJOIN_TIMEOUT;
+            (member.state.is_live() || is_expected).then_some(Self::Handover)
+        } else {
+            (member.state == State::Alive && elapsed < SYNC_PERIOD).then_some(Self::Rejoined)
+        }
+    }
+}
+
+impl Cluster {
+    /// The peers that are restarting in place.
+    pub(crate) fn restarting(&self, now: Mono) -> BTreeMap<NodeId, RestartPhase> {
+        let (members, announced) = (self.members.load(), self.restarts.lock());
+        let phase = |member: &Member| {
+            let node = member.peer.node;
+            Some((node, RestartPhase::of(member, *announced.get(&node)?, now)?))
+        };
+        members.all.iter().filter_map(phase).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::Peer;
+
+    #[test]
+    fn a_restart_ends_when_the_node_dies_stops_or_is_overdue() {
+        let phase = |start, state, elapsed| {
+            let peer = Peer {
+                node: NodeId(1),
+                address: ([127, 0, 0, 1], 1).into(),
+                start,
+                incarnation: 0,
+            };
+            let since = Mono::default();
+            RestartPhase::of(&Member { peer, state, since }, 1, since.after(elapsed))
+        };
+        let zero = Duration::ZERO;
+        assert_eq!(phase(1, State::Left, zero), Some(RestartPhase::Handover));
+        assert_eq!(phase(1, State::Left, REJOIN_TIMEOUT), None);
+        assert_eq!(phase(1, State::Down, zero), None);
+        assert_eq!(phase(2, State::Alive, zero), Some(RestartPhase::Rejoined));
+        assert_eq!(phase(2, State::Alive, SYNC_PERIOD), None);
+        assert_eq!(phase(2, State::Left, zero), None);
+    }
+}
