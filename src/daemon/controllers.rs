@@ -65,6 +65,7 @@ pub(crate) fn start(
     runner.spawn(offsite::OffsiteController(Arc::clone(services)));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));
+    runner.spawn(volumes::boot_gate::BootGateController(Arc::clone(services)));
     runner.spawn(volumes::moves::MoveController::new(services));
     runner.spawn(snapshots::SnapshotController::new(services));
     runner.spawn(snapshots::repositories::RepositoryController(Arc::clone(

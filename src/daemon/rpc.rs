@@ -100,6 +100,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<cron::WarmUp>(&services.cron_store)
         .route::<fencing::FindExistingVolume>(services)
         .route::<fencing::GetEpochs>(&services.catalog)
+        .route::<fencing::GetOwnership>(&services.catalog)
         .route::<fencing::Unfence>(services)
         .route::<instances::FindJob>(&services.jobs)
         .route::<instances::GetCounters>(&services.view)

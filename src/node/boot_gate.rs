@@ -23,11 +23,10 @@ const GATED_MEMBERS_MIN: usize = 3;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Node {
-    /// Sets the peers whose cluster state this node has fetched since it started. Their changes
+    /// Adds peers whose cluster state this node has fetched since it started. Their changes
     /// must be passed to [`Self::handle_changed`] before the next [`Self::settle`].
     pub fn handle_synced(&mut self, peers: BTreeSet<NodeId>) {
-        self.synced = peers;
-        self.synced.insert(self.me);
+        self.synced.extend(peers);
     }
 
     /// Opens the boot gate on an operator's request.

@@ -3,13 +3,16 @@
 //! Rows replicate through the simulated network. A poll reads a peer's disk if both hosts are up and
 //! connected.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom::base::id::ComponentName;
+use maelstrom::base::id::{ComponentName, NodeId};
 use maelstrom::base::time::Mono;
 use maelstrom::crdt::{Key, Kind, Register};
 use maelstrom::model::volume_move::VolumeMove;
-use maelstrom::model::volume_restore::{Epochs, RestoreQuorum, VolumeEpochs, read_proposal};
+use maelstrom::model::volume_restore::{
+    BootGate, Epochs, RestoreQuorum, VolumeEpochs, read_proposal,
+};
 use serde_json::json;
 
 use super::faults::row;
@@ -215,6 +218,22 @@ impl Simulation {
             self.fail("at most one of two concurrent restores commits", text);
         }
         Some(())
+    }
+
+    /// The peers without a direct route that agree with a gated node on the owners of all volumes,
+    /// as in `src/daemon/controllers/volumes/boot_gate.rs`.
+    pub fn synced_via_relay(&self, host: Host) -> BTreeSet<NodeId> {
+        let own = self.machines[host].process.as_ref();
+        let Some(own) = own.filter(|own| own.node.view().boot_gate() != BootGate::Open) else {
+            return BTreeSet::new();
+        };
+        (0..self.machines.len())
+            .filter(|peer| self.machines[*peer].paused.is_none())
+            .filter(|peer| !self.responds(host, *peer) && self.find_relay(host, *peer).is_some())
+            .filter_map(|peer| self.machines[peer].process.as_ref())
+            .filter(|peer| peer.bindings == own.bindings && peer.moves == own.moves)
+            .map(|peer| peer.id)
+            .collect()
     }
 
     fn responds(&self, host: Host, peer: Host) -> bool {

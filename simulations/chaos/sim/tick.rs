@@ -57,13 +57,14 @@ impl Simulation {
             }
             let mut is_quiet = !self.run_writer(host);
             let now = self.now(host);
+            let relayed = self.synced_via_relay(host);
             let Some(process) = self.process(host) else {
                 return;
             };
             if process.node.view().boot_gate() != BootGate::Open
                 && let Some(peers) = process.writer.synced_peers()
             {
-                process.node.handle_synced(peers);
+                process.node.handle_synced(&peers | &relayed);
             }
             process.node.settle(now);
             let start = process.start;

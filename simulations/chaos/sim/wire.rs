@@ -203,7 +203,7 @@ impl Simulation {
         None
     }
 
-    fn find_relay(&self, host: Host, to: Host) -> Option<Host> {
+    pub fn find_relay(&self, host: Host, to: Host) -> Option<Host> {
         (0..self.machines.len()).find(|relay| self.can_relay(host, *relay, to))
     }
 

@@ -84,6 +84,8 @@ pub(crate) enum Message {
     UpdateInfo(NodeInfoUpdate),
     /// Begins or ends the automatic drain of a node whose disk is full.
     DiskPressure(bool),
+    /// Counts these peers towards the majority that opens the boot gate.
+    Synced(BTreeSet<NodeId>),
     /// Opens the boot gate without a majority.
     Unfence { done: oneshot::Sender<()> },
     /// Queries the status of one or all components.
@@ -422,6 +424,7 @@ impl NodeTask {
                 let _ =
                     reply.send(explanation.map(|explanation| PlacementPlan { explanation, owner }));
             }
+            Message::Synced(peers) => self.node.handle_synced(peers),
             Message::Unfence { done } => {
                 self.node.unfence(now);
                 let _ = done.send(());

@@ -21,6 +21,7 @@ use crate::registry::writer::RegistryWriter;
 use crate::runtime::Runtime;
 
 pub(super) mod binding;
+pub(super) mod boot_gate;
 pub(super) mod moves;
 
 /// Volume listing interval, absent definition changes and node removals. A listing takes Docker a

@@ -12,7 +12,7 @@ use crate::daemon::agent::Services;
 use crate::daemon::agent::task::Message;
 use crate::model::volume_restore::VolumeEpochs;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::volume_restores;
+use crate::registry::rows::{volume_moves, volume_restores};
 use crate::runtime::VolumeState;
 
 /// Returns the restore epochs of these volumes in the node's replica.
@@ -28,6 +28,22 @@ impl Rpc for GetEpochs {
 
     async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
         Ok(volume_restores::epochs(&catalog.read(), &self.0))
+    }
+}
+
+/// Returns the node's [`volume_moves::ownership_digest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetOwnership;
+
+impl Rpc for GetOwnership {
+    const METHOD: &'static str = "get_ownership";
+    /// The timeout allows for a relay search.
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    type Response = u64;
+    type State = Catalog;
+
+    async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        Ok(volume_moves::ownership_digest(&catalog.read()))
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::node_bindings::{self, VolumeGroup};
 use super::{Definitions, Rows, json_row, values, volume_claims};
+use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Write};
 use crate::model::Component;
@@ -75,6 +76,15 @@ impl VolumeMoveRows {
         let delete = |_| Self::write(&volume.to_owned(), None);
         self.get(volume).map(delete).transpose()
     }
+}
+
+/// A hash that is equal on nodes that agree on the owner of every volume.
+pub(crate) fn ownership_digest(definitions: &Definitions) -> u64 {
+    let moves = definitions.volume_moves.0.iter();
+    let moves = Vec::from_iter(moves.map(|(name, last)| (name, last.epoch, last.holder())));
+    let bindings = definitions.node_bindings.iter();
+    let bindings = Vec::from_iter(bindings.map(|(name, binding)| (name, binding.node)));
+    hash64(&json_row(&(moves, bindings)).bytes)
 }
 
 /// Starts moving `volumes` from the local node `from` to node `to`.

@@ -147,3 +147,19 @@ fn snapshots_stay_with_a_volume_whose_host_gets_a_new_node_id() {
     let plan = fleet.ok(0, &format!("volume restore data --at {id} --dry-run"));
     assert!(!plan.contains("deleted volume"), "{plan}");
 }
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn peers_behind_a_relay_count_towards_the_majority_at_boot() {
+    let mut fleet = Fleet::start("relayed", 4);
+    let pinned = serde_json::json!({"volumes": ["data:/data"], "constraints": ["node=n3"]});
+    fleet.deploy_with("db", &pinned);
+    fleet.write(3, "data", "saved");
+    fleet.power_off(3);
+    fleet.machines.hosts.split(&[3], &[1, 2]);
+    fleet.boot(3);
+    fleet.until("n3 serves", || {
+        fleet.node(3).ask("db.localhost", "/").0 == 200
+    });
+    assert_eq!(fleet.read(3, "db"), "saved");
+}
