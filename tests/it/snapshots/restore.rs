@@ -229,10 +229,10 @@ fn missing_or_deleted_volume_is_restored(fleet: &Fleet, owner: usize) {
 #[ignore = "requires root, dockerd and restic"]
 fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
     let mut fleet = Fleet::start("races", 3);
-    // The instance ignores this signal, so whatever stops it waits until the test kills it.
+    // The instance ignores SIGTERM, so whatever stops it waits until the test kills it.
     let definition = json!({
         "volumes": ["data:/data", "scratch:/scratch"], "constraints": ["node=n0"],
-        "stop": {"grace": "2m", "signal": "SIGWINCH"},
+        "env": {"BIND": "0.0.0.0", "IGNORE_TERM": "1"}, "stop": {"grace": "2m"},
     });
     fleet.deploy_with("db", &definition);
     fleet.ok(0, "volume set scratch --every off");
