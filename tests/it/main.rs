@@ -56,6 +56,7 @@ mod rollout;
 mod rotation;
 mod runtime_docker;
 mod runtime_process;
+mod security;
 mod shop;
 mod singleton;
 mod snapshots;

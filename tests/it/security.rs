@@ -1,0 +1,2 @@
+//! Regression tests for the guarantees in `SECURITY.md`.
+
