@@ -1,6 +1,6 @@
 //! Ingress request handling: validation, routing, access policy and forwarding.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::{ClientLimits, HEALTH, policy};
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
 use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
-use crate::proxy::router::RouteTarget;
+use crate::proxy::router::{RouteTarget, pattern};
 use crate::proxy::{Body, Payload, Scheme, headers};
 
 /// Interval at which a held request checks whether its event source is still on hold.
@@ -313,7 +313,7 @@ fn check(
     if *request.method() == Method::CONNECT {
         return Err(RequestRejection::Connect);
     }
-    if has_path_traversal(request.uri().path()) {
+    if pattern::has_traversal(request.uri().path()) {
         return Err(RequestRejection::Path);
     }
     if request
@@ -332,22 +332,6 @@ fn check(
     }
 }
 
-/// Detects path traversal out of the source's prefix. Servers differ in what they decode and treat
-/// as a separator, so every interpretation is checked.
-fn has_path_traversal(path: &str) -> bool {
-    let may = path.contains("..") || path.contains("%2e") || path.contains("%2E");
-    let plain = || {
-        path.to_ascii_lowercase()
-            .replace("%2e", ".")
-            .replace("%2f", "/")
-            .replace("%5c", "/")
-            .replace('\\', "/")
-    };
-    may && plain()
-        .split('/')
-        .any(|segment| segment.split(';').next() == Some(".."))
-}
-
 /// Whether the host is a name or address with an optional port. Anything else could be parsed
 /// differently upstream.
 fn valid_host(host: &[u8]) -> bool {
@@ -360,33 +344,19 @@ fn valid_host(host: &[u8]) -> bool {
         .position(|&byte| byte == b':')
         .map_or(host.len(), |colon| end + colon);
     let (address, port) = host.split_at(colon);
-    let is_part = |byte: &u8| {
-        byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
+    let is_valid = if let [b'[', literal @ .., b']'] = address {
+        str::from_utf8(literal).is_ok_and(|literal| literal.parse::<Ipv6Addr>().is_ok())
+    } else {
+        let is_part =
+            |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+        address.iter().all(is_part) && !address.ends_with(b"..")
     };
-    address.iter().all(is_part) && port.iter().skip(1).all(u8::is_ascii_digit)
+    is_valid && port.iter().skip(1).all(u8::is_ascii_digit)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn path_traversal_is_rejected() {
-        for path in [
-            "/pub/../x",
-            "/pub/%2e%2E/x",
-            "/pub/.%2e%2fx",
-            "/pub/..%5Cx",
-            "/pub/..;a=1/x",
-            "/..",
-            "/pub\\..\\x",
-        ] {
-            assert!(has_path_traversal(path), "{path}");
-        }
-        for path in ["/", "/a..b/..c/d..", "/...", "/v1.2/%2e", "/a%2fb"] {
-            assert!(!has_path_traversal(path), "{path}");
-        }
-    }
 
     #[test]
     fn host_is_name_or_address_with_optional_port() {
@@ -400,7 +370,17 @@ mod tests {
         ] {
             assert!(valid_host(host.as_bytes()), "{host}");
         }
-        for host in ["a:x@evil", "a:evil.com", "a@b", "a b", "[::1]:x", "a/b"] {
+        for host in [
+            "a:x@evil",
+            "a:evil.com",
+            "a@b",
+            "a b",
+            "[::1]:x",
+            "a:1:]",
+            "[a]",
+            "a..",
+            "a/b",
+        ] {
             assert!(!valid_host(host.as_bytes()), "{host}");
         }
     }

@@ -1,5 +1,7 @@
 //! Host and path normalization for route matching.
 
+use percent_encoding::percent_decode_str;
+
 /// The length in bytes of the longest host that is compared. DNS names have at most 253; a longer
 /// host never equals a configured one.
 pub const HOST_MAX: usize = 256;
@@ -58,34 +60,57 @@ pub fn strip<'p>(prefix: &str, path: &'p str) -> &'p str {
     }
 }
 
-/// Normalizes a path as lenient servers do: percent-decoded, lowercased, `\` as `/`, and without
-/// `;parameters`, empty segments or `.`. Returns two variants, since servers strip parameters
-/// either before or after decoding.
-pub fn normalized_paths(path: &str) -> [String; 2] {
-    let without_parameters = |path: &str| {
-        let segments = path
-            .split(['/', '\\'])
-            .filter_map(|one| one.split(';').next());
-        String::from_iter(
-            segments
-                .filter(|one| !["", "."].contains(one))
-                .flat_map(|one| ["/", one]),
-        )
-    };
-    [path, &without_parameters(path)].map(|path| without_parameters(&decoded(path).to_lowercase()))
+/// Percent-decodes and case-folds a path, for [`may_cover`].
+pub fn fold(path: &str) -> String {
+    // Uppercasing first maps `ı` and `ſ` to ASCII, as case-insensitive comparisons do.
+    let upper = percent_decode_str(path).decode_utf8_lossy().to_uppercase();
+    let lower = upper.chars().filter_map(|char| char.to_lowercase().next());
+    lower.collect()
 }
 
-fn decoded(path: &str) -> String {
-    let mut parts = path.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let byte = part
-            .get(..2)
-            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        bytes.push(byte.unwrap_or(b'%'));
-        bytes.extend(part[if byte.is_some() { 2 } else { 0 }..].bytes());
+/// Whether an application could resolve `path` to a resource under `prefix`. Both must be
+/// [folded](fold), and the path must be free of [traversal](has_traversal).
+///
+/// Servers disagree on how to parse paths, so this does not enumerate their interpretations. A path
+/// is outside the prefix only if it diverges from it at a character that all of them take
+/// literally. What follows that character cannot lead back, and is unrestricted.
+pub fn may_cover(prefix: &str, path: &str) -> bool {
+    let pairs = prefix.chars().zip(path.chars());
+    let equal = pairs.take_while(|(a, b)| a == b);
+    let (common, rest) = path.split_at(equal.map(|(char, _)| char.len_utf8()).sum());
+    let mut rest = rest.chars();
+    match rest.next() {
+        None => common == prefix,
+        // An empty segment is dropped, or starts an authority as in `//host/admin`.
+        Some('/') => common == prefix || common.ends_with('/'),
+        // Dot segments and trailing dots are dropped, unlike the dot in `.well-known`.
+        Some('.') => !rest.next().is_some_and(is_literal),
+        Some(char) => !is_literal(char),
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn is_literal(char: char) -> bool {
+    match char {
+        '-' | '_' | '~' | '@' | '!' | '$' | '&' | '\'' | '(' | ')' | '*' | ',' | '=' => true,
+        // Fullwidth forms become ASCII under Unicode normalization (NFKC).
+        '\u{ff00}'..='\u{ffef}' => false,
+        _ => char.is_alphanumeric(),
+    }
+}
+
+/// Whether an application could find a `..` segment in the path, and so leave the route's prefix.
+pub fn has_traversal(path: &str) -> bool {
+    if !path.contains("..") && !path.contains('%') {
+        return false;
+    }
+    // A proxy, a server and a framework inside the instance may each decode the path.
+    let decode = |path: &str| percent_decode_str(path).decode_utf8_lossy().into_owned();
+    let mut path = decode(&decode(&decode(path)));
+    // The WHATWG URL parser removes these.
+    path.retain(|char| !matches!(char, '\t' | '\r' | '\n'));
+    path.split(['/', '\\'])
+        .filter_map(|segment| segment.split([';', '?', '#', '\0']).next())
+        .any(|name| name.trim_matches(|char| char <= ' ') == "..")
 }
 
 #[cfg(test)]
@@ -127,6 +152,41 @@ mod tests {
             ("/foo", "/", false),
         ] {
             assert_eq!(covers(prefix, path), expected, "{prefix} {path}");
+        }
+    }
+
+    #[test]
+    fn path_traversal_is_rejected() {
+        for path in [
+            "/pub/../x",
+            "/pub/%2e%2E/x",
+            "/pub/.%2e%2fx",
+            "/pub/..%5Cx",
+            "/pub/..;a=1/x",
+            "/..",
+            "/pub/%252e%252e/x",
+            "/pub/.%09./x",
+            "/pub/..%3bx/y",
+            "/pub\\..\\x",
+        ] {
+            assert!(has_traversal(path), "{path}");
+        }
+        for path in ["/", "/a..b/..c/d..", "/...", "/v1.2/%2e", "/a%2fb"] {
+            assert!(!has_traversal(path), "{path}");
+        }
+    }
+
+    #[test]
+    fn only_unambiguous_paths_are_outside_a_prefix() {
+        let inside = "/admin /ADMIN/x //x/admin /\\x/admin /./admin /;x/admin /admin;x /admin. \
+                      /admin%20 /admin%3fx /%2561dmin /ad%09min /adm%C4%B1n /%EF%BD%81dmin /%c0%afadmin";
+        for path in inside.split(' ') {
+            assert!(may_cover("/admin", &fold(path)), "{path}");
+        }
+        let outside = "/ /adm /adm/in /admins /admin.css /.well-known/x /x//admin /@scope%2fname \
+                       /login;jsessionid=1 /caf%C3%A9 /%E6%97%A5 /my%20file";
+        for path in outside.split(' ') {
+            assert!(!may_cover("/admin", &fold(path)), "{path}");
         }
     }
 

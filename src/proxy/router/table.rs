@@ -53,8 +53,16 @@ pub struct Table {
     /// lookup.
     wild_labels: usize,
     shadowed: Vec<RouteConflict>,
-    /// Raw and normalized prefixes of routes with an access policy.
-    guarded_paths: BTreeSet<(String, String)>,
+    /// The path prefixes of routes with an access policy.
+    protected: BTreeMap<String, ProtectedPrefix>,
+}
+
+#[derive(Debug, Default)]
+struct ProtectedPrefix {
+    /// The prefix after [`pattern::fold`].
+    folded: String,
+    /// The sources with this prefix, on all hosts.
+    sources: BTreeSet<SourceName>,
 }
 
 /// Host key used while building the table. Must sort by variant first, then by hostname.
@@ -165,7 +173,7 @@ impl Table {
         table.shadowed.sort_by(|a, b| a.loser.cmp(&b.loser));
 
         let (mut hosts, mut sums): (Vec<HostKey>, Vec<u64>) = Default::default();
-        for ((key, prefix), (_, target)) in routes {
+        for ((key, prefix), (source, target)) in routes {
             if hosts.last() != Some(&key) {
                 hosts.push(key.clone());
                 let text = match key {
@@ -187,8 +195,9 @@ impl Table {
                 continue;
             }
             if target.guards.is_some() {
-                let [plain, _] = pattern::normalized_paths(prefix);
-                table.guarded_paths.insert((prefix.to_owned(), plain));
+                let protected = table.protected.entry(prefix.to_owned()).or_default();
+                protected.folded = pattern::fold(prefix);
+                protected.sources.insert(source.name.clone());
             }
             host.depth = host
                 .depth
@@ -246,32 +255,24 @@ impl Table {
         self.any.and_then(|at| self.longest_prefix(at, path))
     }
 
-    /// Returns other protected targets that the path matches once normalized. Their access policies
-    /// also apply, or `//admin` and `/%61dmin` would bypass that of `/admin`. Prefixes that match
-    /// the raw path lost to a longer prefix and are ignored.
+    /// Returns the other protected routes under which an application [could
+    /// resolve](pattern::may_cover) the path. Their access policies also apply, or `//x/admin` and
+    /// `/%61dmin` would bypass that of `/admin`.
     pub fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<RouteTarget>> {
-        if self.guarded_paths.is_empty() {
+        if self.protected.is_empty() {
             return Vec::new();
         }
-        let spellings = pattern::normalized_paths(path);
-        let alike = self.guarded_paths.iter().filter(|(prefix, plain)| {
-            !pattern::covers(prefix, path)
-                && spellings.iter().any(|one| pattern::covers(plain, one))
-        });
-        let own = self.lookup(host, path);
-        let targets = alike.filter_map(|(prefix, _)| self.lookup(host, prefix));
-        let is_other = |target: &&Arc<RouteTarget>| own.is_none_or(|own| !Arc::ptr_eq(own, target));
-        // Exclude the root route: a protected prefix that belongs to another host falls through to
-        // it.
-        let is_root = |target: &Arc<RouteTarget>| {
-            self.lookup(host, "/")
-                .is_some_and(|root| Arc::ptr_eq(root, target))
+        let folded = pattern::fold(path);
+        let alias = |(prefix, protected): (&String, &ProtectedPrefix)| {
+            // A prefix that matches literally is the request's own route, or lost to a longer one.
+            if !pattern::may_cover(&protected.folded, &folded) || pattern::covers(prefix, path) {
+                return None;
+            }
+            let target = self.lookup(host, prefix)?;
+            let is_on_this_host = protected.sources.contains(target.source.as_ref()?);
+            is_on_this_host.then(|| Arc::clone(target))
         };
-        targets
-            .filter(is_other)
-            .filter(|one| one.guards.is_some() && !is_root(one))
-            .cloned()
-            .collect()
+        self.protected.iter().filter_map(alias).collect()
     }
 
     /// The sources shadowed by another one with the same host and path, sorted by name.
