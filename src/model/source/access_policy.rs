@@ -40,6 +40,13 @@ fields! { AccessPolicy {
     hsts: "hsts" duration(Duration::ZERO..=Duration::from_secs(730 * 24 * 3600)),
 }}
 
+impl AccessPolicy {
+    /// Whether the policy has an IP allowlist or requires authentication.
+    pub fn restricts_access(&self) -> bool {
+        !self.allow.is_empty() || self.basic_auth.is_some() || self.bearer_auth.is_some()
+    }
+}
+
 impl ToDocValue for IpNet {
     fn written(&self) -> Value {
         self.to_string().into()

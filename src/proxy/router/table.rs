@@ -55,6 +55,9 @@ pub struct Table {
     shadowed: Vec<RouteConflict>,
     /// The path prefixes of routes with an access policy.
     protected: BTreeMap<String, ProtectedPrefix>,
+    /// Disabled sources that restrict access. They keep their route, so that their requests do not
+    /// fall through to a broader one.
+    disabled: BTreeSet<SourceName>,
 }
 
 #[derive(Debug, Default)]
@@ -127,17 +130,20 @@ impl InlineKey {
 }
 
 impl Table {
-    /// Builds the snapshot from validated sources. Skips disabled ones and those of other kinds.
-    /// The order of the input does not matter.
+    /// Builds the snapshot from validated sources. The order of the input does not matter.
     pub fn build<'s>(
         sources: impl IntoIterator<Item = (&'s Source, Option<(Arc<Component>, Arc<EndpointSet>)>)>,
     ) -> Self {
         let mut routes: BTreeMap<(HostKey, &'s str), (&'s Source, RouteTarget)> = BTreeMap::new();
+        let rank = |source: &'s Source| (!source.enabled, &source.name);
         let mut losers = Vec::new();
         for (source, live) in sources {
             let Some((http, host)) = route_of(source) else {
                 continue;
             };
+            if !source.enabled && !http.guards.restricts_access() {
+                continue;
+            }
             let prefix = pattern::normalize_prefix(&http.path);
             let target = RouteTarget {
                 source: Some(source.name.clone()),
@@ -150,7 +156,7 @@ impl Table {
             };
             let key = (host, prefix);
             match routes.get_mut(&key) {
-                Some(served) if source.name < served.0.name => {
+                Some(served) if rank(source) < rank(served.0) => {
                     let (loser, _) = std::mem::replace(served, (source, target));
                     losers.push((key, loser));
                 }
@@ -160,6 +166,7 @@ impl Table {
                 }
             }
         }
+        losers.retain(|(_, loser)| loser.enabled);
         let mut table = Self::default();
         table
             .shadowed
@@ -186,6 +193,9 @@ impl Table {
                     longest: 0,
                     depth: 0,
                 });
+            }
+            if !source.enabled {
+                table.disabled.insert(source.name.clone());
             }
             let at = table.hosts.len() - 1;
             let host = &mut table.hosts[at];
@@ -235,6 +245,12 @@ impl Table {
     /// Finds the target of a request. `host` is as the client wrote it, including the port; `path`
     /// is without the query.
     pub fn lookup(&self, host: &str, path: &str) -> Option<&Arc<RouteTarget>> {
+        let is_disabled = |name| self.disabled.contains(name);
+        self.best_match(host, path)
+            .filter(|target| !target.source.as_ref().is_some_and(is_disabled))
+    }
+
+    fn best_match(&self, host: &str, path: &str) -> Option<&Arc<RouteTarget>> {
         if !path.starts_with('/') {
             return None;
         }
@@ -268,7 +284,7 @@ impl Table {
             if !pattern::may_cover(&protected.folded, &folded) || pattern::covers(prefix, path) {
                 return None;
             }
-            let target = self.lookup(host, prefix)?;
+            let target = self.best_match(host, prefix)?;
             let is_on_this_host = protected.sources.contains(target.source.as_ref()?);
             is_on_this_host.then(|| Arc::clone(target))
         };
@@ -356,11 +372,11 @@ pub fn conflict<'s>(
     candidate: &Source,
     others: impl IntoIterator<Item = &'s Source>,
 ) -> Option<&'s SourceName> {
-    let (http, host) = route_of(candidate)?;
+    let (http, host) = route_of(candidate).filter(|_| candidate.enabled)?;
     let prefix = pattern::normalize_prefix(&http.path);
     others
         .into_iter()
-        .filter(|other| other.name != candidate.name)
+        .filter(|other| other.enabled && other.name != candidate.name)
         .filter(|other| {
             route_of(other).is_some_and(|(http, other)| {
                 other == host && pattern::normalize_prefix(&http.path) == prefix
@@ -370,15 +386,12 @@ pub fn conflict<'s>(
         .min()
 }
 
-/// The route of a source; `None` if the source is disabled or of another kind, or if no request can
-/// match its host.
+/// The route of a source; `None` if the source is of another kind, or if no request can match its
+/// host.
 fn route_of(source: &Source) -> Option<(&Http, HostKey)> {
     let Trigger::Http(http) = &source.trigger else {
         return None;
     };
-    if !source.enabled {
-        return None;
-    }
     let mut buffer = [0; HOST_MAX];
     let key = match http.host.as_deref() {
         None => HostKey::Any,
