@@ -9,6 +9,7 @@ mod access_log;
 mod buffers;
 mod connection;
 pub mod error_response;
+mod htpasswd;
 pub mod log_sink;
 mod policy;
 mod request;
@@ -152,6 +153,7 @@ impl HttpSource {
                 slots: ConnectionSlots::new(options.connections),
                 buffers: BodyBuffers::new(&options),
                 rates: RateLimiter::default(),
+                passwords: htpasswd::Verifier::default(),
             }),
             forwarder,
             options,
@@ -250,6 +252,7 @@ struct ClientLimits {
     slots: Arc<ConnectionSlots>,
     buffers: BodyBuffers,
     rates: RateLimiter,
+    passwords: htpasswd::Verifier,
 }
 
 impl Server {

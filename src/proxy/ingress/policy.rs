@@ -10,9 +10,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderMap, header};
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 
 use super::Server;
+use super::htpasswd::{self, LoginError, Verifier};
 use crate::base::connections::ClientKey;
 use crate::base::id::SourceName;
 use crate::base::time::Mono;
@@ -64,8 +64,9 @@ impl RateLimiter {
 
 /// Checks a request from `address`. Rate limiting precedes authentication to slow brute-force
 /// attacks. Omit `rates` if the request was already counted.
-pub(super) fn check(
+pub(super) async fn check(
     server: &Server,
+    passwords: &Verifier,
     rates: Option<&RateLimiter>,
     target: &RouteTarget,
     address: IpAddr,
@@ -91,19 +92,32 @@ pub(super) fn check(
             return Err(RequestRejection::RateLimited(wait));
         }
     }
-    let settings = server.options.settings.as_ref();
-    let accepts = |name: Option<_>, sent: Option<Vec<u8>>| {
-        let known = || settings?.setting(&target.component, name?);
-        sent.is_some_and(|sent| known().is_some_and(|known| has_line(&known, &sent)))
-    };
     let (basic, bearer) = (policy.basic_auth.as_ref(), policy.bearer_auth.as_ref());
-    let password =
-        || credentials(headers, "basic").and_then(|text| BASE64_STANDARD.decode(text).ok());
-    if (basic.is_none() && bearer.is_none())
-        || accepts(basic, password())
-        || accepts(bearer, credentials(headers, "bearer").map(Vec::from))
+    if basic.is_none() && bearer.is_none() {
+        return Ok(());
+    }
+    let settings = server.options.settings.as_ref();
+    let setting = |name: Option<_>| settings?.setting(&target.component, name?);
+    if let Some(token) = credentials(headers, "bearer")
+        && let Some(tokens) = setting(bearer)
+        && htpasswd::lines(&tokens).any(|line| htpasswd::secrets_match(line, token.as_bytes()))
     {
         return Ok(());
+    }
+    if let Some(encoded) = credentials(headers, "basic")
+        && let Ok(login) = BASE64_STANDARD.decode(encoded)
+        && let Some(users) = setting(basic)
+    {
+        match passwords.verify(address.into(), &users, &login).await {
+            Ok(()) => return Ok(()),
+            Err(LoginError::Invalid) => {}
+            Err(LoginError::Busy) => return Err(RequestRejection::RateLimited(htpasswd::WAIT_MAX)),
+            Err(LoginError::UnsupportedHash) => server.limited(
+                address.into(),
+                "cannot log in, because the user's password hash is not bcrypt with a cost of at \
+                 most 14; create it with `htpasswd -nB USER`",
+            ),
+        }
     }
     Err(RequestRejection::Unauthorized(match basic {
         Some(_) => "Basic realm=\"Login\", charset=\"UTF-8\"",
@@ -119,16 +133,6 @@ fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
         .ok()?
         .split_once(' ')?;
     found.eq_ignore_ascii_case(scheme).then(|| rest.trim())
-}
-
-/// Whether the credentials `sent` match a line of `known`. Compares hashes to prevent timing
-/// attacks.
-fn has_line(known: &[u8], sent: &[u8]) -> bool {
-    let sent = digest(&SHA256, sent);
-    let lines = known.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    lines
-        .filter(|line| !line.is_empty())
-        .any(|line| digest(&SHA256, line).as_ref() == sent.as_ref())
 }
 
 #[cfg(test)]
@@ -150,14 +154,5 @@ mod tests {
         assert_eq!(count(2, 0), Ok(()));
         assert_eq!(count(1, 250), Ok(()));
         assert!(count(1, 250).is_err());
-    }
-
-    #[test]
-    fn credentials_must_match_a_whole_line() {
-        let known = b"ann:one\r\n\nbob:two\n";
-        assert!(has_line(known, b"ann:one") && has_line(known, b"bob:two"));
-        for wrong in ["", "ann:", "ann:two", "ann:one\r\n\nbob:two\n"] {
-            assert!(!has_line(known, wrong.as_bytes()), "{wrong:?}");
-        }
     }
 }

@@ -174,7 +174,15 @@ async fn admit(
 ) -> Result<(), RequestRejection> {
     let server = &connection.server;
     for one in others.iter().chain([&*target]) {
-        policy::check(server, Some(&edge.rates), one, client, request.headers())?;
+        policy::check(
+            server,
+            &edge.passwords,
+            Some(&edge.rates),
+            one,
+            client,
+            request.headers(),
+        )
+        .await?;
     }
     let Some((component, _)) = &target.live else {
         return Ok(());
@@ -214,7 +222,15 @@ async fn admit(
             .iter()
             .chain([&*target])
         {
-            policy::check(server, None, one, client, request.headers())?;
+            policy::check(
+                server,
+                &edge.passwords,
+                None,
+                one,
+                client,
+                request.headers(),
+            )
+            .await?;
         }
     }
     Ok(())

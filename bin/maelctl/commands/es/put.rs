@@ -74,7 +74,7 @@ struct HttpFlags {
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow: Vec<String>,
     /// Require HTTP basic authentication, using a stored secret or configuration value that
-    /// contains one USER:PASSWORD per line
+    /// contains one USER:PASSWORD per line. Passwords may be bcrypt hashes from `htpasswd -B`
     #[arg(long, value_name = "SETTING", add = names::settings())]
     basic_auth: Option<String>,
     /// Require a bearer token, using a stored secret or configuration value that contains one token
