@@ -47,7 +47,7 @@ pub(crate) struct EditOutcome {
     /// Rows to write atomically. The registry writer consumes them and sets `version` (of the last
     /// row) and `changed`.
     pub(crate) writes: Vec<Write>,
-    pub(crate) audit: Option<AuditEntry>,
+    pub(crate) audit: Vec<AuditEntry>,
     pub(crate) version: Option<Version>,
     pub(crate) created: bool,
     pub(crate) changed: bool,
@@ -68,7 +68,7 @@ impl EditOutcome {
 
     /// Adds the entry for the event log. It is written if the edit changes anything.
     pub(super) fn logged(self, entry: AuditEntry) -> Self {
-        let audit = Some(entry);
+        let audit = vec![entry];
         Self { audit, ..self }
     }
 }

@@ -494,38 +494,18 @@ impl ReleaseController {
         observed: &ObservedRelease,
         content: &ProjectSnapshot,
     ) -> Result<(), EditError> {
-        for source in Vec::from_iter(dropped_sources(
-            self.member_sources(observed).iter(),
-            content,
-        )) {
-            self.edit_in(
-                observed,
-                sources::remove(source.name.clone(), WritePrecondition::Any),
-            )
-            .await?;
-        }
-        for (name, doc) in &content.sources {
-            let source = Source::parse(name, doc).map_err(EditError::Invalid)?;
-            let put = || {
-                self.edit_in(
-                    observed,
-                    sources::put(source.clone(), WritePrecondition::Any),
-                )
-            };
-            match put().await {
-                // Two event sources are swapping hosts. Remove the source that holds the route; it
-                // is recreated later in this loop.
-                Err(EditError::RouteInUse { other })
-                    if other > *name && content.sources.contains_key(&other) =>
-                {
-                    self.edit_in(observed, sources::remove(other, WritePrecondition::Any))
-                        .await?;
-                    put().await?;
-                }
-                done => done?,
-            }
-        }
-        Ok(())
+        let members = self.member_sources(observed);
+        let dropped = Vec::from_iter(
+            dropped_sources(members.iter(), content).map(|source| source.name.clone()),
+        );
+        let wanted = Result::from_iter(
+            content
+                .sources
+                .iter()
+                .map(|(name, doc)| Source::parse(name, doc)),
+        );
+        let apply = sources::apply(wanted.map_err(EditError::Invalid)?, dropped);
+        self.edit_in(observed, apply).await
     }
 
     async fn finish(

@@ -25,7 +25,7 @@ impl AuditedWriter {
     /// The edit was rejected.
     pub(crate) async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         let mut edited = self.writer.edit(edit).await?;
-        if let Some(entry) = edited.audit.take().filter(|_| edited.changed) {
+        for entry in edited.audit.drain(..).filter(|_| edited.changed) {
             write(entry, &self.catalog, &self.event_log);
         }
         Ok(edited)

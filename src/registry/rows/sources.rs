@@ -121,6 +121,10 @@ impl SourceRows {
         by_port.collect()
     }
 
+    fn all(&self) -> Vec<&Source> {
+        self.all.values().map(|entry| &*entry.value).collect()
+    }
+
     /// Returns the source, or an error if it does not exist.
     pub(super) fn require(&self, name: &SourceName) -> Result<&Source, EditError> {
         let found = self.all.get(name).map(|entry| &*entry.value);
@@ -132,16 +136,50 @@ impl SourceRows {
 /// Creates or replaces an event source.
 pub(crate) fn put(source: Source, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, now| {
-        let before = definitions.sources.get(&source.name);
-        let created = before.is_none();
-        let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(&source)));
-        let text = format!("{}{}", verb(created), fields.unwrap_or_default());
-        let edit_outcome = replaced(definitions, &source, expect, now)?;
+        let all = definitions.sources.all();
         Ok(EditOutcome {
-            created,
-            ..edit_outcome.logged(audit(EventKind::Put, &source, &text))
+            created: !definitions.sources.contains_key(&source.name),
+            ..replaced(definitions, &source, &all, expect, now)?
+                .logged(put_audit(definitions, &source))
         })
     })
+}
+
+/// Writes `wanted` and removes `dropped` atomically. Separate edits would expose a protected path
+/// through a broader route in between, and could not swap the hosts or ports of two sources.
+pub(crate) fn apply(wanted: Vec<Source>, dropped: Vec<SourceName>) -> Edit {
+    Edit::new(move |definitions, now| {
+        let mut all = definitions.sources.all();
+        all.retain(|old| {
+            !dropped.contains(&old.name) && wanted.iter().all(|new| new.name != old.name)
+        });
+        all.extend(&wanted);
+        let mut outcome = EditOutcome::default();
+        for source in &wanted {
+            let put = replaced(definitions, source, &all, WritePrecondition::Any, now)?;
+            outcome.writes.extend(put.writes);
+            if definitions
+                .sources
+                .get(&source.name)
+                .is_none_or(|old| *old.value != *source)
+            {
+                outcome.audit.push(put_audit(definitions, source));
+            }
+        }
+        for name in dropped {
+            let removal = remove(name, WritePrecondition::Any).check(definitions, now)?;
+            outcome.writes.extend(removal.writes);
+            outcome.audit.extend(removal.audit);
+        }
+        Ok(outcome)
+    })
+}
+
+fn put_audit(definitions: &Definitions, source: &Source) -> AuditEntry {
+    let before = definitions.sources.get(&source.name);
+    let fields = before.map(|before| changed_fields(&flat(&before.value), &flat(source)));
+    let text = format!("{}{}", verb(before.is_none()), fields.unwrap_or_default());
+    audit(EventKind::Put, source, &text)
 }
 
 /// Flattens a source's trigger section into dotted fields such as `http.host`.
@@ -164,8 +202,11 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
         } else {
             (EventKind::Disabled, "switched off")
         };
-        Ok(replaced(definitions, &source, WritePrecondition::Any, now)?
-            .logged(audit(kind, &source, text)))
+        let all = definitions.sources.all();
+        Ok(
+            replaced(definitions, &source, &all, WritePrecondition::Any, now)?
+                .logged(audit(kind, &source, text)),
+        )
     })
 }
 
@@ -192,19 +233,20 @@ pub(super) fn removed(
     Ok(runs.into_iter().chain([source]).collect())
 }
 
+/// Validates `source`, including against `all` sources that exist after the edit.
 fn replaced(
     definitions: &Definitions,
     source: &Source,
+    all: &[&Source],
     expect: WritePrecondition,
     now: Wall,
 ) -> Result<EditOutcome, EditError> {
     workers::check_accepts_events(definitions.require_component(&source.component)?)?;
-    let all = definitions.sources.values().map(|entry| &*entry.value);
-    if let Some(other) = conflict(source, all).cloned() {
+    if let Some(other) = conflict(source, all.iter().copied()).cloned() {
         return Err(EditError::RouteInUse { other });
     }
     check_port(definitions, source)?;
-    check_tcp(definitions, source)?;
+    check_tcp(definitions, source, all)?;
     check_logins(definitions, source)?;
     let history_reset = runs::reset_catch_up(definitions, source, now)?;
     let put = SourceRows::write_if(&source.name, Some(json_row(&source.to_doc())), expect)?;
@@ -262,12 +304,12 @@ fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditEr
     Ok(())
 }
 
-fn check_tcp(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Result<(), EditError> {
     let Some(port) = source.tcp_port() else {
         return Ok(());
     };
-    let mut others = definitions.sources.tcp();
-    others.retain(|_, other| other.name != source.name);
+    let others = all.iter().filter(|other| other.name != source.name);
+    let others = BTreeMap::from_iter(others.filter_map(|other| Some((other.tcp_port()?, other))));
     let component = definitions.require_component(&source.component)?;
     Err(EditError::Rejected(
         if let Some(other) = others.get(&port) {
