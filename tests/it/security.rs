@@ -1,2 +1,3 @@
 //! Regression tests for the guarantees in `SECURITY.md`.
 
+mod paths;
