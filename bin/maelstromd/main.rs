@@ -40,6 +40,8 @@ fn main() -> ExitCode {
         // Act as a job's supervisor, in place of the standalone binary.
         return supervisor::run(std::env::args_os().skip(1));
     }
+    // Descriptors inherited from a start script (`flock`, `exec 7<file`) must not leak to instances.
+    close_fds::set_fds_cloexec(3, &[]);
     clap_complete::CompleteEnv::with_factory(Cli::command)
         .var(COMPLETE_ENV_VAR)
         .completer("maelstromd")
