@@ -623,6 +623,12 @@ impl Inner {
         }
     }
 
+    /// The processes whose listening sockets count as the instance's.
+    fn port_owners(&self, running: &RunningProcess) -> Vec<Pid> {
+        self.tree_of(running)
+            .verified_members(running.instance_dir.uid())
+    }
+
     /// Freezes an instance and waits until its threads have stopped, because both the cgroup freezer
     /// and `SIGSTOP` are asynchronous. After a timeout, the instance keeps running.
     async fn freeze(&self, id: &InstanceId) -> Result<(), RuntimeError> {
@@ -983,7 +989,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(async move {
             let running = self.0.get(id)?;
             let inner = Arc::clone(&self.0);
-            let list_sockets = move || listening::of_processes(&inner.tree_of(&running).members());
+            let list_sockets = move || listening::of_processes(&inner.port_owners(&running));
             tokio::task::spawn_blocking(list_sockets).await.ok()
         })
     }
@@ -998,7 +1004,7 @@ impl Runtime for ProcessRuntime {
             let inner = Arc::clone(&self.0);
             let check = move || {
                 listening::check_owner(address, running.instance_dir.has_user(), || {
-                    inner.tree_of(&running).members()
+                    inner.port_owners(&running)
                 })
             };
             tokio::task::spawn_blocking(check).await?
@@ -1012,7 +1018,7 @@ impl Runtime for ProcessRuntime {
             };
             let (inner, port) = (Arc::clone(&self.0), running.record.address.port());
             let restrict =
-                move || listening::restrict_to_loopback(port, || inner.tree_of(&running).members());
+                move || listening::restrict_to_loopback(port, || inner.port_owners(&running));
             if let Ok(Err(error)) = tokio::task::spawn_blocking(restrict).await {
                 tracing::debug!(instance = %id, %error, "cannot restrict its port to loopback");
             }

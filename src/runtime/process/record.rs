@@ -9,7 +9,7 @@
 use std::fs;
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, chown, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -85,6 +85,11 @@ impl InstanceDir {
     /// Whether the process runs as a different user from the daemon.
     pub(super) fn has_user(&self) -> bool {
         self.own() != self.0
+    }
+
+    /// The UID that the process was started as.
+    pub(super) fn uid(&self) -> Option<u32> {
+        Some(fs::symlink_metadata(self.own()).ok()?.uid())
     }
 
     /// Returns the directory writable by the process.

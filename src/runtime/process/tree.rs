@@ -190,6 +190,24 @@ impl ProcessTree<'_> {
             .collect()
     }
 
+    /// The members that provably belong to the instance: those in its cgroup, descended from its
+    /// leader, or running as its `user`. Any process can forge the environment and the rlimit marker,
+    /// and join a process group of its session, so these must never decide who receives requests.
+    pub(super) fn verified_members(&self, user: Option<u32>) -> Vec<Pid> {
+        let mut members = self.members();
+        let mut verified = self.cgroup.members();
+        if let Some(leader) = self.group {
+            verified.extend(with_descendants(leader.as_raw_pid()));
+        }
+        let runs_as_user = |pid| {
+            let status = Process::new(pid).and_then(|process| process.status());
+            status.is_ok_and(|status| Some(status.ruid) == user)
+        };
+        members
+            .retain(|pid| verified.contains(&pid.as_raw_pid()) || runs_as_user(pid.as_raw_pid()));
+        members
+    }
+
     /// Kills all members until none is left. Returns those that survived. Blocks.
     pub(super) fn kill(&self) -> Vec<Pid> {
         let (mut members, mut was_empty) = (Vec::new(), false);
