@@ -3,14 +3,16 @@
 //!
 //! The instance's own files stay visible even under `/tmp`, where users often try out functions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, open};
+use rustix::fs::{Mode, OFlags, open, readlinkat};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
 use rustix::process::{getgid, getuid};
@@ -29,20 +31,20 @@ pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
         return Ok(());
     }
     separate_mounts()?;
-    let kept: Vec<(OsString, File)> = entries(parts.iter().chain([&dir]))
-        .into_iter()
-        .filter_map(|name| {
-            let path = Path::new(TMP).join(&name);
-            let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-            Some((name, File::from(file)))
-        })
-        .collect();
+    let kept = open_entries(entries(parts.iter().chain([&dir])));
     let options = CString::new(format!("size={bytes},mode=1777"))?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     mount("tmpfs", TMP, "tmpfs", flags, options.as_c_str())?;
     for (name, file) in kept {
         let target = Path::new(TMP).join(name);
-        if file.metadata()?.is_dir() {
+        let metadata = file.metadata()?;
+        if let Some(destination) = link_destination(&file) {
+            symlink(destination, &target)?;
+            // Keep the owner for `fs.protected_symlinks`. A user namespace may not map it.
+            _ = lchown(&target, Some(metadata.uid()), None);
+            continue;
+        }
+        if metadata.is_dir() {
             std::fs::create_dir(&target)?;
         } else {
             File::create(&target)?;
@@ -60,6 +62,29 @@ pub(super) fn replace_tmp(bytes: u64, parts: &[PathBuf]) -> io::Result<()> {
 pub(super) fn replace_hosts(file: &Path) -> io::Result<()> {
     separate_mounts()?;
     Ok(mount_bind_recursive(file, "/etc/hosts")?)
+}
+
+/// Opens entries of `/tmp`, and those that they link to. Symlinks are never followed: mounting a
+/// link's destination as root would bypass the permissions of its parent directories.
+fn open_entries(mut names: BTreeSet<OsString>) -> BTreeMap<OsString, File> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut opened = BTreeMap::new();
+    while let Some(name) = names.pop_first() {
+        if let Ok(file) = open(Path::new(TMP).join(&name), flags, Mode::empty()) {
+            let file = File::from(file);
+            let destination = link_destination(&file).map(|path| Path::new(TMP).join(path));
+            opened.insert(name, file);
+            names.extend(entries(destination.iter()));
+            names.retain(|name| name != ".." && !opened.contains_key(name));
+        }
+    }
+    opened
+}
+
+/// Reads a symlink that was opened with `O_PATH`. Returns `None` for other files.
+fn link_destination(file: &File) -> Option<OsString> {
+    let destination = readlinkat(file, "", Vec::new()).ok()?;
+    Some(OsString::from_vec(destination.into_bytes()))
 }
 
 /// Returns the top-level entries of `/tmp` that contain these paths.
@@ -105,7 +130,7 @@ mod tests {
     fn instance_files_stay_visible_including_symlink_targets() {
         let dir = tempfile::tempdir_in(TMP).expect("a directory");
         let link = dir.path().join("python");
-        std::os::unix::fs::symlink("/bin/sh", &link).expect("a link");
+        symlink("/bin/sh", &link).expect("a link");
         let paths = ["/usr/bin/env", "/tmp", "relative", "/tmp/fn/app/bootstrap"];
         let mut paths: Vec<PathBuf> = paths.map(PathBuf::from).into();
         paths.push(link);

@@ -49,9 +49,11 @@ impl Account {
         let closed = [&dir, &program]
             .into_iter()
             .find_map(|path| first_inaccessible(path, is_closed));
-        closed.map_or(Ok(()), |path| {
-            Err(io::Error::other(self.permission_error(path)))
-        })
+        if let Some(path) = closed {
+            return Err(io::Error::other(self.permission_error(path)));
+        }
+        // Enter the directory again as the user, in case the path changed after root resolved it.
+        std::env::set_current_dir(dir)
     }
 
     /// Formats a permission error for `path`, with a hint.
