@@ -38,6 +38,7 @@ mod create;
 mod digest;
 mod events;
 mod exec;
+mod firewall;
 mod image;
 mod image_load;
 mod instance;

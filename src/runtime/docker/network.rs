@@ -1,5 +1,5 @@
 //! Default container network: a bridge with inter-container communication disabled, unlike Docker's
-//! default bridge.
+//! default bridge, and without access to the cloud metadata service.
 //!
 //! Shared by all nodes and clusters on an engine, and never removed.
 
@@ -10,6 +10,7 @@ use bollard::models::NetworkCreateRequest;
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
+use super::firewall;
 use crate::base::time::Backoff;
 
 const NAME: &str = "maelstrom";
@@ -32,6 +33,7 @@ pub(super) struct PrivateNetwork {
     /// Serializes network creation.
     creation_lock: Mutex<()>,
     has_warned: AtomicBool,
+    has_warned_of_metadata: AtomicBool,
 }
 
 impl PrivateNetwork {
@@ -39,7 +41,7 @@ impl PrivateNetwork {
     /// all components are scaled to zero). `None` if it cannot be created.
     ///
     /// # Errors
-    /// The engine is unreachable.
+    /// The engine is unreachable, or the firewall rule cannot be added.
     pub(super) async fn name(&self, client: &Client) -> Result<Option<String>, CallError> {
         let find = || {
             client.call("inspect network", SHORT_TIMEOUT, async |docker| {
@@ -66,8 +68,12 @@ impl PrivateNetwork {
                 found = found.map_err(|error| created.err().unwrap_or(error));
             }
         }
+        let has_ipv6 = found
+            .as_ref()
+            .is_ok_and(|network| network.enable_ipv6 == Some(true));
         let why = match found.map(|network| network.options.unwrap_or_default()) {
             Ok(options) if options.get(ICC).is_some_and(|icc| icc == "false") => {
+                self.block_metadata(has_ipv6).await?;
                 return Ok(Some(NAME.to_owned()));
             }
             Ok(_) => format!("somebody else has made a network {NAME}; remove it"),
@@ -77,10 +83,30 @@ impl PrivateNetwork {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 why,
-                "containers use Docker's default network, and can reach each other"
+                "containers use Docker's default network, and can reach each other and the cloud metadata service"
             );
         }
         Ok(None)
+    }
+
+    /// Runs before every start, because a firewall reload removes the rule.
+    async fn block_metadata(&self, has_ipv6: bool) -> Result<(), CallError> {
+        if !firewall::can_filter(INTERFACE.1) {
+            if !self.has_warned_of_metadata.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    "containers can reach the cloud metadata service; to block it, run maelstromd as root on the Docker host"
+                );
+            }
+            return Ok(());
+        }
+        let blocked = firewall::block_metadata(INTERFACE.1, has_ipv6).await;
+        blocked.map_err(|error| CallError {
+            status: None,
+            message: format!(
+                "cannot block the cloud metadata service: {error}; install iptables, or allow access with --network bridge"
+            ),
+            unavailable: false,
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 //! names to one port. The node then need not know a callee's ports, and a caller may listen on the
 //! same port as its callee.
 //!
-//! The rule disappears with the container. The host firewall is never changed.
+//! The rule disappears with the container.
 
 use std::fs::{self, File};
 use std::io;
