@@ -1,3 +1,4 @@
 //! Regression tests for the guarantees in `SECURITY.md`.
 
 mod paths;
+mod runtime;
