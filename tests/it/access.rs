@@ -21,7 +21,7 @@ const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET
     POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \
     POST volumes/x/accept";
 
-fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
+pub(crate) fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
     let spec = json!({"role": role, "only": only, "valid_ms": 3_600_000}).to_string();
     let (_, view) = node.api("POST", &format!("/v1/tokens/{name}"), &spec);
     let view: Value = serde_json::from_str(&view).expect("JSON");
@@ -29,12 +29,12 @@ fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
 }
 
 /// Builds a raw admin API request that carries a bearer token.
-fn with_token(token: &str, method: &str, path: &str, body: &str) -> String {
+pub(crate) fn with_token(token: &str, method: &str, path: &str, body: &str) -> String {
     let header = format!("\r\nAuthorization: Bearer {token}\r\n");
     request(method, &format!("/v1/{path}"), body).replacen("\r\n", &header, 1)
 }
 
-fn call(node: &Daemon, token: &str, line: &str, body: &Value) -> (u16, String) {
+pub(crate) fn call(node: &Daemon, token: &str, line: &str, body: &Value) -> (u16, String) {
     let (method, path) = line.split_once(' ').expect("two words");
     let body = if body.is_null() {
         String::new()

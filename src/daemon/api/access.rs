@@ -54,8 +54,8 @@ impl Caller {
             .map_err(|_| ApiError::new(ErrorCode::Internal, "the caller is unknown"))
     }
 
-    pub(super) fn token_name(&self) -> Option<String> {
-        self.token.as_ref().map(|(name, _)| name.clone())
+    pub(super) fn grant(&self) -> Option<&TokenGrant> {
+        self.token.as_ref().map(|(_, grant)| &**grant)
     }
 
     fn role(&self) -> Role {
@@ -133,11 +133,14 @@ pub(super) async fn check(
         identified => identified?,
     };
     let action = authorize(&context, &caller, request.method(), request.uri())?;
-    if let Some((name, grant)) = caller.token.clone() {
+    if let Some((_, grant)) = caller.token.clone() {
         let (context, end) = (Arc::clone(&context), remote.end.clone());
         let watch = async move {
-            while context.catalog.read().tokens.0.get(&name) == Some(&grant)
-                && Clock::wall() < grant.expires
+            while context
+                .catalog
+                .read()
+                .tokens
+                .is_valid(&grant, Clock::wall())
             {
                 tokio::time::sleep(TOKEN_RECHECK_INTERVAL).await;
             }
@@ -198,16 +201,15 @@ fn identify(
             .secret,
     );
     let definitions = catalog.read();
-    let found = definitions
-        .tokens
-        .0
-        .iter()
-        .find(|(_, grant)| grant.hash == hash);
+    let found = definitions.tokens.find(&hash);
     let unknown =
         || reject("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one);
     let (name, grant) = found.ok_or_else(unknown)?;
     if grant.expires <= Clock::wall() {
         return Err(reject(format!("token {name} has expired at {}", grant.expires)).hint(get_one));
+    }
+    if !definitions.tokens.is_valid(grant, Clock::wall()) {
+        return Err(unknown());
     }
     let token = Some((name.clone(), Arc::clone(grant)));
     Ok((Caller { token }, format!("token {name} from {from}")))

@@ -36,7 +36,10 @@ pub(super) async fn list_tokens(
             .tokens
             .0
             .iter()
-            .map(|(name, grant)| view(name, grant))
+            .map(|(name, grant)| TokenView {
+                expired: !definitions.tokens.is_valid(grant, Clock::wall()),
+                ..view(name, grant)
+            })
             .collect(),
     ))
 }
@@ -74,14 +77,17 @@ pub(super) async fn create_token(
         addresses,
     };
     let created = Clock::wall();
+    let expires = created.after(Duration::from_millis(spec.valid_ms));
+    let caller = access::Caller::current()?;
+    let parent = caller.grant();
     let grant = TokenGrant {
         hash: access::hash(&token.secret),
         role: spec.role,
         only: spec.only,
         created,
-        expires: created.after(Duration::from_millis(spec.valid_ms)),
+        expires: parent.map_or(expires, |parent| parent.expires.min(expires)),
         by: AUTHOR.try_with(Clone::clone).unwrap_or_default(),
-        parent: access::Caller::current()?.token_name(),
+        parent: parent.map(|parent| parent.hash.clone()),
     };
     let view = TokenView {
         token: Some(token.to_string()),

@@ -29,8 +29,8 @@ pub(crate) struct TokenGrant {
     pub(crate) expires: Wall,
     /// The token's creator.
     pub(crate) by: String,
-    /// Name of the token that was used to create this token.
-    pub(crate) parent: Option<String>,
+    /// Hash of the token that was used to create this token. Unlike a name, it is never reused.
+    pub(crate) parent: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Default)]
@@ -51,17 +51,29 @@ impl Rows for TokenRows {
 }
 
 impl TokenRows {
+    pub(crate) fn find(&self, hash: &[u8]) -> Option<(&String, &Arc<TokenGrant>)> {
+        self.0.iter().find(|(_, grant)| grant.hash == hash)
+    }
+
+    /// Whether a token and all its ancestors exist and are unexpired. Checked on every use, because
+    /// a revocation cannot delete a child that another node creates concurrently.
+    pub(crate) fn is_valid(&self, grant: &TokenGrant, now: Wall) -> bool {
+        let chain = std::iter::successors(self.find(&grant.hash), |(_, child)| {
+            self.find(child.parent.as_ref()?)
+        });
+        chain
+            .take(self.0.len())
+            .take_while(|(_, one)| now < one.expires)
+            .any(|(_, one)| one.parent.is_none())
+    }
+
     /// Returns the tokens created directly or transitively with token `name`. The holder of `name`
     /// may know their secrets.
     pub(crate) fn created_with(&self, name: &str) -> Vec<String> {
         let (mut found, mut next) = (vec![name.to_owned()], 0);
-        while let Some(parent) = found.get(next).cloned() {
-            let since = self.0.get(&parent).map_or(Wall(0), |grant| grant.created);
+        while let Some(parent) = found.get(next).and_then(|name| self.0.get(name)) {
             for (name, grant) in &self.0 {
-                if grant.parent.as_ref() == Some(&parent)
-                    && since <= grant.created
-                    && !found.contains(name)
-                {
+                if grant.parent.as_ref() == Some(&parent.hash) && !found.contains(name) {
                     found.push(name.clone());
                 }
             }
@@ -71,11 +83,14 @@ impl TokenRows {
     }
 }
 
-/// Creates a token. Fails if an unexpired token with the same name exists.
+/// Creates a token. Fails if a valid token with the same name exists.
 pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
     Edit::new(move |definitions, now| {
         let all = &definitions.tokens.0;
-        if all.get(&name).is_some_and(|one| now < one.expires) {
+        if all
+            .get(&name)
+            .is_some_and(|one| definitions.tokens.is_valid(one, now))
+        {
             return Err(EditError::Rejected(format!(
                 "token {name} exists; choose another name, or `maelctl token revoke {name}` first"
             )));
@@ -131,4 +146,38 @@ pub(crate) fn revoke(name: String) -> Edit {
             text,
         )))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn grant(hash: u8, parent: Option<u8>, expires: u64) -> Arc<TokenGrant> {
+        Arc::new(TokenGrant {
+            hash: vec![hash],
+            role: Role::Admin,
+            only: Vec::new(),
+            created: Wall(0),
+            expires: Wall(expires),
+            by: String::new(),
+            parent: parent.map(|hash| vec![hash]),
+        })
+    }
+
+    #[test]
+    fn token_is_invalid_once_an_ancestor_is_expired_revoked_or_replaced() {
+        let leaf = grant(3, Some(2), 100);
+        let mut rows = TokenRows(BTreeMap::from([
+            ("root".to_owned(), grant(1, None, 10)),
+            ("middle".to_owned(), grant(2, Some(1), 100)),
+            ("leaf".to_owned(), Arc::clone(&leaf)),
+        ]));
+        assert!(rows.is_valid(&leaf, Wall(9)));
+        assert!(!rows.is_valid(&leaf, Wall(10)));
+        // The merged state after a revocation on a node that had not seen the descendants.
+        rows.0.remove("root");
+        assert!(!rows.is_valid(&leaf, Wall(9)));
+        rows.0.insert("root".to_owned(), grant(4, None, 100));
+        assert!(!rows.is_valid(&leaf, Wall(9)));
+    }
 }
