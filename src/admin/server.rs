@@ -42,7 +42,7 @@ pub use query::Query;
 pub use remote::{ConnectionInfo, Origin};
 pub use request::{JsonBody, LimitedBody, Name};
 pub use response::{Json, etag};
-pub use streaming::StreamPermit;
+pub use streaming::{StreamOwner, StreamPermit};
 pub use upgrade::{PendingUpgrade, Upgrade};
 
 use remote::AbortableStream;

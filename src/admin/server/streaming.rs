@@ -1,6 +1,7 @@
 //! Streaming responses and the concurrency limit on long-running requests.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 use axum::body::{Body, HttpBody};
 use axum::extract::FromRequestParts;
@@ -11,6 +12,7 @@ use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -18,18 +20,56 @@ use tokio_util::sync::CancellationToken;
 use super::MAX_STREAMS;
 use crate::admin::api::{ApiError, ErrorCode};
 
+/// Limit on one API token's concurrent long-running requests.
+const MAX_STREAMS_PER_TOKEN: usize = MAX_STREAMS / 3;
+
+/// Request extension with the name of the API token that a stream counts against.
+#[derive(Debug, Clone)]
+pub struct StreamOwner(pub String);
+
 /// Limits a server's concurrent long-running requests. Attached to every request as an extension.
 #[derive(Debug, Clone)]
 pub(super) struct StreamLimit {
-    permits: Arc<Semaphore>,
+    /// Reserved for callers without a token, so that tokens cannot lock out the local admin.
+    local: Arc<Semaphore>,
+    all_tokens: Arc<Semaphore>,
+    /// Each semaphore is kept alive by its permits.
+    per_token: Arc<Mutex<BTreeMap<String, Weak<Semaphore>>>>,
     stop: CancellationToken,
 }
 
 impl StreamLimit {
     pub(super) fn new(stop: CancellationToken) -> Self {
-        let permits = Arc::new(Semaphore::new(MAX_STREAMS));
-        Self { permits, stop }
+        Self {
+            local: Arc::new(Semaphore::new(MAX_STREAMS)),
+            all_tokens: Arc::new(Semaphore::new(MAX_STREAMS)),
+            per_token: Arc::default(),
+            stop,
+        }
     }
+
+    fn of_token(&self, name: &str) -> Arc<Semaphore> {
+        let mut all = self.per_token.lock();
+        all.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = all.get(name).and_then(Weak::upgrade);
+        let semaphore =
+            semaphore.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_STREAMS_PER_TOKEN)));
+        all.insert(name.to_owned(), Arc::downgrade(&semaphore));
+        semaphore
+    }
+}
+
+fn acquire(
+    semaphore: Arc<Semaphore>,
+    holder: &str,
+    max: usize,
+) -> Result<OwnedSemaphorePermit, ApiError> {
+    semaphore.try_acquire_owned().map_err(|_| {
+        let message = format!(
+            "{holder} already has {max} requests for invoke, exec, port-forward, logs and events, the maximum"
+        );
+        ApiError::new(ErrorCode::Unavailable, message).hint("end some of them, or use another node")
+    })
 }
 
 /// Extracts a permit for a long-running request, rejecting the request if none is free. The handler
@@ -37,7 +77,7 @@ impl StreamLimit {
 /// response ends.
 #[derive(Debug)]
 pub struct StreamPermit {
-    permit: OwnedSemaphorePermit,
+    permits: Vec<OwnedSemaphorePermit>,
     stop: CancellationToken,
 }
 
@@ -46,22 +86,23 @@ impl<S: Sync> FromRequestParts<S> for StreamPermit {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let limit = parts.extensions.get::<StreamLimit>().cloned();
-        let StreamLimit { permits, stop } = limit.ok_or_else(|| {
+        let limit = limit.ok_or_else(|| {
             ApiError::new(
                 ErrorCode::Internal,
                 "the server did not prepare the request",
             )
         })?;
-        match permits.try_acquire_owned() {
-            Ok(permit) => Ok(Self { permit, stop }),
-            Err(_) => {
-                let message = format!(
-                    "this node already has {MAX_STREAMS} requests for invoke, exec, port-forward, logs and events, the maximum"
-                );
-                Err(ApiError::new(ErrorCode::Unavailable, message)
-                    .hint("end some of them, or use another node"))
-            }
-        }
+        let permits = match parts.extensions.get::<StreamOwner>() {
+            Some(StreamOwner(name)) => vec![
+                acquire(limit.of_token(name), "this token", MAX_STREAMS_PER_TOKEN)?,
+                acquire(limit.all_tokens, "this node", MAX_STREAMS)?,
+            ],
+            None => vec![acquire(limit.local, "this node", MAX_STREAMS)?],
+        };
+        Ok(Self {
+            permits,
+            stop: limit.stop,
+        })
     }
 }
 
@@ -105,7 +146,7 @@ impl StreamPermit {
         B: HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
     {
         Body::new(body.map_frame(move |frame| {
-            let _held = &self.permit;
+            let _held = &self.permits;
             frame
         }))
     }

@@ -20,7 +20,7 @@ use ring::digest::{SHA256, digest};
 
 use super::Context;
 use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
-use crate::admin::server::{ConnectionInfo, Origin};
+use crate::admin::server::{ConnectionInfo, Origin, StreamOwner};
 use crate::base::clock::Clock;
 use crate::base::telemetry;
 use crate::daemon::monitor::event_log::AUTHOR;
@@ -110,7 +110,7 @@ pub(super) fn hash(secret: &[u8; 32]) -> Vec<u8> {
 /// the event log.
 pub(super) async fn check(
     State(context): Context,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
     let remote = request.extensions().get::<ConnectionInfo>().cloned();
@@ -133,7 +133,8 @@ pub(super) async fn check(
         identified => identified?,
     };
     let action = authorize(&context, &caller, request.method(), request.uri())?;
-    if let Some((_, grant)) = caller.token.clone() {
+    if let Some((name, grant)) = caller.token.clone() {
+        request.extensions_mut().insert(StreamOwner(name));
         let (context, end) = (Arc::clone(&context), remote.end.clone());
         let watch = async move {
             while context
