@@ -1,10 +1,11 @@
 //! Authentication and authorization for the admin API, evaluated locally on each node.
 //!
 //! [`endpoints`] maps endpoints to required roles. [`definitions`] restricts the contents of
-//! definitions.
+//! definitions. [`filter`] restricts responses.
 
 mod definitions;
 mod endpoints;
+mod filter;
 mod tls;
 mod volumes;
 
@@ -149,6 +150,7 @@ pub(super) async fn check(
         };
         telemetry::spawn("token", remote.end.run_until_cancelled_owned(watch));
     }
+    let scope_filter = endpoints::scope_filter(request.method(), request.uri());
     let answer = async {
         let response = next.run(request).await;
         if let Some(action) = action.filter(|_| response.status().as_u16() < 300) {
@@ -156,7 +158,13 @@ pub(super) async fn check(
         }
         response
     };
-    Ok(CALLER.scope(caller, AUTHOR.scope(author, answer)).await)
+    let response = CALLER
+        .scope(caller.clone(), AUTHOR.scope(author, answer))
+        .await;
+    match scope_filter {
+        Some(scope_filter) => filter::apply(&caller, scope_filter, response).await,
+        None => Ok(response),
+    }
 }
 
 /// Authenticates a request. Returns the caller and its name for the event log.

@@ -8,7 +8,6 @@ use axum::response::IntoResponse;
 use http::HeaderMap;
 use serde_json::Value;
 
-use super::access::Caller;
 use super::projects::check_not_releasing;
 use super::{ApiContext, ApiResult, Context, calls, change};
 use crate::admin::api::{
@@ -53,11 +52,8 @@ pub(super) async fn list_components(
         .iter()
         .map(|status| (&status.component, status))
         .collect();
-    let (definitions, caller) = (context.catalog.read(), Caller::current()?);
-    let visible = definitions
-        .components()
-        .filter(|entry| caller.has(entry.value.name.as_str()));
-    let views = visible.map(|entry| {
+    let definitions = context.catalog.read();
+    let views = definitions.components().map(|entry| {
         let status = statuses.get(&entry.value.name).copied();
         context.component_view(&definitions, entry, status)
     });

@@ -27,14 +27,7 @@ pub(super) async fn list_settings(
     _: Query<()>,
 ) -> ApiResult<List<SettingView>> {
     let definitions = context.catalog.read();
-    let caller = super::access::Caller::current()?;
-    let is_visible =
-        |key: &CfgKey| caller.has(key.component.as_ref().map_or("", |name| name.as_str()));
-    let settings = definitions
-        .settings
-        .iter()
-        .filter(|(key, _)| is_visible(key));
-    let views = settings.map(|(key, setting)| {
+    let views = definitions.settings.iter().map(|(key, setting)| {
         setting_view(&context, &definitions, &key, setting, MAX_LISTED_VALUE)
     });
     Ok(context.list(views.collect()))

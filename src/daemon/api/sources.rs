@@ -25,12 +25,8 @@ pub(super) async fn list_sources(
     _: Query<()>,
 ) -> ApiResult<List<SourceView>> {
     let (mut unreadable, missing) = pollers::errors(&context).await;
-    let (definitions, caller) = (context.catalog.read(), super::access::Caller::current()?);
-    let visible = definitions
-        .sources
-        .values()
-        .filter(|entry| caller.has(entry.value.component.as_str()));
-    let views = visible.map(|entry| {
+    let definitions = context.catalog.read();
+    let views = definitions.sources.values().map(|entry| {
         let view = source_view(&context, &definitions, entry);
         let problem = unreadable.remove(&entry.value.name).or(view.problem);
         SourceView { problem, ..view }

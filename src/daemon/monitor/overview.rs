@@ -291,6 +291,11 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     overview
         .problems
         .retain(|_, one| concerns(one.component.as_deref()));
+    for problem in overview.problems.values_mut() {
+        problem
+            .before
+            .take_if(|event| !concerns(event.component.as_deref()));
+    }
     overview
         .events
         .retain(|_, one| concerns(one.component.as_deref()));

@@ -57,3 +57,57 @@ fn streams_are_limited_per_token_with_a_reserve_for_local_admins() {
     }
     assert_eq!(node.api("GET", "/v1/events", "").0, 200);
 }
+
+/// Reads every endpoint of the OpenAPI document, and returns those that reveal `secret`.
+fn endpoints_revealing(node: &Daemon, token: &str, secret: &str) -> Vec<String> {
+    let document = node.get_json("/v1/openapi.json");
+    let paths = document["paths"].as_object().expect("paths").iter();
+    paths
+        // `live` is an endless stream of `overview`.
+        .filter(|(path, item)| item.get("get").is_some() && *path != "/v1/live")
+        .map(|(path, _)| path[4..].replace("{name}", "bank"))
+        .filter(|path| {
+            let (status, body) = call(node, token, &format!("GET {path}"), &Value::Null);
+            assert_ne!(status, 500, "{path}: {body}");
+            body.contains(secret)
+        })
+        .collect()
+}
+
+#[test]
+fn no_endpoint_reveals_program_output_outside_the_scope() {
+    let node = Daemon::start("process");
+    let failing = json!({"command": ["sh", "-c", "echo hunter$((1+1)); exit 1"], "min": 1});
+    let project = json!({"components": {"bank": {"service": "bank", "definition": failing}}});
+    let (status, body) = node.api("PUT", "/v1/projects/bank", &project.to_string());
+    assert!(status < 300, "{body}");
+    let [bank, shop] = ["bank", "shop"].map(|name| token(&node, name, "view", &[name]));
+    let get = |token: &str, line: &str| call(&node, token, line, &Value::Null).1;
+    node.until("the owner sees the output", || {
+        get(&bank, "GET events").contains("hunter2")
+    });
+
+    assert_eq!(endpoints_revealing(&node, &shop, "hunter2"), [""; 0]);
+    assert!(get(&bank, "GET projects").contains("bank"));
+    assert!(!get(&shop, "GET projects").contains("bank"));
+    assert!(get(&shop, "GET history?component=bank").contains("may not"));
+}
+
+#[test]
+fn view_role_cannot_read_headers_or_bodies_of_schedules() {
+    let node = Daemon::start("process");
+    node.put("components", "bank", r#"{"command": "true"}"#);
+    for (name, kind, field, time) in [
+        ("bank", "cron", "schedule", "0 0 29 2 *"),
+        ("later", "once", "at", "2090-01-01T00:00:00Z"),
+    ] {
+        let trigger =
+            json!({field: time, "headers": {"authorization": "hunter2"}, "body": "hunter2"});
+        let source = json!({"component": "bank", kind: trigger});
+        node.put("sources", name, &source.to_string());
+    }
+    let [view, deploy] = ["view", "deploy"].map(|role| token(&node, role, role, &[]));
+
+    assert_eq!(endpoints_revealing(&node, &view, "hunter2"), [""; 0]);
+    assert!(endpoints_revealing(&node, &deploy, "hunter2").contains(&"sources".to_owned()));
+}

@@ -7,6 +7,7 @@ use http::{Method, Uri};
 use percent_encoding::percent_decode_str;
 
 use super::Caller;
+use super::filter::ScopeFilter;
 use crate::admin::api::Role::{Admin, Deploy, View};
 use crate::admin::api::{ApiError, Role};
 use crate::base::id::{ComponentName, InstanceId};
@@ -15,12 +16,14 @@ use crate::daemon::monitor::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::catalog::Catalog;
-use ResourceScope::{Cluster, Component, Instance, Logs, Project, Session, Setting, Source};
+use ResourceScope::{
+    Cluster, Component, Instance, Logs, Metrics, Project, Session, Setting, Source,
+};
 
 /// The kind of resource that a request targets, used to enforce a token's name scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ResourceScope {
-    /// An unscoped resource, or a list that the handler filters.
+    /// An unscoped resource, or a list that a [`ScopeFilter`] restricts.
     Cluster,
     Component,
     Instance,
@@ -32,6 +35,8 @@ enum ResourceScope {
     Setting,
     /// The target is the logs of the components in the `components` query parameter.
     Logs,
+    /// The target is the `component` query parameter if present, otherwise cluster-wide totals.
+    Metrics,
     Project,
 }
 
@@ -66,7 +71,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "components/{name}/undo", Deploy, Component),
     ("GET", "events", View, Cluster),
     ("POST", "exec/{name}", Deploy, Session),
-    ("GET", "history", View, Cluster),
+    ("GET", "history", View, Metrics),
     ("GET", "instances", View, Cluster),
     ("POST", "instances/{name}/stop", Deploy, Instance),
     ("POST", "invoke/{name}", Deploy, Component),
@@ -156,6 +161,16 @@ fn find(method: &Method, path: &str) -> Option<(&'static str, Role, ResourceScop
     Some((pattern, *role, *scope, name))
 }
 
+/// The response filter of a read-only endpoint. `None` for other requests.
+pub(super) fn scope_filter(method: &Method, uri: &Uri) -> Option<ScopeFilter> {
+    match find(method, uri.path())? {
+        (pattern, View, Cluster, _) => Some(ScopeFilter::of(pattern)),
+        // `authorize` has checked the owner of the whole response.
+        (_, View, ..) => Some(ScopeFilter::Unfiltered),
+        (_, Deploy | Admin, ..) => None,
+    }
+}
+
 /// Authorizes a request. Returns its audit entry, unless the registry edit logs one itself.
 pub(super) fn authorize(
     context: &ApiContext,
@@ -196,7 +211,7 @@ pub(super) fn authorize(
             }
             // There is no component to authorize here. The handler rejects invalid names and
             // authorizes new event sources itself.
-            (None, Cluster | Component | Instance | Session | Source | Setting) => {}
+            (None, Cluster | Component | Instance | Metrics | Session | Source | Setting) => {}
         }
         if scope == Setting {
             context.may_use_setting(caller, method, component.as_ref(), &name)?;
@@ -262,7 +277,7 @@ fn component_of(
                 .component
                 .clone(),
         ),
-        Setting => query.get("component")?.parse().ok(),
+        Metrics | Setting => query.get("component")?.parse().ok(),
         Cluster | Logs | Project => None,
     }
 }
