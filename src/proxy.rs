@@ -36,6 +36,8 @@ mod outcome;
 pub mod pool;
 #[cfg(feature = "daemon")]
 mod retry;
+#[cfg(feature = "daemon")]
+mod revisions;
 pub mod router;
 #[cfg(feature = "daemon")]
 pub mod tcp;
@@ -58,3 +60,5 @@ pub(crate) use hop::wire::{RPC_REQUEST_MAX, put_rpc_request};
 pub use hop::{IncomingRpc, OpenStreamFuture, PeerStallWatch, PeerStream, PeerStreamOpener};
 #[cfg(feature = "daemon")]
 pub use origin::{ConnectionInfo, Origin, Scheme, TrustedProxies};
+#[cfg(feature = "daemon")]
+pub use revisions::AllowedRevisions;

@@ -30,6 +30,7 @@ use crate::base::telemetry;
 use crate::daemon::config::Config;
 use crate::model::Component;
 use crate::model::failure::Failure;
+use crate::proxy::AllowedRevisions;
 use crate::proxy::ingress::{HttpSource, Options};
 use crate::proxy::ingress::{ListenerRole, Tls};
 use crate::proxy::{self, Forwarder};
@@ -177,7 +178,8 @@ async fn proxy_connection(
     port: Option<u16>,
 ) -> Result<(), Failure> {
     proxy::tcp::set_reset(client, true);
-    let connected = Box::pin(async move { forwarder.connect(&live, port).await });
+    let connected =
+        Box::pin(async move { forwarder.connect(&live, port, AllowedRevisions::Any).await });
     let callee = tokio::select! {
         biased;
         callee = connected => callee?,

@@ -29,6 +29,7 @@ use crate::model::session::{
 };
 use crate::model::volume_move::VolumeAccess;
 use crate::model::volume_restore::BootGate;
+use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest};
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::{Catalog, SettingError};
@@ -63,6 +64,8 @@ enum SessionError {
     VolumeMoving,
     #[error("{}", BootGate::REASON)]
     Fenced,
+    #[error("{}", AllowedRevisions::DENIED)]
+    RevisionDenied,
     #[error("its image has volumes, and it has never run: `maelctl start {0} --wait` creates them")]
     UndeclaredVolumes(ComponentName),
     #[error("its instances have just moved; try again")]
@@ -182,7 +185,7 @@ impl ExecSessions {
         temporary: Option<&InstanceId>,
     ) -> Result<RunningCommand, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
-            let spec = self.spec(id)?.into_temporary()?;
+            let spec = self.spec(id, &request.revisions)?.into_temporary()?;
             if self.volume_guard.is_fenced(&spec.component).await {
                 return Err(SessionError::Fenced);
             }
@@ -200,7 +203,12 @@ impl ExecSessions {
                 None => self.wake(&request.component, None, START_TIMEOUT).await?,
             };
             let (address, permit) = self.enter(&id).await?;
-            (self.spec(&id)?, address, permit)
+            let instance = self.instance_view(&id).await;
+            let instance = instance.ok_or_else(|| SessionError::Exited(id.clone()))?;
+            if !request.revisions.contains(&instance.fingerprint) {
+                return Err(SessionError::RevisionDenied);
+            }
+            (self.spec(&id, &request.revisions)?, address, permit)
         };
         let supervisor = self.runtime.exec(&spec, address, &request.exec).await?;
         let supervisor = until_started(supervisor).await?;
@@ -226,13 +234,21 @@ impl ExecSessions {
         }
     }
 
-    fn spec(&self, id: &InstanceId) -> Result<InstanceSpec, SessionError> {
+    /// Builds a spec from the current definition, which determines the command's user and settings.
+    fn spec(
+        &self,
+        id: &InstanceId,
+        revisions: &AllowedRevisions,
+    ) -> Result<InstanceSpec, SessionError> {
         let (component, _) = self
             .catalog
             .live(&id.component())
             .ok_or(SessionError::UnknownComponent)?;
         let cfg = self.catalog.decrypted_settings(&component)?;
         let version = self.catalog.read().fingerprint(&component);
+        if !revisions.contains(&version) {
+            return Err(SessionError::RevisionDenied);
+        }
         Ok(InstanceSpec::new(
             id.clone(),
             self.catalog.with_login(component),

@@ -6,6 +6,7 @@
 mod definitions;
 mod endpoints;
 mod filter;
+mod run;
 mod tls;
 mod volumes;
 

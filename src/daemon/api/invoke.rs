@@ -72,6 +72,9 @@ pub(super) async fn invoke(
         return Err(context.unknown_component(&component));
     };
     let mut event_headers = HeaderMap::new();
+    context
+        .authorize_run(&definition)?
+        .write(&mut event_headers);
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
         if definition.kind != Kind::Job {

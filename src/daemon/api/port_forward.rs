@@ -37,8 +37,10 @@ pub(super) async fn connect_to_component(
     let live = context.catalog.live(&name);
     let live = live.ok_or_else(|| context.unknown_component(&name))?;
     let port = port.and_then(|port| live.0.port_for_caller(port));
-    let serve =
-        async move |pending: PendingUpgrade| match context.forwarder.connect(&live, port).await {
+    let revisions = context.authorize_run(&live.0)?;
+    let serve = async move |pending: PendingUpgrade| {
+        let connected = context.forwarder.connect(&live, port, revisions).await;
+        match connected {
             Ok(callee) => {
                 if let Some(client) = pending.accept().await
                     && let Err(error) = callee.join(client).await
@@ -47,6 +49,7 @@ pub(super) async fn connect_to_component(
                 }
             }
             Err(failure) => pending.reject(failure_to_api_error(&failure)),
-        };
+        }
+    };
     upgrade.serve(TCP_PROTOCOL, serve).await
 }

@@ -11,6 +11,7 @@ use crate::daemon::rpc::stream::ExecRequest;
 use crate::model::component::Kind;
 use crate::model::session::{CHUNK, Exec, Frame, HEARTBEAT};
 use crate::model::shell_words;
+use crate::proxy::AllowedRevisions;
 use crate::runtime::exec::Pipes;
 use crate::runtime::volume::{ByteCounter, Staged};
 
@@ -57,6 +58,7 @@ pub(super) async fn stage(
     let request = ExecRequest {
         component,
         instance: None,
+        revisions: AllowedRevisions::Any,
         exec: Exec {
             command: shell_words::split(command).map_err(|error| failed(error.to_string()))?,
             ..Exec::default()

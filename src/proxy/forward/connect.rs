@@ -20,6 +20,7 @@ use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase, with_causes};
 use crate::placement::dispatch::{DispatchScope, DispatchState, PeerRejection};
+use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolSender};
@@ -97,6 +98,7 @@ impl Forwarder {
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
+        revisions: AllowedRevisions,
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
         let tracked = RequestOutcome::begin(&*self.admission, live, None);
@@ -104,7 +106,8 @@ impl Forwarder {
         let result = if component.overrides.is_stopped {
             Err(Failure::Stopped(component.name.clone()))
         } else {
-            self.deliver_connection(live, port, dispatch, limit).await
+            self.deliver_connection(live, port, revisions, dispatch, limit)
+                .await
         };
         match &result {
             Ok(_) => tracked.connected(),
@@ -126,7 +129,8 @@ impl Forwarder {
     ) -> Option<AcceptedConnection> {
         let connected = async {
             let dispatch = DispatchState::new(DispatchScope::Node, None);
-            (self.deliver_connection(&live?, head.port, dispatch, head.remaining)).await
+            let revisions = AllowedRevisions::read(&head.headers);
+            (self.deliver_connection(&live?, head.port, revisions, dispatch, head.remaining)).await
         };
         let (instance, permit) = match connected.await {
             Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {
@@ -176,6 +180,7 @@ impl Forwarder {
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
+        revisions: AllowedRevisions,
         mut dispatch: DispatchState,
         limit: Duration,
     ) -> Result<DeliveryOutcome<TcpUpstream>, Failure> {
@@ -185,6 +190,7 @@ impl Forwarder {
         }
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         (delivery.held, delivery.is_connection) = (WAITING_MEMORY, true);
+        delivery.revisions = revisions;
         delivery.queue_lock = Some(self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
         let sender = &mut TcpSender { forwarder, port };
@@ -268,7 +274,9 @@ impl ProtocolSender for TcpSender<'_> {
             is_tcp: true,
             is_replayable: true,
         };
-        let (reason, rejection) = match hop.send(Request::new(Payload::default())).await {
+        let mut request = Request::new(Payload::default());
+        delivery.revisions.write(request.headers_mut());
+        let (reason, rejection) = match hop.send(request).await {
             call::HopOutcome::Response(_, ResponsePayload::Switched(peer)) => {
                 return Ok(AttemptOutcome::Responded(TcpUpstream::Remote(peer)));
             }

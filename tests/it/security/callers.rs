@@ -7,7 +7,11 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::access::{call, token, with_token};
+use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
+use crate::support::maelctl::expect;
+use crate::support::sample::testapp;
+use crate::support::workstation::assert_has;
 
 #[test]
 fn token_expires_no_later_than_its_parent() {
@@ -110,4 +114,112 @@ fn view_role_cannot_read_headers_or_bodies_of_schedules() {
 
     assert_eq!(endpoints_revealing(&node, &view, "hunter2"), [""; 0]);
     assert!(endpoints_revealing(&node, &deploy, "hunter2").contains(&"sources".to_owned()));
+}
+
+const EXEC: &str = r#"{"command": ["id"]}"#;
+const REVISION_DENIED: &str = "not authorized for the instance's revision";
+
+/// Builds an exec, an invoke and a port-forward request for the component `shop`.
+fn run_requests(node: &Daemon) -> [String; 3] {
+    let token = token(node, "ci", "deploy", &["shop"]);
+    let upgrade = |path: &str, body: &str, protocol: &str| {
+        let headers = format!("Connection: close, upgrade\r\nUpgrade: {protocol}");
+        with_token(&token, "POST", path, body).replace("Connection: close", &headers)
+    };
+    [
+        upgrade("exec/shop", EXEC, "maelstrom-exec"),
+        with_token(&token, "POST", "invoke/shop", EXEC),
+        upgrade("components/shop/connect", "", "tcp"),
+    ]
+}
+
+fn read_rest(mut stream: TcpStream) -> String {
+    let mut bytes = Vec::new();
+    let _ = stream.read_to_end(&mut bytes);
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[test]
+fn exec_and_invoke_are_authorized_after_the_body_arrives() {
+    let node = Daemon::start("process");
+    let [exec, invoke, _] = run_requests(&node);
+    let pending = [exec, invoke].map(|request| {
+        let head = request.replace(EXEC, "");
+        let mut stream = send(
+            &node,
+            &head.replacen("\r\n", "\r\nExpect: 100-continue\r\n", 1),
+        );
+        assert_eq!(status(&mut stream), 100);
+        stream
+    });
+    let privileged = json!({"command": [testapp()], "user": "root"});
+    node.put("components", "shop", &privileged.to_string());
+
+    for mut stream in pending {
+        stream.write_all(EXEC.as_bytes()).expect("it is sent");
+        assert_has(&read_rest(stream), &["may not", "the user root"]);
+    }
+}
+
+#[test]
+#[ignore = "requires root"]
+fn queued_requests_do_not_reach_a_later_privileged_revision() {
+    let node = Daemon::start("process");
+    let never_ready =
+        json!({"kind": "service", "command": ["sleep", "1000"], "user": "nobody", "cwd": "/"});
+    node.put("components", "shop", &never_ready.to_string());
+    let mut queued = 0;
+    let pending = run_requests(&node).map(|request| {
+        let stream = send(&node, &request);
+        queued += 1;
+        node.until("the request is queued", || {
+            node.get_json("/v1/components/shop")["waiting"] == queued
+        });
+        stream
+    });
+    let privileged = json!({"command": [testapp()], "user": "root"});
+    node.put("components", "shop", &privileged.to_string());
+
+    for stream in pending {
+        assert_has(&read_rest(stream), &[REVISION_DENIED]);
+    }
+}
+
+#[test]
+#[ignore = "requires root"]
+fn requests_do_not_reach_an_earlier_privileged_revision_on_another_node() {
+    let cluster = Cluster::start("earlier-revision", 2);
+    let (entry, host) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let [_, invoke, connect] = run_requests(entry);
+    let define = |command: Value, user: &str| {
+        let definition = json!({
+            "kind": "service", "command": command, "user": user, "cwd": "/",
+            "min": 1, "constraints": ["node=n1"],
+        });
+        entry.put("components", "shop", &definition.to_string());
+    };
+    define(json!([testapp()]), "root");
+    cluster.until("it is ready", || host.states() == ["ready"]);
+    // The new revision never becomes ready, so the old instance keeps serving.
+    define(json!(["sleep", "1000"]), "nobody");
+
+    assert_eq!(entry.api("POST", "/v1/invoke/shop", "").0, 200);
+    for request in [invoke, connect] {
+        assert_has(&read_rest(send(entry, &request)), &[REVISION_DENIED]);
+    }
+}
+
+#[test]
+#[ignore = "requires root"]
+fn deploy_token_runs_an_unprivileged_component() {
+    let node = Daemon::start("process");
+    let job = json!({"kind": "job", "command": ["id"], "user": "nobody", "cwd": "/"});
+    node.put("components", "shop", &job.to_string());
+    let token = token(&node, "ci", "deploy", &["shop"]);
+    for line in ["run shop", "exec --new shop -- id"] {
+        assert_has(
+            &expect(0, &node, &format!("--token {token} {line}")),
+            &["nobody"],
+        );
+    }
 }
