@@ -1,10 +1,16 @@
 //! The run-as user of a process, and detection of fields that grant host privileges.
+//!
+//! The patterns here have no `..`, so a new field does not compile until it is given a role:
+//! `field: _` opens it to `deploy`, and a field that yields a [`Privilege`] needs `admin`.
 
 use std::str::FromStr;
 
 use serde_json::Value;
 
-use crate::model::component::{Component, Image, LogOptions, VolumeKind, Workload};
+use crate::model::component::{
+    Command, Component, ContainerOptions, HealthCheckConfig, Image, LogOptions, RolloutStrategy,
+    StopConfig, Volume, VolumeKind, Workload,
+};
 use crate::model::fields::ToDocValue;
 use crate::model::validation::ValueError;
 
@@ -54,52 +60,262 @@ impl ToDocValue for User {
     }
 }
 
-impl Component {
-    /// Describes the first host privilege that this definition requires, if any. `has_users` says
-    /// whether all nodes map [`User::Auto`] to a user other than the daemon's.
-    pub fn privilege(&self, has_users: bool) -> Option<&'static str> {
-        let is_root = |name: &str| name == "root" || name.parse() == Ok(0_u32);
-        let image = match &self.workload {
-            Workload::Image(image) => image,
-            Workload::Command(program) => {
-                return match &program.user {
-                    None => Some("the user of its node"),
-                    Some(User::Auto) => (!has_users).then_some("the user of its node"),
-                    Some(User::Own) => None,
-                    Some(User::Named(user, group)) => (is_root(user)
-                        || group.as_deref().is_some_and(is_root))
-                    .then_some("the user root"),
-                };
+/// A class of access to a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PrivilegeKind {
+    DaemonUser,
+    RootUser,
+    HostPath,
+    Network,
+    Privileged,
+    HostAccess,
+    Capability,
+    Device,
+    SecurityOption,
+    Ulimit,
+    Logging,
+}
+
+impl PrivilegeKind {
+    const fn description(self) -> &'static str {
+        match self {
+            Self::DaemonUser => "the user of its node",
+            Self::RootUser => "the user root",
+            Self::HostPath => "a mount of a path of its node",
+            Self::Network => "a network of its node",
+            Self::Privileged => "privileged",
+            Self::HostAccess => "host_access",
+            Self::Capability => "cap_add",
+            Self::Device => "devices",
+            Self::SecurityOption => "security_opt",
+            Self::Ulimit => "the ulimit rtprio or nice",
+            Self::Logging => "a log driver or its options",
+        }
+    }
+}
+
+/// A field value that only an admin may set.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Privilege {
+    pub kind: PrivilegeKind,
+    pub field: &'static str,
+    /// Empty for a boolean field.
+    pub value: String,
+}
+
+impl Privilege {
+    fn new(kind: PrivilegeKind, field: &'static str, value: impl Into<String>) -> Self {
+        let value = value.into();
+        Self { kind, field, value }
+    }
+}
+
+impl Command {
+    fn privilege(&self, has_users: bool) -> Option<Privilege> {
+        let Self {
+            user,
+            argv: _,
+            cwd: _,
+        } = self;
+        let is_root = |name: &&String| *name == "root" || name.parse() == Ok(0_u32);
+        match user {
+            Some(User::Own) => None,
+            Some(User::Auto) if has_users => None,
+            None | Some(User::Auto) => {
+                Some(Privilege::new(PrivilegeKind::DaemonUser, "user", "auto"))
             }
+            Some(User::Named(user, group)) => {
+                let root = std::iter::once(user).chain(group).find(is_root)?;
+                Some(Privilege::new(PrivilegeKind::RootUser, "user", root))
+            }
+        }
+    }
+}
+
+impl Volume {
+    fn privilege(&self) -> Option<Privilege> {
+        let Self {
+            kind,
+            source,
+            read_only,
+            target: _,
+            options: _,
+        } = self;
+        match kind {
+            VolumeKind::Bind => {
+                let value = format!("{source}{}", if *read_only { ":ro" } else { "" });
+                Some(Privilege::new(PrivilegeKind::HostPath, "volumes", value))
+            }
+            VolumeKind::Volume | VolumeKind::Tmpfs | VolumeKind::Files => None,
+        }
+    }
+}
+
+impl Image {
+    fn privileges(&self) -> Vec<Privilege> {
+        let Self {
+            container,
+            reference: _,
+            pinned: _,
+            command: _,
+            entrypoint: _,
+            init: _,
+            pull: _,
+            credentials: _,
+        } = self;
+        let ContainerOptions {
+            privileged,
+            host_access,
+            cap_add,
+            devices,
+            security_opt,
+            ulimits,
+            user: _,
+            cwd: _,
+            hostname: _,
+            read_only: _,
+            cap_drop: _,
+            // Docker accepts only sysctls of the container's own namespaces.
+            sysctls: _,
+            shm_size: _,
+            pids_limit: _,
+            extra_hosts: _,
+        } = container;
+        let mut all = Vec::new();
+        let mut add = |kind, field, value: &str| all.push(Privilege::new(kind, field, value));
+        if *privileged {
+            add(PrivilegeKind::Privileged, "privileged", "");
+        }
+        if *host_access {
+            add(PrivilegeKind::HostAccess, "host_access", "");
+        }
+        for name in cap_add {
+            add(PrivilegeKind::Capability, "cap_add", name);
+        }
+        for device in devices {
+            add(PrivilegeKind::Device, "devices", device);
+        }
+        for option in security_opt {
+            if !matches!(
+                option.strip_prefix("no-new-privileges"),
+                Some("" | ":true" | "=true")
+            ) {
+                add(PrivilegeKind::SecurityOption, "security_opt", option);
+            }
+        }
+        for (name, limit) in ulimits {
+            // Like CAP_SYS_NICE, these let a container starve the daemon of CPU time.
+            if ["rtprio", "nice"].contains(&name.as_str()) {
+                add(PrivilegeKind::Ulimit, "ulimits", &format!("{name}={limit}"));
+            }
+        }
+        all
+    }
+}
+
+impl Component {
+    /// Lists the host privileges that this definition requires. `has_users` says whether all nodes
+    /// map [`User::Auto`] to a user other than the daemon's.
+    pub fn privileges(&self, has_users: bool) -> Vec<Privilege> {
+        let Self {
+            workload,
+            volumes,
+            network,
+            name: _,
+            overrides: _,
+            home: _,
+            moves: _,
+            image_volumes: _,
+            is_max_set: _,
+            is_restart_set: _,
+            kind: _,
+            handler: _,
+            event_timeout: _,
+            events: _,
+            dead_letter: _,
+            port: _,
+            port_variable: _,
+            expose: _,
+            protocol: _,
+            uses: _,
+            env: _,
+            cfg: _,
+            memory_reserve: _,
+            memory_limit: _,
+            cpu: _,
+            concurrency: _,
+            concurrency_target: _,
+            connections: _,
+            affinity: _,
+            access_log: _,
+            buffer: _,
+            is_global: _,
+            min_instances: _,
+            max_instances: _,
+            max_per_node: _,
+            singleton: _,
+            freeze_after: _,
+            idle_timeout: _,
+            start_timeout: _,
+            request_timeout: _,
+            queue_limit: _,
+            max_body: _,
+            health:
+                HealthCheckConfig {
+                    path: _,
+                    host: _,
+                    headers: _,
+                    command: _,
+                    interval: _,
+                    timeout: _,
+                    failures: _,
+                },
+            before: _,
+            restart_order: _,
+            rollout:
+                RolloutStrategy {
+                    order: _,
+                    rollback: _,
+                    deadline: _,
+                    trial: _,
+                },
+            log: LogOptions { driver, options },
+            constraints: _,
+            labels: _,
+            stop: StopConfig {
+                signal: _,
+                grace: _,
+            },
+        } = self;
+        let mut all = match workload {
+            Workload::Image(image) => image.privileges(),
+            Workload::Command(command) => return Vec::from_iter(command.privilege(has_users)),
         };
-        let Image { container, .. } = image;
-        let is_stricter = |option: &String| {
-            [
-                "no-new-privileges",
-                "no-new-privileges:true",
-                "no-new-privileges=true",
-            ]
-            .contains(&&**option)
-        };
-        let all = [
-            (
-                self.host_paths().next().is_some(),
-                "a mount of a path of its node",
-            ),
-            (self.network.is_some(), "a network of its node"),
-            (container.privileged, "privileged"),
-            (!container.cap_add.is_empty(), "cap_add"),
-            (!container.devices.is_empty(), "devices"),
-            (
-                !container.security_opt.iter().all(is_stricter),
-                "security_opt",
-            ),
-            (
-                self.log != LogOptions::default(),
-                "a log driver or its options",
-            ),
-        ];
-        all.into_iter().find_map(|(has, what)| has.then_some(what))
+        all.extend(volumes.iter().filter_map(Volume::privilege));
+        all.extend(
+            network
+                .iter()
+                .map(|name| Privilege::new(PrivilegeKind::Network, "network", name)),
+        );
+        all.extend(
+            driver
+                .iter()
+                .map(|name| Privilege::new(PrivilegeKind::Logging, "log.driver", name)),
+        );
+        all.extend(options.iter().map(|(name, value)| {
+            Privilege::new(
+                PrivilegeKind::Logging,
+                "log.options",
+                format!("{name}={value}"),
+            )
+        }));
+        all.sort();
+        all
+    }
+
+    /// Describes the first of [`Self::privileges`], if any.
+    pub fn privilege(&self, has_users: bool) -> Option<&'static str> {
+        Some(self.privileges(has_users).first()?.kind.description())
     }
 
     /// Returns the bind-mounted host paths.
@@ -109,5 +325,19 @@ impl Component {
             .iter()
             .filter(|volume| volume.kind == VolumeKind::Bind);
         binds.map(|volume| &*volume.source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scheduling_ulimits_need_admin() {
+        for (limit, expected) in [("rtprio", true), ("nice", true), ("nofile", false)] {
+            let doc = serde_json::json!({"image": "app:1", "ulimits": {limit: "40"}});
+            let component = Component::parse(&"a".parse().unwrap(), &doc).unwrap();
+            assert_eq!(component.privilege(true).is_some(), expected, "{limit}");
+        }
     }
 }
