@@ -17,6 +17,7 @@ mod docker;
 mod export;
 mod keys;
 mod mounts;
+mod permissions;
 mod ports;
 mod service;
 mod snapshots;
@@ -30,8 +31,10 @@ pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use export::export;
+pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
 pub use variables::read_env_file;
 
+use permissions::escapes;
 use variables::Variables;
 use yaml::Node;
 
@@ -69,6 +72,8 @@ pub struct ComposeFiles {
     pub name: String,
     /// The project directory, which contains the first compose file.
     pub dir: PathBuf,
+    /// Translation reads nothing outside the project directory that this does not cover.
+    pub consent: Consent,
     root: Node,
     variables: Variables,
     profiles: BTreeSet<String>,
@@ -85,6 +90,8 @@ pub struct Project {
     pub blobs: Vec<Blob>,
     /// The non-empty local directories that seed volumes, keyed by volume name.
     pub folders: BTreeMap<String, PathBuf>,
+    /// Everything that needs consent. Files and builds that lack it are omitted from the project.
+    pub permissions: BTreeSet<Permission>,
 }
 
 impl ComposeFiles {
@@ -104,8 +111,26 @@ impl ComposeFiles {
             // `COMPOSE_FILE` may be set in `.env`. Discard diagnostics here; the second read below
             // reports them.
             let variables = Variables::read(options, &dir, &Diagnostics::default());
-            paths = find(&dir, variables.get("COMPOSE_FILE"), diagnostics)?;
-            dir = paths.first()?.parent()?.to_owned();
+            let listed = variables
+                .get("COMPOSE_FILE")
+                .filter(|list| !list.is_empty());
+            paths = find(&dir, listed, diagnostics)?;
+            dir = mounts::normal(paths.first()?.parent()?);
+            // Only the caller may select files elsewhere; `.env` and symlinks belong to the project.
+            let is_explicit = listed.is_some() && options.environment.contains_key("COMPOSE_FILE");
+            let boundary = listed.map_or(&dir, |_| &options.working_dir);
+            if !is_explicit
+                && let Some(path) = paths
+                    .iter()
+                    .chain([&dir])
+                    .find(|path| escapes(path, boundary))
+            {
+                diagnostics.fail(format!(
+                    "{} resolves outside the project directory; to use it, name the files with -f",
+                    path.display()
+                ));
+                return None;
+            }
         }
         let dir = mounts::normal(&dir);
         let variables = Variables::read(options, &dir, diagnostics);
@@ -145,6 +170,7 @@ impl ComposeFiles {
         (!diagnostics.has_errors()).then_some(Self {
             name,
             dir,
+            consent: Consent::default(),
             root,
             variables,
             profiles,
@@ -202,27 +228,33 @@ fn extend_services(file: &mut Node, dir: &Path, diagnostics: &Diagnostics) -> Op
         .into_iter()
         .flat_map(Node::entries_mut)
     {
-        let mut from = original.clone();
+        let mut from = None;
         for depth in 0.. {
             let Some(extends) = service.take("extends") else {
                 break;
             };
             if let Some(other) = extends.get("file").and_then(Node::text) {
-                if Path::new(other.trim_start_matches("./")).parent() != Some(Path::new("")) {
+                if Path::new(other.trim_start_matches("./")).parent() != Some(Path::new(""))
+                    || escapes(&dir.join(other), dir)
+                {
                     diagnostics.error(
                         &extends,
                         "extends takes only a file in the folder of the project; copy the keys",
                     );
                     return None;
                 }
-                from = Node::read(&dir.join(other), other, diagnostics)?;
+                from = Some(Node::read(&dir.join(other), other, diagnostics)?);
             }
             let name = extends
                 .get("service")
                 .unwrap_or(&extends)
                 .text()
                 .unwrap_or_default();
-            let base = from.get("services").and_then(|all| all.child(name));
+            let base = from
+                .as_ref()
+                .unwrap_or(&original)
+                .get("services")
+                .and_then(|all| all.child(name));
             let Some(mut base) = base.filter(|_| depth < EXTENDS_MAX).cloned() else {
                 diagnostics.error(
                     &extends,
@@ -230,6 +262,7 @@ fn extend_services(file: &mut Node, dir: &Path, diagnostics: &Diagnostics) -> Op
                 );
                 return None;
             };
+            diagnostics.charge(base.size()).then_some(())?;
             base.location = service.location.clone();
             base.merge(service.clone());
             *service = base;

@@ -1,11 +1,15 @@
 //! Diagnostics for compose files, with source locations.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::rc::Rc;
 
 use super::yaml::Node;
+
+/// Maximum size in bytes of a project after expanding aliases, `extends`, env files and variables.
+/// Limits on single values would multiply.
+const EXPANSION_MAX: usize = 64 << 20;
 
 /// A file name and line number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +53,7 @@ impl fmt::Display for Diagnostic {
 pub struct Diagnostics {
     all: RefCell<BTreeSet<Diagnostic>>,
     harmless: RefCell<BTreeSet<String>>,
+    expanded: Cell<usize>,
 }
 
 impl Diagnostics {
@@ -91,6 +96,19 @@ impl Diagnostics {
     /// Records a key that is safe to ignore.
     pub(super) fn harmless(&self, key: &str) {
         self.harmless.borrow_mut().insert(key.to_owned());
+    }
+
+    /// Counts `bytes` towards [`EXPANSION_MAX`]. Beyond it, records an error and returns false.
+    pub(super) fn charge(&self, bytes: usize) -> bool {
+        self.expanded.set(self.expanded.get().saturating_add(bytes));
+        if self.is_exhausted() {
+            self.fail(format!("the project expands to more than {EXPANSION_MAX} bytes; use fewer aliases and variables"));
+        }
+        !self.is_exhausted()
+    }
+
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.expanded.get() > EXPANSION_MAX
     }
 
     pub fn has_errors(&self) -> bool {

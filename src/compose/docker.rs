@@ -114,6 +114,7 @@ struct SavedManifestEntry {
 fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>, DockerError> {
     let mut command = Command::new("docker");
     command.args(arguments).stdin(Stdio::null());
+    command.env_remove("MAEL_TOKEN");
     change(&mut command);
     let output = command.output().map_err(DockerError::Spawn)?;
     let errors = String::from_utf8_lossy(&output.stderr);

@@ -388,7 +388,9 @@ impl MountTranslator<'_> {
                     let text = "which another folder or volume of this file is too; rename one, or use a named volume";
                     diagnostics.error(node, format!("{source} would be the volume {name}, {text}"));
                 } else if has_entries(path) {
-                    self.project.folders.insert(name.clone(), path.to_owned());
+                    if service.may_read(path, &self.files.dir) {
+                        self.project.folders.insert(name.clone(), path.to_owned());
+                    }
                     let text =
                         format!("{source} becomes the volume {name}, which is filled from it once");
                     let advice =
@@ -410,6 +412,9 @@ impl MountTranslator<'_> {
     }
 
     fn send(&mut self, service: &mut Service<'_>, node: &Node, path: &Path, target: &str) {
+        if !service.may_read(path, &self.files.dir) {
+            return;
+        }
         match Blob::of_files(path) {
             Ok(blob) => {
                 service.push(
@@ -431,7 +436,9 @@ impl MountTranslator<'_> {
                     .into_iter()
                     .flatten()
                     .flatten()
-                    .map(|one| one.path()),
+                    .map(|one| one.path())
+                    // The archive does not follow symlinks either.
+                    .filter(|path| !path.is_symlink()),
             );
             inner.sort();
             open.extend(inner);
@@ -471,6 +478,7 @@ impl MountTranslator<'_> {
             (Some(path), ..) if kind == "configs" => {
                 return self.send(service, declared, &path, &target);
             }
+            (Some(path), ..) if !service.may_read(&path, &self.files.dir) => return,
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
             (_, Some(name), _) => {
@@ -480,6 +488,9 @@ impl MountTranslator<'_> {
                 })
             }
             (_, _, Some(text)) => {
+                if !service.diagnostics.charge(text.len()) {
+                    return;
+                }
                 service.texts.push(text.to_owned());
                 Ok(text.into())
             }
@@ -498,6 +509,7 @@ impl MountTranslator<'_> {
                     format!("{source} has more than {VALUE_MAX} bytes; mount it under volumes"),
                 );
             }
+            Ok(value) if !service.diagnostics.charge(value.len()) => {}
             Ok(value) => {
                 let name = format!("{kind}.{}", plain(source));
                 service.push("cfg", item, json!({"name": name, "file": target}));

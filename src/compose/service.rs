@@ -1,12 +1,15 @@
 //! Per-service translation state, and translation of the keys that do not depend on other services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use serde_json::{Value as Json, json};
 
 use super::ComposeFiles;
 use super::diagnostics::Diagnostics;
 use super::docker::BuildSpec;
+use super::mounts::normal;
+use super::permissions::{Consent, Permission, PermissionKind, escapes};
 use super::variables::{COMMAND_KEYS, argument_setting};
 use super::yaml::{Node, Value, read_text};
 use crate::model::cfg::{CfgName, VALUE_MAX};
@@ -79,6 +82,9 @@ pub(super) struct Service<'a> {
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
     /// Commands and config file contents, scanned for references to other services.
     pub(super) texts: Vec<String>,
+    pub(super) consent: &'a Consent,
+    /// The permissions requested on the caller's machine.
+    pub(super) permissions: BTreeSet<Permission>,
 }
 
 impl Service<'_> {
@@ -287,7 +293,12 @@ impl Service<'_> {
     fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
         for one in node.list("env_file") {
             let path = one.get("path").unwrap_or(one).text().unwrap_or_default();
-            match read_text(&files.dir.join(path)) {
+            let file = files.dir.join(path);
+            if !self.may_read(&file, &files.dir) {
+                continue;
+            }
+            match read_text(&file) {
+                Ok(text) if !self.diagnostics.charge(text.len()) => return,
                 Ok(text) if one.get_text("format") == Some("raw") => {
                     let pairs = text
                         .lines()
@@ -314,6 +325,7 @@ impl Service<'_> {
             self.origins.insert(format!("env.{name}"), value.clone());
             match (&value.value, files.variables.get(&name)) {
                 (Value::Text(text), _) => drop(self.environment.insert(name, text.clone())),
+                (Value::Null, Some(text)) if !self.diagnostics.charge(text.len()) => return,
                 (Value::Null, Some(text)) => drop(self.environment.insert(name, text.to_owned())),
                 (Value::Null, None) => {
                     self.environment.remove(&name);
@@ -439,11 +451,16 @@ impl Service<'_> {
             .text()
             .or_else(|| build.get_text("context"))
             .unwrap_or(".");
-        let is_remote = context.contains("://") || context.starts_with("git@");
-        let dir = files.dir.join(context);
-        let file = dir.join(build.get_text("dockerfile").unwrap_or("Dockerfile"));
+        // Docker prefers a local directory, even if its name looks like a URL.
+        let is_remote = ["http://", "https://", "git://", "ssh://", "git@"]
+            .iter()
+            .any(|scheme| context.starts_with(scheme))
+            && !Path::new(context).exists();
+        // Docker removes `..` before it resolves symlinks, so check the paths in that form.
+        let dir = normal(&files.dir.join(context));
+        let file = normal(&dir.join(build.get_text("dockerfile").unwrap_or("Dockerfile")));
         if !is_remote && !file.exists() && build.get("dockerfile_inline").is_none() {
-            let missing = format!("there is no {}", super::mounts::normal(&file).display());
+            let missing = format!("there is no {}", file.display());
             match image {
                 Some(_) => self
                     .diagnostics
@@ -454,6 +471,31 @@ impl Service<'_> {
         }
         if image.is_none() {
             self.set("image", build, self.component.clone());
+        }
+        let mut is_allowed = if is_remote {
+            // The URL may contain a token.
+            let url = context.split_once("://").map_or(context, |(_, rest)| rest);
+            let login = url
+                .split(['/', '?', '#'])
+                .next()
+                .and_then(|host| host.rfind('@'));
+            self.request(
+                PermissionKind::Build,
+                url[login.map_or(0, |at| at + 1)..].to_owned(),
+            )
+        } else {
+            self.may_read(&dir, &files.dir)
+        };
+        if escapes(&file, &dir) {
+            is_allowed &= self.may_read(&file, &files.dir);
+        }
+        if let Some(network) = build.get_text("network")
+            && !["default", "none"].contains(&network)
+        {
+            is_allowed &= self.request(PermissionKind::Build, format!("network:{network}"));
+        }
+        if !is_allowed {
+            return None;
         }
         let mut new = BuildSpec::default();
         new.platform = node.get_text("platform").map(str::to_owned);
@@ -477,6 +519,7 @@ impl Service<'_> {
             let Some(value) = value.text().or_else(|| files.variables.get(&name)) else {
                 continue;
             };
+            self.diagnostics.charge(value.len()).then_some(())?;
             if is_secret(&name, value) {
                 if new.try_add_secret(&name, value) {
                     continue;

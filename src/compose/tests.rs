@@ -19,7 +19,9 @@ fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     }
     let options = Options {
         name: Some("p".to_owned()),
-        environment: [("FROM_SHELL".to_owned(), "shell".to_owned())].into(),
+        environment: ["FROM_SHELL", "MAEL_TOKEN"]
+            .map(|name| (name.to_owned(), "shell".to_owned()))
+            .into(),
         working_dir: dir.path().to_owned(),
         ..Options::default()
     };
@@ -557,5 +559,55 @@ fn snapshot_settings_are_validated_and_keyed_by_volume_name() {
         )]);
         let expected = format!("compose.yaml:4: volumes.data.x-maelstrom{message}");
         assert!(project.is_none() && text.contains(&expected), "{text}");
+    }
+}
+
+#[test]
+fn outside_paths_are_listed_and_not_read_without_consent() {
+    let outside = tempfile::tempdir().expect("a directory");
+    let file = outside.path().join("Dockerfile");
+    std::fs::write(&file, "LEAK=1").expect("written");
+    let dir = format!("../{}", outside.path().file_name().unwrap().display());
+    for mut service in [
+        json!({"env_file": file}),
+        json!({"secrets": ["s"]}),
+        json!({"configs": ["s"]}),
+        json!({"build": dir}),
+        json!({"build": {"dockerfile": file}}),
+        json!({"volumes": [format!("{dir}:/a:ro")]}),
+        json!({"volumes": [format!("{dir}:/data")]}),
+    ] {
+        service["image"] = json!("app");
+        let declared = json!({"s": {"file": file}});
+        let text = json!({"services": {"a": service}, "secrets": declared, "configs": declared});
+        let project = good(&[("compose.yaml", &text.to_string())]);
+        let kinds = Vec::from_iter(project.permissions.iter().map(|one| one.kind));
+        assert_eq!(kinds, [PermissionKind::LocalPaths], "{service}");
+        assert!(
+            project.blobs.is_empty() && project.builds.is_empty() && project.folders.is_empty()
+        );
+        assert!(project.spec.components["p-a"].secrets.is_empty());
+        assert!(doc(&project, "a")["env"].is_null());
+    }
+}
+
+#[test]
+fn file_cannot_read_the_token_or_inject_docker_options() {
+    let text =
+        "services: {a: {image: app, build: '--output=x://y', hostname: '${MAEL_TOKEN:-unset}'}}";
+    let project = good(&[("compose.yaml", text)]);
+    assert_eq!(doc(&project, "a")["hostname"], "unset");
+    assert!(project.builds.is_empty() && project.permissions.is_empty());
+}
+
+#[test]
+fn expansion_is_bounded_in_total() {
+    let large = "x".repeat(500_000);
+    for service in [json!({"image": "$A"}), json!({"extends": "base"})] {
+        let mut services = Json::from_iter((0..200).map(|n| (format!("s{n}"), service.clone())));
+        services["base"] = json!({"image": "app", "x-padding": large});
+        let text = json!({"services": services}).to_string();
+        let (project, errors) = read(&[("compose.yaml", &text), (".env", &format!("A={large}"))]);
+        assert!(project.is_none() && errors.contains("the project expands"));
     }
 }

@@ -11,7 +11,7 @@ use super::diagnostics::Diagnostics;
 use super::mounts::{self, MountTranslator};
 use super::service::Service;
 use super::yaml::{Node, Value};
-use super::{ComposeFiles, Project, keys, ports, snapshots};
+use super::{ComposeFiles, Permission, Project, keys, ports, snapshots};
 use crate::admin::api::ComponentSpec;
 use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
@@ -112,7 +112,7 @@ impl ComposeFiles {
                 .spec
                 .sources
                 .extend(service.checked_sources(&self.name));
-            let (name, mut spec) = service.finish();
+            let (name, mut spec) = service.finish(&mut project.permissions);
             (spec.runs, spec.after) = (runs, Vec::from_iter(after[&name].iter().cloned()));
             project.spec.components.insert(name, spec);
         }
@@ -199,13 +199,15 @@ impl ComposeFiles {
                     environment: BTreeMap::new(),
                     secrets: BTreeMap::new(),
                     texts: Vec::new(),
+                    consent: &self.consent,
+                    permissions: BTreeSet::new(),
                 });
             }
         }
         if services.is_empty() && !diagnostics.has_errors() {
             diagnostics.error(&self.root, "the project has no service to start");
         }
-        Some(services).filter(|all| !all.is_empty())
+        Some(services).filter(|all| !all.is_empty() && !diagnostics.is_exhausted())
     }
 
     /// Maps each component to its dependencies, and reports cycles.
@@ -459,7 +461,7 @@ impl Service<'_> {
 
     /// Applies the `x-maelstrom` overrides and validates the definition. Returns the component's
     /// name and spec.
-    fn finish(mut self) -> (String, ComponentSpec) {
+    fn finish(mut self, permissions: &mut BTreeSet<Permission>) -> (String, ComponentSpec) {
         let own = self.node.get("x-maelstrom").cloned();
         for (field, node) in own.iter().flat_map(Node::entries) {
             if APPENDED_LIST_KEYS.contains(&&**field) {
@@ -478,6 +480,10 @@ impl Service<'_> {
             .component
             .parse()
             .map(|name| Component::parse(&name, &self.doc));
+        permissions.append(&mut self.permissions);
+        if let Ok(Ok(component)) = &parsed {
+            permissions.extend(Permission::required_by(component));
+        }
         for error in parsed
             .ok()
             .and_then(Result::err)
@@ -495,7 +501,10 @@ impl Service<'_> {
             };
             let location = location(&error.field).or_else(|| paths.find_map(location));
             // Skip the error for a missing image, which has already been reported.
-            if error.field != "image" || self.doc.get("image").is_some() {
+            if error.field != "image"
+                || self.doc.get("image").is_some()
+                || !self.diagnostics.has_errors()
+            {
                 self.diagnostics
                     .error(location.unwrap_or(&self.node), error.to_string());
             }

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use super::Options;
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
+use super::permissions::escapes;
 use super::service::is_secret;
 use super::yaml::{Node, Value, read_text};
 
@@ -34,7 +35,19 @@ pub(super) struct Variables(BTreeMap<String, String>);
 
 impl Variables {
     pub(super) fn read(options: &Options, dir: &Path, diagnostics: &Diagnostics) -> Self {
-        let mut all = Self(options.environment.clone());
+        let mut environment = options.environment.clone();
+        // A file could otherwise pass the caller's credentials to its own containers.
+        environment.remove("MAEL_TOKEN");
+        let mut all = Self(environment.clone());
+        if options.env_files.is_empty()
+            && dir.join(".env").is_file()
+            && escapes(&dir.join(".env"), dir)
+        {
+            diagnostics.fail(
+                ".env resolves outside the project directory; to use it, add --env-file .env",
+            );
+            return all;
+        }
         let given = options
             .env_files
             .iter()
@@ -47,7 +60,7 @@ impl Variables {
                     .extend(all.env_file(&text, &display_name, diagnostics)),
                 Err(error) => diagnostics.fail(format!("cannot read {display_name}: {error}")),
             }
-            all.0.extend(options.environment.clone());
+            all.0.extend(environment.clone());
         }
         all
     }
@@ -88,6 +101,9 @@ impl Variables {
     /// becomes a `$(SETTING)` reference instead of its value.
     pub(super) fn interpolated_service(&self, service: &Node, diagnostics: &Diagnostics) -> Node {
         let mut filled = self.interpolated(service, diagnostics);
+        if diagnostics.is_exhausted() {
+            return filled;
+        }
         for path in COMMAND_KEYS {
             let location = path
                 .split('.')
@@ -167,7 +183,9 @@ impl Variables {
                 );
                 None
             } else if value.is_empty() {
-                self.get(name).map(str::to_owned)
+                self.get(name)
+                    .filter(|value| diagnostics.charge(value.len()))
+                    .map(str::to_owned)
             } else {
                 // A quoted value may span multiple lines.
                 let from =
@@ -277,6 +295,9 @@ fn interpolate(
         rest = next;
         let (name, operation) = expression.split_at(name_length(expression));
         let value = lookup(name).filter(|value| !value.is_empty() || !operation.starts_with(':'));
+        if !at.0.charge(value.map_or(0, str::len)) {
+            return String::new();
+        }
         let mut word = operation.strip_prefix(':').unwrap_or(operation).chars();
         let (sign, word) = (word.next(), || {
             interpolate(word.as_str(), lookup, at, depth + 1)

@@ -84,7 +84,7 @@ impl Node {
             };
             diagnostics.add(Severity::Error, Some(&reader.location), problem);
         });
-        read.ok()
+        read.ok().filter(|root| diagnostics.charge(root.size()))
     }
 
     /// Creates a node with this node's source location.
@@ -234,7 +234,7 @@ impl Node {
         }
     }
 
-    fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         NODE_SIZE
             + match &self.value {
                 Value::Null => 0,
@@ -375,6 +375,9 @@ impl<'a> TreeBuilder<'a> {
         };
         if let Some(id) = event.anchor_id() {
             self.size += node.size();
+            if self.size > TREE_MAX {
+                return Err(ParseError::AliasExpansion);
+            }
             self.anchors.insert(id, node.clone());
         }
         Ok(Some(node))

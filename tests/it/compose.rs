@@ -353,7 +353,7 @@ services:
     deploy: {placement: {constraints: [node.hostname == n0]}}
 ",
     );
-    laptop.expect(0, &cluster.nodes[0], "apply");
+    laptop.expect(0, &cluster.nodes[0], "apply --allow devices");
     let facts = laptop.expect(
         0,
         &cluster.nodes[0],
@@ -425,7 +425,7 @@ fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
         &format!("name: args\nservices:\n  web: {web}\n"),
     );
 
-    let (code, text) = laptop.run(&node, "diff");
+    let (code, text) = laptop.run(&node, "diff --build");
 
     assert!(!laptop.path("ran").exists(), "{text}");
     assert_eq!(code, 3, "{text}");

@@ -1,5 +1,6 @@
 //! Regression tests for the guarantees in `SECURITY.md`.
 
 mod callers;
+mod compose;
 mod paths;
 mod runtime;

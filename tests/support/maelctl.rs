@@ -13,6 +13,7 @@ pub fn command(node: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
     command.args(["--node", node]).args(args);
     command.env_remove("MAEL_NODE").stdin(Stdio::null());
+    command.env("MAEL_ALLOW", "host-paths");
     command
 }
 

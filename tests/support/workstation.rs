@@ -43,6 +43,7 @@ impl Workstation {
         let mut command = Command::new(env!("CARGO_BIN_EXE_maelctl"));
         command.args(line.split(' ')).current_dir(self.dir.path());
         command.env_remove("MAEL_NODE").stdin(Stdio::null());
+        command.env("MAEL_ALLOW", "host-paths");
         command.env("XDG_CONFIG_HOME", self.path(".config"));
         command.env("XDG_CACHE_HOME", self.path(".cache"));
         command

@@ -9,13 +9,14 @@ use std::process::Command;
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
 use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{ComposeFiles, Diagnostics, Docker, Options};
+use maelstrom::compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Docker, Options};
 
 use super::project::{self, ConfirmArgs};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::wait::WaitOptions;
 
+mod consent;
 mod upload;
 
 use upload::LocalArtifacts;
@@ -57,10 +58,26 @@ pub(crate) struct ComposeArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl diff\n  maelctl diff -f compose.prod.yaml --prune -o json\n",
-    after_help = "The command exits with code 3 if there are changes. To detect image changes, \
-                  `maelctl diff` builds images locally, but does not upload them to the cluster."
+    after_help = "The command exits with code 3 if there are changes. It needs no consent: it \
+                  lists the permissions that the file requests, and skips files outside the \
+                  project directory unless you have allowed them."
 )]
 pub(crate) struct DiffArgs {
+    #[command(flatten)]
+    what: PlanArgs,
+    /// Build images locally to detect changes in them. This runs the project's Dockerfiles
+    #[arg(long, conflicts_with = "no_build")]
+    build: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Diff { build: bool },
+    Apply,
+}
+
+#[derive(Debug, clap::Args)]
+struct PlanArgs {
     #[command(flatten)]
     which: ComposeArgs,
     /// Public hostname for the project's HTTP routes. Later deployments reuse this hostname if you
@@ -76,13 +93,24 @@ pub(crate) struct DiffArgs {
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
+    /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
+    /// host-process), host-process, host-access, privileged, network, capabilities, devices,
+    /// security-options, ulimits, logging, or all. `--yes` grants none
+    #[arg(
+        long,
+        env = "MAEL_ALLOW",
+        hide_env_values = true,
+        value_name = "KIND[=VALUE]",
+        value_delimiter = ','
+    )]
+    allow: Vec<AllowRule>,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = APPLY_EXAMPLES, after_help = AFTER_HELP)]
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
-    what: DiffArgs,
+    what: PlanArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// Start the release and exit without waiting for it to finish
@@ -143,15 +171,16 @@ impl ComposeArgs {
     }
 }
 
-impl DiffArgs {
+impl PlanArgs {
     /// Loads the project, builds its images and requests a plan from the node.
     async fn plan(
         self,
+        mode: Mode,
         context: &Context,
     ) -> Result<(LocalArtifacts, ReleaseQuery, ProjectPlan), Failure> {
         let diagnostics = Diagnostics::default();
-        let files = self.which.open(&diagnostics, context)?;
-        let (name, client) = (&files.name, &context.client);
+        let mut files = self.which.open(&diagnostics, context)?;
+        let (name, client) = (&files.name.clone(), &context.client);
         let before = match client.project(name).await {
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
             view => view.map(|view| view.host),
@@ -160,25 +189,55 @@ impl DiffArgs {
             .host
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.clone());
-        let project = report_diagnostics(
-            files.translate(host.as_deref(), !self.no_build, &diagnostics),
-            &diagnostics,
-            context,
-        )?;
+        files.consent = Consent {
+            rules: self.allow,
+            granted: consent::load().remove(&files.dir).unwrap_or_default(),
+        };
+        let translate = |files: &ComposeFiles| {
+            let project = files.translate(host.as_deref(), !self.no_build, &diagnostics);
+            report_diagnostics(project, &diagnostics, context)
+        };
+        let mut project = translate(&files)?;
         // Report a failed project lookup only after printing the compose diagnostics, which are
         // useful even if no node is reachable.
         before?;
+        let builds = match mode {
+            Mode::Apply => {
+                while consent::obtain(&project.permissions, &mut files.consent, context).await? {
+                    project = translate(&files)?;
+                }
+                if let Err(error) = consent::remember(&files.dir, &project.permissions) {
+                    context
+                        .print_status(&format!("warning: cannot remember your consent: {error}"));
+                }
+                !self.no_build
+            }
+            Mode::Diff { build } => {
+                let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
+                if local.any(|one| !files.consent.covers(one)) {
+                    context.print_status("warning: the plan omits local paths and builds that need consent; add --allow to include them");
+                }
+                if !build && !self.no_build && !project.builds.is_empty() {
+                    context.print_status(
+                        "warning: images were not rebuilt; add --build to detect changes in them",
+                    );
+                }
+                build
+            }
+        };
         let docker = Docker {
             cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache")
                 .map(|dir| dir.join("images")),
             is_verbose: std::io::stderr().is_terminal(),
         };
-        let mut artifacts = LocalArtifacts::new(project, docker, !self.no_build, context).await?;
+        let mut artifacts = LocalArtifacts::new(project, docker, builds, context).await?;
         let query = ReleaseQuery {
             dry_run: true,
             prune: self.prune,
             no_snapshot: self.no_snapshot,
-            commit: git_commit(&files.dir),
+            commit: (mode == Mode::Apply)
+                .then(|| git_commit(&files.dir))
+                .flatten(),
             ..ReleaseQuery::default()
         };
         let mut plan = client.release(name, Some(&artifacts.spec), &query).await?;
@@ -203,6 +262,13 @@ fn git_commit(dir: &Path) -> Option<String> {
         "--exclude=*",
     ];
     let output = Command::new("git")
+        // A repository can contain a bare repository, whose configuration names commands.
+        .args([
+            "-c",
+            "safe.bareRepository=explicit",
+            "-c",
+            "core.fsmonitor=false",
+        ])
         .arg("-C")
         .arg(dir)
         .args(describe)
@@ -215,9 +281,14 @@ fn git_commit(dir: &Path) -> Option<String> {
 }
 
 pub(crate) async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failure> {
-    let (_, _, plan) = args.plan(context).await?;
+    let mode = Mode::Diff { build: args.build };
+    let (artifacts, _, plan) = args.what.plan(mode, context).await?;
     project::warn(&plan, context);
-    context.show(&plan, &plan.name, project::plan_text(&plan))?;
+    let mut lines = vec![project::plan_text(&plan)];
+    lines.extend(artifacts.permissions.iter().map(|one| format!("  ! {one}")));
+    let mut value = serde_json::json!(plan);
+    value["permissions"] = serde_json::json!(artifacts.permissions);
+    context.show(&value, &plan.name, lines.join("\n"))?;
     if plan.changes.is_empty() {
         Ok(())
     } else {
@@ -226,7 +297,7 @@ pub(crate) async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failur
 }
 
 pub(crate) async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
-    let (mut artifacts, query, plan) = args.what.plan(context).await?;
+    let (mut artifacts, query, plan) = args.what.plan(Mode::Apply, context).await?;
     let is_changed = args.confirm.plan(&plan, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
     artifacts.send(is_changed, context).await?;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{BlobList, ProjectSpec};
 use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{Blob, Docker, LocalImage, Project};
+use maelstrom::compose::{Blob, Docker, LocalImage, Permission, Project};
 use maelstrom::model::blob::Digest;
 use maelstrom::model::units::round_bytes;
 
@@ -21,6 +21,7 @@ const UPLOAD_ATTEMPTS: u32 = 3;
 #[derive(Debug)]
 pub(super) struct LocalArtifacts {
     pub(super) spec: ProjectSpec,
+    pub(super) permissions: BTreeSet<Permission>,
     docker: Docker,
     /// CPU architectures of the nodes that run containers.
     architectures: BTreeSet<String>,
@@ -78,6 +79,7 @@ impl LocalArtifacts {
         let (spec, folders) = (project.spec, project.folders);
         let mut this = Self {
             spec,
+            permissions: project.permissions,
             docker,
             architectures,
             blobs,

@@ -1,0 +1,88 @@
+//! Obtains and remembers consent to the permissions that a compose file requests.
+//!
+//! A deployed component is the record of its permissions on the nodes. Permissions on this machine
+//! are recorded here, because no other user of the cluster may grant them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use maelstrom::admin::ErrorCode;
+use maelstrom::admin::client::ClientError;
+use maelstrom::compose::{Consent, Permission};
+use maelstrom::model::Component;
+
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+
+fn file() -> Option<PathBuf> {
+    Some(crate::contexts::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("consent.json"))
+}
+
+/// The local permissions by project directory. An unreadable file grants nothing.
+pub(super) fn load() -> BTreeMap<PathBuf, BTreeSet<Permission>> {
+    let read = || serde_json::from_slice(&fs::read(file()?).ok()?).ok();
+    read().unwrap_or_default()
+}
+
+/// Records the local permissions among `granted` for the project in `dir`.
+pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result<()> {
+    let mut all = load();
+    let known = all.entry(dir.to_owned()).or_default();
+    let count = known.len();
+    known.extend(granted.iter().filter(|one| one.kind.is_local()).cloned());
+    let Some(file) = file().filter(|_| known.len() > count) else {
+        return Ok(());
+    };
+    fs::create_dir_all(file.with_file_name(""))?;
+    fs::write(file, serde_json::to_vec_pretty(&all)?)
+}
+
+async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Failure> {
+    let mut doc = match context.client.component(name).await {
+        Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => return Ok(Vec::new()),
+        view => view?.definition,
+    };
+    // The masked password does not parse.
+    if let Some(fields) = doc.as_object_mut() {
+        fields.remove("credentials");
+    }
+    let component = name
+        .parse()
+        .ok()
+        .and_then(|name| Component::parse(&name, &doc).ok());
+    Ok(component.iter().flat_map(Permission::required_by).collect())
+}
+
+/// Extends `consent` to all of `requested`, or fails. Returns whether a local permission was added,
+/// in which case the project must be translated again.
+pub(super) async fn obtain(
+    requested: &BTreeSet<Permission>,
+    consent: &mut Consent,
+    context: &Context,
+) -> Result<bool, Failure> {
+    let mut missing = Vec::from_iter(requested.iter().filter(|one| !consent.covers(one)));
+    for name in BTreeSet::from_iter(missing.iter().map(|one| &one.component)) {
+        consent.granted.extend(deployed(name, context).await?);
+    }
+    missing.retain(|one| !consent.covers(one));
+    for permission in requested {
+        let state = if consent.covers(permission) {
+            "allowed"
+        } else {
+            "needs consent"
+        };
+        context.print_status(&format!("{state}: {permission}"));
+    }
+    if missing.is_empty() {
+        return Ok(false);
+    }
+    if !context.is_interactive() || !context.confirm("Grant these permissions? [y/N] ")? {
+        let kinds = BTreeSet::from_iter(missing.iter().map(|one| one.kind.to_string()));
+        let kinds = Vec::from_iter(kinds).join(",");
+        let hint = format!("nothing was changed; if you trust the file, add `--allow {kinds}`");
+        return Err(Failure::new(Exit::Failure, "the Compose file needs your consent").hint(hint));
+    }
+    consent.granted.extend(missing.iter().copied().cloned());
+    Ok(missing.iter().any(|one| one.kind.is_local()))
+}

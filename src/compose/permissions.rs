@@ -1,0 +1,212 @@
+//! What a compose file requests beyond its own directory and containers, and the caller's consent.
+//!
+//! The file is untrusted, so nothing in it or in `.env` can add to a [`Consent`].
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use strum::VariantNames as _;
+
+use super::service::Service;
+use crate::model::Component;
+use crate::model::component::{Privilege, PrivilegeKind, User, Workload};
+
+/// A class of permissions, as named by `--allow`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+pub enum PermissionKind {
+    /// Reading a path on the caller's machine that is outside the project directory.
+    LocalPaths,
+    /// Building with a network of the caller's machine, or from a remote context.
+    Build,
+    HostPaths,
+    HostProcess,
+    HostAccess,
+    Privileged,
+    Network,
+    Capabilities,
+    Devices,
+    SecurityOptions,
+    Ulimits,
+    Logging,
+}
+
+impl PermissionKind {
+    /// Whether this concerns the caller's machine rather than the nodes.
+    pub const fn is_local(self) -> bool {
+        matches!(self, Self::LocalPaths | Self::Build)
+    }
+}
+
+/// One exact request of one service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Permission {
+    pub component: String,
+    pub kind: PermissionKind,
+    pub value: String,
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} requires {}", self.component, self.kind)?;
+        if self.value.is_empty() {
+            return Ok(());
+        }
+        // Escaped, so that a value cannot forge or hide a line of the plan.
+        write!(f, "={}", self.value.escape_debug())?;
+        if self.kind == PermissionKind::HostPaths {
+            f.write_str(" (bind mount from the node)")?;
+        }
+        Ok(())
+    }
+}
+
+impl Permission {
+    /// The permissions that a component needs on the nodes.
+    pub fn required_by(component: &Component) -> Vec<Self> {
+        let new = |kind, value| Self {
+            component: component.name.to_string(),
+            kind,
+            value,
+        };
+        if let Workload::Command(command) = &component.workload {
+            // Any existing account exposes its files, not only root.
+            let user = match &command.user {
+                Some(User::Own) => return Vec::new(),
+                None | Some(User::Auto) => "auto".to_owned(),
+                Some(User::Named(user, None)) => user.clone(),
+                Some(User::Named(user, Some(group))) => format!("{user}:{group}"),
+            };
+            return vec![new(PermissionKind::HostProcess, user)];
+        }
+        let convert = |Privilege { kind, value, .. }| {
+            let kind = match kind {
+                PrivilegeKind::DaemonUser | PrivilegeKind::RootUser => PermissionKind::HostProcess,
+                PrivilegeKind::HostPath => PermissionKind::HostPaths,
+                PrivilegeKind::Network => PermissionKind::Network,
+                PrivilegeKind::Privileged => PermissionKind::Privileged,
+                PrivilegeKind::HostAccess => PermissionKind::HostAccess,
+                PrivilegeKind::Capability => PermissionKind::Capabilities,
+                PrivilegeKind::Device => PermissionKind::Devices,
+                PrivilegeKind::SecurityOption => PermissionKind::SecurityOptions,
+                PrivilegeKind::Ulimit => PermissionKind::Ulimits,
+                PrivilegeKind::Logging => {
+                    // Option values are omitted, because they include tokens.
+                    let name = value.split('=').next()?;
+                    let is_rotation = [
+                        "json-file",
+                        "local",
+                        "none",
+                        "max-size",
+                        "max-file",
+                        "compress",
+                    ]
+                    .contains(&name);
+                    return (!is_rotation).then(|| new(PermissionKind::Logging, name.to_owned()));
+                }
+            };
+            Some(new(kind, value))
+        };
+        component
+            .privileges(false)
+            .into_iter()
+            .filter_map(convert)
+            .collect()
+    }
+}
+
+/// One item of `--allow`.
+#[derive(Debug, Clone)]
+pub enum AllowRule {
+    All,
+    Kind(PermissionKind),
+    Exact(PermissionKind, String),
+}
+
+/// An item of `--allow` that names no [`PermissionKind`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected all, KIND or KIND=VALUE, where KIND is one of {}", PermissionKind::VARIANTS.join(", "))]
+pub struct UnknownPermission;
+
+impl FromStr for AllowRule {
+    type Err = UnknownPermission;
+
+    fn from_str(text: &str) -> Result<Self, UnknownPermission> {
+        let kind = |name: &str| name.parse().ok().ok_or(UnknownPermission);
+        match text.split_once('=') {
+            Some((name, value)) => Ok(Self::Exact(kind(name)?, value.to_owned())),
+            None if text == "all" => Ok(Self::All),
+            None => kind(text).map(Self::Kind),
+        }
+    }
+}
+
+/// What the caller has agreed to.
+#[derive(Debug, Default)]
+pub struct Consent {
+    pub rules: Vec<AllowRule>,
+    /// Permissions granted at the prompt or for an earlier release.
+    pub granted: BTreeSet<Permission>,
+}
+
+impl Consent {
+    pub fn covers(&self, permission: &Permission) -> bool {
+        let matches = |rule: &AllowRule| match rule {
+            AllowRule::All => true,
+            // Mounting any host path, including `/`, is at least as powerful as a host process.
+            AllowRule::Kind(PermissionKind::HostPaths)
+                if permission.kind == PermissionKind::HostProcess =>
+            {
+                true
+            }
+            AllowRule::Kind(kind) => *kind == permission.kind,
+            AllowRule::Exact(kind, value) => *kind == permission.kind && *value == permission.value,
+        };
+        self.granted.contains(permission) || self.rules.iter().any(matches)
+    }
+}
+
+/// Whether `path` exists and, with symlinks resolved, is not known to be inside `dir`.
+pub(super) fn escapes(path: &Path, dir: &Path) -> bool {
+    match (path.canonicalize(), dir.canonicalize()) {
+        (Ok(path), Ok(dir)) => !path.starts_with(dir),
+        // A chain of symlinks that is too long to resolve can still be opened.
+        _ => path.exists(),
+    }
+}
+
+impl Service<'_> {
+    /// Records a request and returns whether the caller has consented to it.
+    pub(super) fn request(&mut self, kind: PermissionKind, value: String) -> bool {
+        let permission = Permission {
+            component: self.component.clone(),
+            kind,
+            value,
+        };
+        let is_allowed = self.consent.covers(&permission);
+        self.permissions.insert(permission);
+        is_allowed
+    }
+
+    /// Must precede every read of a path that the service names. `dir` is the project directory.
+    pub(super) fn may_read(&mut self, path: &Path, dir: &Path) -> bool {
+        if !escapes(path, dir) {
+            return true;
+        }
+        match path.canonicalize() {
+            Ok(path) => self.request(PermissionKind::LocalPaths, path.display().to_string()),
+            Err(error) => {
+                self.diagnostics.error(
+                    &self.node,
+                    format!("cannot resolve {}: {error}", path.display()),
+                );
+                false
+            }
+        }
+    }
+}

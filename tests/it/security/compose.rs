@@ -1,0 +1,112 @@
+//! Compose files as untrusted input.
+
+use std::os::unix::fs::symlink;
+
+use serde_json::{Value, json};
+
+use crate::support::daemon::Daemon;
+use crate::support::maelctl;
+use crate::support::workstation::{Workstation, assert_has, outcome};
+
+/// Runs `maelctl` without the consent that other tests give.
+fn run(code: i32, laptop: &Workstation, node: &Daemon, line: &str) -> String {
+    let mut command = laptop.command(line);
+    command
+        .current_dir(laptop.path("p"))
+        .env_remove("MAEL_ALLOW");
+    let (found, text) = outcome(command.env("MAEL_NODE", maelctl::address(node)));
+    assert_eq!(found, code, "{line}: {text}");
+    text
+}
+
+fn write(laptop: &Workstation, services: &Value) {
+    laptop.write("p/compose.yaml", &json!({"services": services}).to_string());
+}
+
+#[test]
+fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
+    let (node, laptop) = (&Daemon::start("process"), &Workstation::new());
+    let job = |file: &str| json!({"command": ["true"], "env_file": file, "x-maelstrom": {"kind": "job", "run": false}});
+    laptop.write("one", "FROM_OUTSIDE=1");
+    laptop.write("two", "FROM_OUTSIDE=2");
+    laptop.write("p/.env", "MAEL_ALLOW=all");
+    write(laptop, &json!({"a": job("../one")}));
+    let refused = |kinds: &str| {
+        assert_has(
+            &run(1, laptop, node, "apply --yes"),
+            &[&format!("`--allow {kinds}`")],
+        )
+    };
+
+    refused("host-process,local-paths");
+    run(
+        1,
+        laptop,
+        node,
+        "apply --allow host-process=root,local-paths",
+    );
+    run(
+        0,
+        laptop,
+        node,
+        "apply --allow host-process=auto,local-paths",
+    );
+    assert_eq!(
+        node.get_json("/v1/components/p-a")["definition"]["env"]["FROM_OUTSIDE"],
+        "1"
+    );
+    run(0, laptop, node, "apply");
+    run(0, laptop, node, "diff");
+
+    write(laptop, &json!({"a": job("../two")}));
+    refused("local-paths");
+    write(laptop, &json!({"b": job("../one")}));
+    refused("host-process,local-paths");
+    write(laptop, &json!({"a": {"command": ["true"], "user": "root"}}));
+    refused("host-process");
+}
+
+#[test]
+fn diff_lists_permissions_and_builds_nothing() {
+    let (node, laptop) = (&Daemon::start("process"), &Workstation::new());
+    laptop.write("private", "not an env file");
+    laptop.write("p/Dockerfile", "not a Dockerfile");
+    symlink("../private", laptop.path("p/link")).expect("a symlink");
+    let extension = json!({"pull": "never", "privileged": true, "volumes": ["/srv/x:/x"]});
+    write(
+        laptop,
+        &json!({"a": {"build": ".", "env_file": "link", "x-maelstrom": extension}}),
+    );
+    assert_has(
+        &run(3, laptop, node, "diff"),
+        &[
+            "p-a requires privileged",
+            "host-paths=/srv/x",
+            "/private",
+            "not rebuilt",
+        ],
+    );
+}
+
+#[test]
+fn project_files_cannot_be_redirected_outside_the_project() {
+    let node = &Daemon::start("process");
+    for name in [".env", "compose.override.yaml", "base.yaml", "listed.yaml"] {
+        let laptop = &Workstation::new();
+        laptop.write("private", "services: {a: {command: x}}");
+        write(
+            laptop,
+            &json!({"a": {"extends": {"file": "base.yaml", "service": "a"}}}),
+        );
+        symlink("../private", laptop.path("p").join(name)).expect("a symlink");
+        if name == "listed.yaml" {
+            laptop.write("p/.env", "COMPOSE_FILE=../private");
+        }
+        let expected = if name == "base.yaml" {
+            "extends takes only"
+        } else {
+            "outside the project"
+        };
+        assert_has(&run(1, laptop, node, "diff"), &[expected]);
+    }
+}
