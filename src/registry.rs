@@ -1,5 +1,6 @@
 //! The local registry: its writer thread, edits and typed row views.
 
+pub(crate) mod access;
 pub(crate) mod audit;
 pub(crate) mod cascade;
 pub(crate) mod catalog;

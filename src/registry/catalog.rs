@@ -8,7 +8,9 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
+use super::access::{Denied, check_input};
 use super::edit::EditError;
+use super::rows::authors::Input;
 use super::rows::nodes::NodeModes;
 use super::rows::settings::{Setting, SettingRows};
 use super::rows::{self, Definitions, Rows as _};
@@ -39,6 +41,8 @@ pub(crate) enum SettingError {
     Decrypt(CfgKey, SecretError),
     #[error("{0} {1}")]
     Value(CfgKey, NotTextError),
+    #[error(transparent)]
+    Untrusted(#[from] Denied),
 }
 
 /// The definitions and the routing table, shared by all readers.
@@ -165,6 +169,7 @@ impl Catalog {
         let mut values = Vec::new();
         for one in definitions.settings.resolve(component) {
             let key = || one.key.clone();
+            check_input(&definitions, component, &Input::Setting(key()))?;
             let row = one.setting.and_then(Setting::row);
             let row = row.ok_or_else(|| SettingError::Missing {
                 key: key(),
@@ -265,6 +270,9 @@ impl ComponentLookup for Catalog {
                 definitions.settings.get(&key).map(|setting| (key, setting))
             })?;
         let row_key = SettingRows::key(&key.row_name()).ok()?;
+        if let Some(entry) = definitions.component(component) {
+            check_input(&definitions, &entry.value, &Input::Setting(key)).ok()?;
+        }
         self.cluster_key.decrypt(&row_key, setting.row()?).ok()
     }
 }

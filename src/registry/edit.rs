@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use super::access::{self, Denied, Principal};
 use super::rows::Definitions;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
@@ -26,6 +27,27 @@ impl Edit {
         Self(Box::new(check))
     }
 
+    /// Makes this an edit on behalf of `principal` instead of the node.
+    pub(crate) fn by(self, principal: Principal) -> Self {
+        Self::new(|definitions, now| {
+            Ok(EditOutcome {
+                principal,
+                ..self.check(definitions, now)?
+            })
+        })
+    }
+
+    /// Validates and authorizes the edit. Only the result of this may be written.
+    pub(super) fn authorized(
+        self,
+        definitions: &Definitions,
+        now: Wall,
+    ) -> Result<EditOutcome, EditError> {
+        let mut outcome = self.check(definitions, now)?;
+        access::authorize(definitions, &mut outcome, now)?;
+        Ok(outcome)
+    }
+
     pub(crate) fn check(
         self,
         definitions: &Definitions,
@@ -47,6 +69,9 @@ pub(crate) struct EditOutcome {
     /// Rows to write atomically. The registry writer consumes them and sets `version` (of the last
     /// row) and `changed`.
     pub(crate) writes: Vec<Write>,
+    pub(crate) principal: Principal,
+    /// A volume whose data the principal is about to replace.
+    pub(crate) filled_volume: Option<String>,
     pub(crate) audit: Vec<AuditEntry>,
     pub(crate) version: Option<Version>,
     pub(crate) created: bool,
@@ -106,6 +131,8 @@ pub(crate) enum EditError {
     Conflict,
     #[error("{0}")]
     Rejected(String),
+    #[error(transparent)]
+    Denied(#[from] Denied),
     #[error("the change was not made, because it cannot be written to disk: {0}")]
     Disk(String),
     #[error("too many changes wait for the disk; try again in a second")]

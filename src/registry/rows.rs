@@ -21,6 +21,7 @@ use crate::crdt::{
 };
 
 pub(crate) mod alerts;
+pub(crate) mod authors;
 pub(crate) mod certificates;
 pub(crate) mod components;
 pub(crate) mod image_volumes;
@@ -31,6 +32,7 @@ pub(crate) mod nodes;
 pub(crate) mod notification_logs;
 pub(crate) mod offsite;
 pub(crate) mod overrides;
+pub(crate) mod owners;
 pub(crate) mod projects;
 pub(crate) mod releases;
 pub(crate) mod revisions;
@@ -187,6 +189,8 @@ kinds! {
     keyring: KeyringRows,
     offsite: OffsiteRows,
     tokens: TokenRows,
+    authors: AuthorRows,
+    owners: OwnerRows,
     used_tickets: UsedTicketRows,
     node_labels: NodeLabelRows,
 }

@@ -294,7 +294,7 @@ impl WriterThread {
     /// canceled.
     fn edit(&mut self, edit: Edit, mut reply: Option<EditReplySender>) {
         let now = self.clock.now();
-        let checked = edit.check(&self.catalog.read(), now.wall);
+        let checked = edit.authorized(&self.catalog.read(), now.wall);
         let written = checked.and_then(|mut edited| {
             let writes = std::mem::take(&mut edited.writes);
             let receipt = |written: &WriteReceipt, _: &Replica| {

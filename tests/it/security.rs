@@ -2,5 +2,6 @@
 
 mod callers;
 mod compose;
+mod authorization;
 mod paths;
 mod runtime;

@@ -3,6 +3,7 @@
 use super::ApiContext;
 use crate::admin::api::{ApiError, ErrorCode, PutOutcome, PutResponse, VersionPrecondition};
 use crate::crdt::{self, PutError};
+use crate::registry::access::Denied;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::Entry;
 
@@ -11,9 +12,23 @@ impl ApiContext {
         self.try_edit(edit).await.map_err(to_api_error)
     }
 
+    /// Like `edit`, for the cleanup after an authorized request, in a task that has no caller.
+    pub(super) async fn edit_as_node(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
+        self.audited_writer().edit(edit).await.map_err(to_api_error)
+    }
+
     /// Like `edit`, but returns the underlying `EditError`.
     pub(super) async fn try_edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
-        self.audited_writer().edit(edit).await
+        let principal = self
+            .principal()
+            .map_err(|error| EditError::Rejected(error.message))?;
+        self.audited_writer().edit(edit.by(principal)).await
+    }
+}
+
+impl From<Denied> for ApiError {
+    fn from(denied: Denied) -> Self {
+        Self::new(ErrorCode::Unauthorized, denied.message).hint(denied.hint)
     }
 }
 
@@ -61,6 +76,7 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
         }
         EditError::Conflict => ApiError::new(ErrorCode::Conflict, text)
             .hint("nothing was changed; run the command again for a new plan"),
+        EditError::Denied(denied) => denied.into(),
         EditError::Rejected(_) => ApiError::invalid(text),
         EditError::Disk(_) => ApiError::new(ErrorCode::Unavailable, text)
             .hint("free disk space on this node, or use another node"),

@@ -166,7 +166,7 @@ pub(super) async fn undo_project(
 ) -> ApiResult<ProjectPlan> {
     let project = context.project(&name)?;
     if project.release.is_open() && query.to.is_none() {
-        context.may_release(&project.members, &ProjectSnapshot::default())?;
+        context.may_change_all(&project.members)?;
         let plan = ProjectPlan {
             name: name.to_string(),
             release: Some(format!("{:016x}", project.release.id)),
@@ -198,7 +198,7 @@ pub(super) async fn delete_project(
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
     let project = context.project(&name)?;
-    context.may_release(&project.members, &ProjectSnapshot::default())?;
+    context.may_change_all(&project.members)?;
     let view = context.project_view(&name, &project);
     if project.release.is_open() {
         // Mark the release as failed first, so that the release controller does not recreate the
@@ -385,15 +385,13 @@ impl ApiContext {
         if let Some(project) = &project {
             check_unlocked(&self.catalog.read(), &project.members.components)?;
         }
-        self.may_release(
-            &project
-                .as_ref()
-                .map(|one| one.members.clone())
-                .unwrap_or_default(),
-            &target,
-        )?;
+        let members = project
+            .as_ref()
+            .map(|one| one.members.clone())
+            .unwrap_or_default();
         let (mut plan, before) =
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
+        self.may_release(&members, &target)?;
         check_unlocked(&self.catalog.read(), &target.members().components)?;
         self.place_volumes(&mut plan, &mut target, query.base.as_deref())
             .await?;

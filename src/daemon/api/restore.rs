@@ -25,7 +25,7 @@ use crate::daemon::snapshots::transfer;
 use crate::model::component::check_volume_name;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-use crate::registry::rows::volume_restores;
+use crate::registry::rows::{owners, volume_restores};
 
 mod plan;
 
@@ -67,6 +67,7 @@ pub(super) async fn start_restore(
     authorize_step(&context, &step)?;
     let node = parse_node_id(&step.node_id)?;
     await_restart(&context, None).await?;
+    record_step(&context, &step).await?;
     let request = StartRestore { step, options };
     let started = context
         .cluster
@@ -168,6 +169,7 @@ pub(super) async fn import_volume(
             parse_node_id(&step.node_id)?,
             RestoreQuery { force, no_snapshot },
         );
+        record_step(&context, &step).await?;
         transfer::import(
             &context.services,
             node,
@@ -228,6 +230,22 @@ fn authorize_step(context: &ApiContext, step: &RestoreStep) -> Result<(), ApiErr
             context.may_change_volume(volume)?;
             context.may_create_volume(&target.name)?;
         }
+    }
+    Ok(())
+}
+
+/// Has the registry writer authorize a step, and record the author and owners of the new data.
+async fn record_step(context: &ApiContext, step: &RestoreStep) -> Result<(), ApiError> {
+    for target in &step.volumes {
+        let name = target.name.clone();
+        let edit = if let VolumeContent::Snapshot { volume, .. } = &target.content
+            && *volume != name
+        {
+            owners::clone_volume(volume.clone(), name, context.volume_owners(volume))
+        } else {
+            owners::fill_volume(name)
+        };
+        context.edit(edit).await?;
     }
     Ok(())
 }

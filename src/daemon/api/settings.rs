@@ -85,6 +85,7 @@ pub(super) async fn put_setting(
     };
     let (row, warning) = context.setting_row(&key, &value, query.secret)?;
     let mut response = if query.dry_run {
+        context.preflight(|change| change.set_setting(key.clone(), Some(&row)))?;
         check_setting(&context.catalog, &key, &row, &precondition)?
     } else {
         let (name, precondition) = (key.name.clone(), change::expected(precondition)?);

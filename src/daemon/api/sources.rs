@@ -77,7 +77,8 @@ pub(super) async fn put_source(
 ) -> Result<PutResponse, ApiError> {
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
-    context.may_put_source(&new)?;
+    context.check_scope(&new.component)?;
+    context.preflight(|change| change.set_source(name.clone(), Some(new.clone())))?;
     let mut response = if dry_run {
         let definitions = context.catalog.read();
         let old = definitions.sources.get(&name);

@@ -23,7 +23,9 @@ use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume, volum
 use crate::daemon::snapshots::owners;
 use crate::model::Component;
 use crate::model::volume_move::VolumeAccess;
-use crate::registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
+use crate::registry::rows::{
+    authors, image_volumes, owners, snapshot_policies, snapshots, volume_claims,
+};
 
 /// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -172,7 +174,19 @@ pub(super) async fn accept_volume(
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
 ) -> ApiResult<VolumeView> {
-    let (volume, ..) = find_volume(&context, &name, &query).await?;
+    let was_untrusted = context.edit(authors::trust_volume(&name)).await?.changed;
+    let (volume, ..) = match find_volume(&context, &name, &query).await {
+        // A token may have defined a mount of a volume that was never created.
+        Err(error) if was_untrusted && error.code == ErrorCode::NotFound => {
+            let node = context.name.to_string();
+            return Ok(Json(VolumeView {
+                name,
+                node,
+                ..VolumeView::default()
+            }));
+        }
+        found => found?,
+    };
     if volume.stale {
         let message = format!("volume {name} on node {} is an old copy", volume.node);
         let hint = format!("`maelctl volume restore {name}` restores the latest snapshot");
@@ -368,12 +382,18 @@ async fn forget_volume(
     let node = node_of(volume)?;
     retire_snapshots(context, volume, unbind).await?;
     context
-        .edit(volume_claims::release(node, volume.name.clone()))
+        .edit_as_node(volume_claims::release(node, volume.name.clone()))
         .await?;
     if unbind {
         let name = volume.name.clone();
-        context.edit(snapshot_policies::reset(name.clone())).await?;
-        context.edit(image_volumes::forget(name, node)).await?;
+        context
+            .edit_as_node(snapshot_policies::reset(name.clone()))
+            .await?;
+        context.edit_as_node(owners::release_volume(&name)).await?;
+        context.edit_as_node(authors::trust_volume(&name)).await?;
+        context
+            .edit_as_node(image_volumes::forget(name, node))
+            .await?;
     }
     Ok(())
 }
@@ -387,7 +407,9 @@ async fn retire_snapshots(
     let node = node_of(volume)?;
     let owner = owners(&context.catalog.read()).remove(&volume.name);
     if !volume.stale && owner.map_or(is_last, |owner| owner == node) {
-        context.edit(snapshots::retire(volume.name.clone())).await?;
+        context
+            .edit_as_node(snapshots::retire(volume.name.clone()))
+            .await?;
     }
     Ok(())
 }

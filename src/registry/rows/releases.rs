@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{Definitions, Rows};
 use crate::base::id::{CallId, ComponentName, SourceName};
-use crate::crdt::{Kind, Register, Row};
+use crate::crdt::{Kind, Register, Row, Write};
 use crate::deploy::release::ProjectResources;
 use crate::model::Source;
 use crate::model::blob::{Artifact, Digest};
@@ -19,6 +19,7 @@ use crate::model::cfg::CfgKey;
 use crate::model::component::NodeBinding;
 use crate::model::snapshot::PolicyUpdate;
 use crate::model::{Component, ValidationErrors};
+use crate::registry::access::Principal;
 
 mod volumes;
 
@@ -71,6 +72,8 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) call: Option<CallId>,
     /// Whether to terminate the running instances. Single-component releases only.
     pub(crate) ends_instances: bool,
+    /// On whose behalf this snapshot is applied. Set by the registry writer.
+    pub(crate) principal: Principal,
 }
 
 /// Desired state of one component.
@@ -97,7 +100,7 @@ impl From<&Row> for SettingRow {
 }
 
 impl SettingRow {
-    pub(super) fn row(&self) -> Row {
+    pub(crate) fn row(&self) -> Row {
         // Invalid base64 yields an empty row, which readers treat as corrupt.
         let bytes = BASE64_STANDARD.decode(&self.1).unwrap_or_default().into();
         let format = self.0;
@@ -106,6 +109,20 @@ impl SettingRow {
 }
 
 impl ProjectSnapshot {
+    /// Decodes the snapshot that `write` stores, if it stores one.
+    pub(crate) fn written_by(write: &Write) -> Option<(SnapshotKind, Self)> {
+        let row = write
+            .row
+            .as_ref()
+            .filter(|_| write.key.kind() == ReleaseRows::KIND)?;
+        let kind = if write.key.name().ends_with("/before") {
+            SnapshotKind::Before
+        } else {
+            SnapshotKind::Target
+        };
+        Some((kind, serde_json::from_slice(&row.bytes).ok()?))
+    }
+
     pub(crate) fn members(&self) -> ProjectResources {
         let settings = self.components.iter().flat_map(|(component, wanted)| {
             let names = wanted.settings.keys();

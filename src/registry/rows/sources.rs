@@ -18,6 +18,7 @@ use crate::proxy::router::table::conflict;
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 use crate::registry::workers;
+use crate::runtime::mesh_names::CALL_PORT;
 
 /// Maximum number of TCP sources, so that all listening sockets fit in the single message that
 /// hands them over to a new daemon.
@@ -317,6 +318,8 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
             format!(
                 "event source {other} already has port {port}; change or disable one of the two"
             )
+        } else if port == CALL_PORT {
+            format!("tcp.listen: port {port} is reserved for the service mesh; choose another")
         } else if others.len() >= TCP_SOURCES_MAX {
             format!("the cluster has {TCP_SOURCES_MAX} event sources tcp, which is the limit")
         } else if component.kind != ComponentKind::Service {

@@ -186,6 +186,12 @@ fn token_reaches_only_its_own_volumes(fleet: &Fleet, host: usize) {
         host,
         &format!("--token {own} volume restore data --as db_copy"),
     );
+    let put = format!(
+        "comp put db-root --image {} --pull never --privileged --volume db_copy:/data",
+        super::IMAGE
+    );
+    fleet.fails(host, &put, "token own wrote");
+    fleet.ok(host, "volume accept db_copy");
     let privileged = json!({"image": super::IMAGE, "volumes": ["db_copy:/data", "/etc:/host:ro"]});
     fleet
         .node(host)

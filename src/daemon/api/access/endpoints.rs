@@ -213,8 +213,10 @@ pub(super) fn authorize(
             // authorizes new event sources itself.
             (None, Cluster | Component | Instance | Metrics | Session | Source | Setting) => {}
         }
-        if scope == Setting {
-            context.may_use_setting(caller, method, component.as_ref(), &name)?;
+        if scope == Setting && component.is_none() && !caller.has_all() {
+            return Err(caller
+                .deny("use a setting for all components")
+                .hint("add --component NAME"));
         }
     }
     let own = || {

@@ -7,6 +7,7 @@ use crate::admin::api::{ApiError, Role};
 use crate::base::id::ComponentName;
 use crate::daemon::api::ApiContext;
 use crate::daemon::rpc::volumes::volume_users;
+use crate::registry::rows::owners::Resource;
 use crate::registry::rows::volume_restores;
 
 impl Caller {
@@ -20,6 +21,25 @@ impl Caller {
 }
 
 impl ApiContext {
+    /// The stored owners of a volume, and its current and former users.
+    pub(in crate::daemon::api) fn volume_owners(&self, volume: &str) -> BTreeSet<ComponentName> {
+        let users = volume_users(&self.catalog)
+            .remove(volume)
+            .unwrap_or_default();
+        let definitions = self.catalog.read();
+        let mut owners = definitions.owners.of(&Resource::Volume(volume.to_owned()));
+        owners.extend(
+            users
+                .iter()
+                .filter_map(|name| name.parse::<ComponentName>().ok()),
+        );
+        let history = definitions.snapshots.get(volume);
+        for snapshot in history.iter().flat_map(|history| &history.snapshots) {
+            owners.extend(snapshot.components.iter().cloned());
+        }
+        owners
+    }
+
     /// Checks that the caller may read and replace the data of a volume and of its snapshots. That
     /// requires permission to change all of its current and former users or, if it has none, a
     /// name within the caller's scope.
@@ -28,23 +48,10 @@ impl ApiContext {
         if caller.role() != Role::Deploy {
             return caller.require_admin(&format!("access the data of volume {volume}"));
         }
-        let users = volume_users(&self.catalog)
-            .remove(volume)
-            .unwrap_or_default();
-        let mut users: BTreeSet<ComponentName> =
-            users.iter().filter_map(|name| name.parse().ok()).collect();
-        let is_managed = {
-            let definitions = self.catalog.read();
-            let is_managed =
-                !users.is_empty() || !volume_restores::owners(&definitions, volume).is_empty();
-            let history = definitions.snapshots.get(volume);
-            for snapshot in history.iter().flat_map(|history| &history.snapshots) {
-                users.extend(snapshot.components.iter().cloned());
-            }
-            is_managed
-        };
+        let users = self.volume_owners(volume);
         if users.is_empty() {
             caller.require("volume", volume)?;
+            let is_managed = !volume_restores::owners(&self.catalog.read(), volume).is_empty();
             if !is_managed && !self.nodes_with_volume(volume).is_empty() {
                 return caller.require_admin(&format!("access the unmanaged volume {volume}"));
             }

@@ -100,7 +100,7 @@ impl ApiContext {
         spec: ComponentSpec,
     ) -> Result<(DesiredComponent, Option<String>), ApiError> {
         // Authorize before the stored password is sent to an image registry.
-        self.may_change(name)?;
+        self.check_scope(name)?;
         let mut doc = spec.definition;
         if let Some(before) = self.catalog.read().component(name) {
             before.value.unmask(&mut doc);

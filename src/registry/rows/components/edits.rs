@@ -9,6 +9,7 @@ use crate::model::Component;
 use crate::model::cfg::CfgKey;
 use crate::model::component::NodeBinding;
 use crate::model::event_kind::EventKind;
+use crate::registry::access::{Change, Principal};
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::{
@@ -115,8 +116,21 @@ pub(crate) fn record_outcome(
         let mut edit_outcome = match outcome {
             Outcome::Failed { problem } | Outcome::Errors { problem } if rollback_to.is_some() => {
                 let of = number;
-                let reason = |to| ChangeReason::Rollback { of, to, problem };
-                EditOutcome::of(roll_back(definitions, &name, rollback_to, reason, now)?)
+                let reason = |to| ChangeReason::Rollback {
+                    of,
+                    to,
+                    problem: problem.clone(),
+                };
+                let writes = roll_back(definitions, &name, rollback_to, reason, now)?;
+                // The writer would reject the whole edit, and the failure would never be recorded.
+                if let Err(denied) =
+                    Change::of_writes(definitions, &Principal::System, &writes)?.check()
+                {
+                    let problem = format!("not rolled back, because {}: {problem}", denied.message);
+                    return record_outcome(name, number, Outcome::Failed { problem }, None)
+                        .check(definitions, now);
+                }
+                EditOutcome::of(writes)
             }
             Outcome::Failed { .. }
             | Outcome::Errors { .. }

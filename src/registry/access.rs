@@ -1,0 +1,145 @@
+//! Authorization of registry edits. The writer derives a [`Change`] from the rows of each edit, so
+//! that puts, undos, rollbacks, releases and restores all pass the same two checks:
+//!
+//! - `policy`: a token changes only unprivileged components in its scope, and resources they own.
+//! - `inputs`: whoever makes the edit, a privileged component has no input that a non-admin wrote.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::edit::{EditError, EditOutcome};
+use super::rows::authors::{Author, AuthorRows, Input};
+use super::rows::owners::OwnerRows;
+use super::rows::releases::{ProjectSnapshot, SnapshotKind};
+use super::rows::{Definitions, Rows as _, json_row};
+use crate::base::time::Wall;
+use crate::crdt::Write;
+use crate::deploy::release::ProjectResources;
+
+mod change;
+mod inputs;
+mod policy;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use change::Change;
+pub(crate) use inputs::check_input;
+
+/// On whose behalf an edit is made.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Principal {
+    /// The node itself. Inputs keep their authors.
+    #[default]
+    System,
+    /// What an admin writes becomes trusted.
+    Admin,
+    Token(Token),
+    /// The rollback of a release. Inputs get back these authors, keyed by [`Input::name`].
+    Rollback(BTreeMap<String, Token>),
+}
+
+/// An API token with the `deploy` role.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Token {
+    pub(crate) name: String,
+    /// Allowed names or `prefix*` patterns. Empty allows all.
+    pub(crate) only: Vec<String>,
+    /// The argument of `Component::privilege` at the time of the request. Stored so that every node
+    /// reaches the same decision.
+    pub(crate) has_users: bool,
+}
+
+/// An authorization failure.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}; {hint}")]
+pub(crate) struct Denied {
+    pub(crate) message: String,
+    pub(crate) hint: String,
+}
+
+/// Authorizes an edit, and adds the writes that record authors and owners.
+pub(super) fn authorize(
+    definitions: &Definitions,
+    outcome: &mut EditOutcome,
+    at: Wall,
+) -> Result<(), EditError> {
+    let principal = &outcome.principal;
+    let mut change = Change::of_writes(definitions, principal, &outcome.writes)?;
+    change.filled.extend(outcome.filled_volume.clone());
+    change.check()?;
+    let mut records = Vec::new();
+    for (input, token) in change.authors() {
+        if token.is_some() || definitions.authors.of(&input).is_some() {
+            let component = change.component_of(&input);
+            let row = token.cloned().map(|token| {
+                json_row(&Author {
+                    token,
+                    component,
+                    at,
+                })
+            });
+            records.push(AuthorRows::write(&input.name(), row)?);
+        }
+    }
+    for (resource, owner) in change.owners() {
+        records.push(OwnerRows::write(
+            &resource,
+            owner.map(|owner| json_row(&[owner])),
+        )?);
+    }
+    records.retain(|record| outcome.writes.iter().all(|write| write.key != record.key));
+    for write in &mut outcome.writes {
+        store_principal(definitions, principal, write);
+    }
+    // The last write determines the version that the edit reports.
+    outcome.writes.splice(..0, records);
+    Ok(())
+}
+
+/// Stores in a new release snapshot on whose behalf the release controller applies it.
+fn store_principal(definitions: &Definitions, principal: &Principal, write: &mut Write) {
+    let Some((kind, mut snapshot)) = ProjectSnapshot::written_by(write) else {
+        return;
+    };
+    snapshot.principal = match kind {
+        SnapshotKind::Target => principal.clone(),
+        SnapshotKind::Before => {
+            let commands = Vec::from_iter(
+                snapshot
+                    .policies
+                    .keys()
+                    .map(|volume| Input::DumpCommand(volume.clone()).name()),
+            );
+            let authors = definitions.authors.0.iter().filter(|(input, author)| {
+                commands.contains(input)
+                    || author
+                        .component
+                        .as_ref()
+                        .is_some_and(|name| snapshot.components.contains_key(name))
+            });
+            Principal::Rollback(
+                authors
+                    .map(|(input, author)| (input.clone(), author.token.clone()))
+                    .collect(),
+            )
+        }
+    };
+    write.row = Some(json_row(&snapshot));
+}
+
+/// Predicts whether the writer accepts the steps of a release, so that its plan reports a denial.
+pub(crate) fn check_release(
+    definitions: &Definitions,
+    principal: &Principal,
+    members: &ProjectResources,
+    target: &ProjectSnapshot,
+) -> Result<(), EditError> {
+    let mut change = Change::new(definitions, principal);
+    change.begin_release(target);
+    change.release_components(members, target)?;
+    // A release writes its components while the old event sources still exist.
+    change.check()?;
+    change.finish_release(members, target)?;
+    Ok(change.check()?)
+}

@@ -1,0 +1,484 @@
+//! A model-based test of the registry writer. Every written value names its author, so the oracle
+//! needs neither the author and owner rows nor the code that it checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::{Principal, Token};
+use crate::base::clock::Clock;
+use crate::base::id::{ClusterId, ComponentName, NodeId};
+use crate::base::rng::Rng;
+use crate::base::time::Wall;
+use crate::crdt::WritePrecondition::Any;
+use crate::crdt::replica::{Options, Replica, SyncState};
+use crate::crdt::{Hlc, Registry};
+use crate::deploy::release::{Release, ReleaseFailure, Stage};
+use crate::deploy::{ChangeReason, Outcome};
+use crate::model::cfg::CfgKey;
+use crate::model::{Component, Source};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError};
+use crate::registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use crate::registry::rows::{
+    Definitions, components, image_volumes, owners, revisions, settings, sources,
+};
+use crate::registry::secrets::{self, ClusterKey};
+use crate::registry::store::Store;
+use crate::registry::writer::RegistryWriter;
+use crate::transport::token::Secret;
+
+/// `all` is an unscoped token. Other tokens are scoped to names that start with their own.
+fn principal(actor: &str) -> Principal {
+    match actor {
+        "node" => Principal::System,
+        "admin" => Principal::Admin,
+        _ => Principal::Token(Token {
+            name: actor.to_owned(),
+            only: Vec::from_iter((actor != "all").then(|| format!("{actor}*"))),
+            has_users: true,
+        }),
+    }
+}
+
+fn name(text: &str) -> ComponentName {
+    text.parse().unwrap()
+}
+
+fn put(component: &str, mut doc: Value) -> Edit {
+    doc["image"] = json!("app:1");
+    Edit::from(components::PutComponent {
+        component: Component::parse(&name(component), &doc).unwrap(),
+        has_explicit_kind: false,
+        expect: Any,
+        ends: false,
+        home: None,
+        serves: true,
+        why: ChangeReason::Put,
+    })
+}
+
+fn put_setting(key: &str, value: &str) -> Edit {
+    settings::put(
+        CfgKey::from_row_name(key).unwrap(),
+        secrets::plain(value.as_bytes()),
+        Any,
+    )
+}
+
+fn catalog(registry: &Registry) -> Catalog {
+    Catalog::new(
+        Definitions::of(registry),
+        ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32])),
+    )
+}
+
+struct Node {
+    catalog: Arc<Catalog>,
+    writer: RegistryWriter,
+    _dir: tempfile::TempDir,
+}
+
+impl Node {
+    fn start() -> Self {
+        let dir = tempfile::tempdir_in("/dev/shm")
+            .or_else(|_| tempfile::tempdir())
+            .unwrap();
+        let (store, _) = Store::open(dir.path(), 1, Clock::wall()).unwrap();
+        let (registry, clock) = (
+            Registry::restore(NodeId(1), Hlc::default(), []),
+            Clock::new(),
+        );
+        let catalog = Arc::new(catalog(&registry));
+        let replica = Replica::new(
+            registry,
+            NodeId(1),
+            SyncState::default(),
+            Options::default(),
+            Rng::from_seed(1),
+            clock.now(),
+        );
+        let disk = tokio::sync::watch::Sender::new(true);
+        let (writer, _) = RegistryWriter::start(
+            replica,
+            store,
+            Arc::clone(&catalog),
+            clock,
+            Box::new(|_, _| true),
+            disk,
+        );
+        Self {
+            catalog,
+            writer,
+            _dir: dir,
+        }
+    }
+
+    async fn allows(&self, actor: &str, edit: Edit) {
+        self.writer.edit(edit.by(principal(actor))).await.unwrap();
+    }
+
+    async fn denies(&self, actor: &str, edit: Edit, reason: &str) {
+        let result = self.writer.edit(edit.by(principal(actor))).await;
+        assert!(
+            matches!(&result, Err(EditError::Denied(denied)) if denied.message.contains(reason)),
+            "{result:?}"
+        );
+    }
+
+    /// Begins a release of the project `shop`, whose only member is the component `shop`.
+    async fn begin_release(&self, actor: &str) {
+        let target = ProjectSnapshot {
+            components: [(name("shop"), DesiredComponent::default())].into(),
+            ..ProjectSnapshot::default()
+        };
+        let base = (None, self.catalog.read().snapshot(&target.members(), &[]));
+        let release = Release::new(None, 1, Clock::wall(), NodeId(1));
+        self.allows(
+            actor,
+            BeginRelease {
+                name: "shop".parse().unwrap(),
+                release,
+                target,
+                base,
+            }
+            .into(),
+        )
+        .await;
+    }
+
+    fn release(&self) -> ObservedRelease {
+        let name: ReleaseOwner = "shop".parse().unwrap();
+        let project = Arc::clone(self.catalog.read().projects.of(&name).unwrap());
+        ObservedRelease { name, project }
+    }
+
+    fn observe(&self) -> BTreeMap<String, Observed> {
+        let definitions = self.catalog.read();
+        let value = |key: &str| {
+            let row = definitions
+                .settings
+                .get(&CfgKey::from_row_name(key)?)?
+                .row()?;
+            String::from_utf8(secrets::plaintext_value(row)?).ok()
+        };
+        let mut all = BTreeMap::new();
+        for component in definitions.components().map(|entry| &entry.value) {
+            let mut seen = Observed {
+                is_privileged: component.network.is_some(),
+                docs: vec![component.to_doc()],
+                authors: vec![component.env["BY"].clone()],
+                resources: component
+                    .volumes
+                    .iter()
+                    .map(|one| one.source.clone())
+                    .collect(),
+            };
+            let mut names_setting = !component.cfg.is_empty();
+            for source in definitions.sources.of(&component.name) {
+                let doc = definitions.sources[source].value.to_doc();
+                names_setting |= doc["http"]["basic_auth"].is_string();
+                seen.authors.extend(
+                    doc["http"]["path"]
+                        .as_str()
+                        .map(|path| path.replace('/', "")),
+                );
+                seen.resources
+                    .extend(doc["http"]["host"].as_str().map(str::to_owned));
+                seen.resources
+                    .extend(doc["tcp"]["listen"].as_u64().map(|port| port.to_string()));
+                seen.docs.push(doc);
+            }
+            let own = value(&format!("{}/KEY", component.name));
+            seen.authors
+                .extend(own.or_else(|| value("KEY").filter(|_| names_setting)));
+            all.insert(component.name.to_string(), seen);
+        }
+        all
+    }
+}
+
+/// A component with its sources and settings.
+#[derive(Debug, PartialEq)]
+struct Observed {
+    is_privileged: bool,
+    docs: Vec<Value>,
+    authors: Vec<String>,
+    /// Volumes, hosts and ports.
+    resources: BTreeSet<String>,
+}
+
+fn pick<T: Copy>(rng: &mut Rng, items: &[T]) -> T {
+    items[rng.below(items.len() as u64) as usize]
+}
+
+/// Returns an actor, its edit, and the volume that the edit fills.
+fn operation(rng: &mut Rng, node: &Node) -> (&'static str, Edit, Option<&'static str>) {
+    let actor = pick(rng, &["admin", "admin", "all", "shop", "bank"]);
+    let component = pick(rng, &["shop", "shop-db", "bank"]);
+    let volume = pick(rng, &["shop-data", "shop-files", "bank-data"]);
+    let source = pick(rng, &["a", "b", "c"]).parse().unwrap();
+    let key = if rng.below(2) == 0 {
+        "KEY".to_owned()
+    } else {
+        format!("{component}/KEY")
+    };
+    let current = revisions::current_revision(&node.catalog.read(), &name(component))
+        .map_or(1, |one| one.number);
+    let earlier = Some(current.saturating_sub(pick(rng, &[1, 2, 3])));
+    let edit = match rng.below(18) {
+        0..=4 => {
+            let mut doc = json!({"env": {"BY": actor}});
+            for (field, value) in [
+                ("network", json!("host")),
+                ("cfg", json!(["KEY"])),
+                ("volumes", json!([format!("{volume}:/data")])),
+            ] {
+                if rng.below(3) == 0 {
+                    doc[field] = value;
+                }
+            }
+            put(component, doc)
+        }
+        5..=8 => {
+            let mut doc = json!({"component": component});
+            if rng.below(3) == 0 {
+                doc["tcp"] = json!({"listen": pick(rng, &[5432, 6379])});
+            } else {
+                doc["http"] =
+                    json!({"host": pick(rng, &["a.test", "b.test"]), "path": format!("/{actor}")});
+                if rng.below(3) == 0 {
+                    doc["http"]["basic_auth"] = json!("KEY");
+                }
+            }
+            sources::put(Source::parse(&source, &doc).unwrap(), Any)
+        }
+        9 | 10 => put_setting(&key, actor),
+        11 => settings::remove(CfgKey::from_row_name(&key).unwrap(), true, Any),
+        12 => sources::remove(source, Any),
+        13 => components::remove(name(component), Any),
+        14 => components::undo(name(component), earlier),
+        15 => return (actor, owners::fill_volume(volume.to_owned()), Some(volume)),
+        _ => {
+            let failed = Outcome::Failed {
+                problem: "crashed".to_owned(),
+            };
+            return (
+                "node",
+                components::record_outcome(name(component), current, failed, earlier),
+                None,
+            );
+        }
+    };
+    (actor, edit, None)
+}
+
+/// Returns each kind of violation with the first seed and step that showed it.
+async fn violations(is_enforced: bool) -> BTreeMap<&'static str, (u64, u32)> {
+    let (mut found, mut accepted) = (BTreeMap::new(), 0);
+    for seed in 0..20 {
+        let (node, mut rng, mut untrusted) = (Node::start(), Rng::from_seed(seed), BTreeSet::new());
+        for step in 0..150 {
+            let mut check = |holds: bool, violation| {
+                if !holds {
+                    found.entry(violation).or_insert((seed, step));
+                }
+            };
+            let (before, (actor, edit, filled)) = (node.observe(), operation(&mut rng, &node));
+            // Without principals, the writer has nothing to enforce.
+            let edit = if is_enforced {
+                edit.by(principal(actor))
+            } else {
+                edit
+            };
+            if node.writer.edit(edit).await.is_err() {
+                continue;
+            }
+            let after = node.observe();
+            if !["admin", "node"].contains(&actor) {
+                accepted += 1;
+                untrusted.extend(filled.map(str::to_owned));
+                let in_scope = |name: &str| actor == "all" || name.starts_with(actor);
+                for name in before
+                    .keys()
+                    .chain(after.keys())
+                    .filter(|name| before.get(*name) != after.get(*name))
+                {
+                    let (old, new) = (before.get(name), after.get(name));
+                    check(in_scope(name), "changed a component out of scope");
+                    check(
+                        old.iter().chain(&new).all(|one| !one.is_privileged),
+                        "changed a privileged component",
+                    );
+                    for resource in new.iter().flat_map(|new| &new.resources) {
+                        let users = Vec::from_iter(
+                            before
+                                .iter()
+                                .filter(|(_, one)| one.resources.contains(resource)),
+                        );
+                        check(
+                            users.is_empty() || users.iter().any(|(user, _)| in_scope(user)),
+                            "took a resource",
+                        );
+                    }
+                }
+            }
+            for one in after.values() {
+                if one.authors[0] != "admin" {
+                    untrusted.extend(
+                        one.resources
+                            .iter()
+                            .filter(|name| name.contains('-'))
+                            .cloned(),
+                    );
+                }
+                if one.is_privileged {
+                    check(
+                        one.authors.iter().all(|author| author == "admin"),
+                        "untrusted input",
+                    );
+                    check(one.resources.is_disjoint(&untrusted), "untrusted volume");
+                }
+            }
+        }
+    }
+    assert!(accepted > 150, "tokens made only {accepted} edits");
+    found
+}
+
+#[tokio::test]
+async fn random_edits_never_escalate_privileges_or_cross_scopes() {
+    assert_eq!(violations(true).await, BTreeMap::new());
+}
+
+#[tokio::test]
+async fn model_finds_every_violation_without_authorization() {
+    let found = violations(false).await;
+    assert_eq!(found.len(), 5, "{found:?}");
+}
+
+#[tokio::test]
+async fn automatic_rollback_does_not_restore_privileges_after_a_token_wrote() {
+    let node = Node::start();
+    node.allows("admin", put("shop", json!({"network": "host"})))
+        .await;
+    node.allows("admin", put("shop", json!({}))).await;
+    node.allows("shop", put_setting("shop/BASH_ENV", "x")).await;
+    let current = || {
+        revisions::current_revision(&node.catalog.read(), &name("shop"))
+            .unwrap()
+            .number
+    };
+    let (number, failed) = (
+        current(),
+        Outcome::Failed {
+            problem: "crashed".to_owned(),
+        },
+    );
+    node.allows(
+        "node",
+        components::record_outcome(name("shop"), number, failed, Some(1)),
+    )
+    .await;
+    assert_eq!(current(), number);
+    node.denies(
+        "admin",
+        components::undo(name("shop"), Some(1)),
+        "setting shop/BASH_ENV",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn image_volumes_and_clones_keep_their_owner() {
+    let node = Node::start();
+    let mount = |volume: &str| put("shop", json!({"volumes": [format!("{volume}:/data")]}));
+    node.allows("admin", put("agent", json!({"network": "host"})))
+        .await;
+    node.allows(
+        "node",
+        image_volumes::declare(name("agent"), [("/app".into(), "agent-app".into())].into()),
+    )
+    .await;
+    node.denies("all", mount("agent-app"), "volume agent-app")
+        .await;
+    node.allows(
+        "admin",
+        owners::clone_volume(
+            "agent-app".into(),
+            "shop-copy".into(),
+            [name("agent")].into(),
+        ),
+    )
+    .await;
+    node.denies("shop", mount("shop-copy"), "volume shop-copy")
+        .await;
+}
+
+#[tokio::test]
+async fn release_steps_have_only_the_permissions_of_their_author() {
+    let node = Node::start();
+    node.begin_release("shop").await;
+    let step = node
+        .release()
+        .with(Some(put("shop", json!({"network": "host"}))), |_, _| {});
+    assert!(matches!(
+        node.writer.edit(step).await,
+        Err(EditError::Denied(_))
+    ));
+}
+
+#[tokio::test]
+async fn release_rollback_restores_authors() {
+    let node = Node::start();
+    node.allows("admin", put("shop", json!({}))).await;
+    node.allows("shop", put_setting("shop/KEY", "shop")).await;
+    node.begin_release("admin").await;
+    let step = |value| {
+        node.release()
+            .with(Some(put_setting("shop/KEY", value)), |_, _| {})
+    };
+    node.writer.edit(step("admin")).await.unwrap();
+    let failure = ReleaseFailure {
+        component: None,
+        text: String::new(),
+    };
+    node.allows("node", node.release().enter(Stage::GoingBack(failure)))
+        .await;
+    node.writer.edit(step("shop")).await.unwrap();
+    node.denies(
+        "admin",
+        put("shop", json!({"network": "host"})),
+        "setting shop/KEY",
+    )
+    .await;
+}
+
+#[test]
+fn setting_written_during_a_partition_is_withheld_from_a_privileged_instance() {
+    let sides = [
+        (1, "admin", put("shop", json!({"network": "host"}))),
+        (2, "shop", put_setting("shop/KEY", "x")),
+    ];
+    let [mut merged, other] = sides.map(|(node, actor, edit)| {
+        let mut registry = Registry::restore(NodeId(node), Hlc::default(), []);
+        let outcome = edit
+            .by(principal(actor))
+            .authorized(&Definitions::default(), Wall(1))
+            .unwrap();
+        registry.write(outcome.writes, Wall(1)).unwrap();
+        registry
+    });
+    for (key, register) in other.registers() {
+        merged.merge(key.clone(), register.clone());
+    }
+    let catalog = catalog(&merged);
+    let component = Arc::clone(&catalog.read().component(&name("shop")).unwrap().value);
+    assert!(
+        catalog
+            .decrypted_settings(&component)
+            .is_err_and(|error| error.to_string().contains("token shop wrote"))
+    );
+}

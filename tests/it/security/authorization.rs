@@ -1,0 +1,111 @@
+//! Inputs of privileged components, and the owners of hosts and ports.
+
+use serde_json::json;
+
+use crate::support::daemon::Daemon;
+use crate::support::maelctl::expect;
+use crate::support::workstation::{Workstation, assert_has};
+
+/// The exit code of an authorization failure.
+const DENIED: i32 = 4;
+
+/// Creates a `deploy` token and returns the `maelctl` flag that uses it.
+fn token(node: &Daemon, arguments: &str) -> String {
+    let output = expect(0, node, &format!("token create {arguments} --role deploy"));
+    let token = output
+        .split_whitespace()
+        .find(|word| word.starts_with("maelapi1-"));
+    format!("--token {}", token.expect("a token"))
+}
+
+#[test]
+fn privileged_component_gets_no_setting_that_a_token_wrote() {
+    let node = Daemon::start("process");
+    let ci = token(&node, "ci");
+    expect(
+        0,
+        &node,
+        &format!("{ci} cfg put BASH_ENV=x --component panel"),
+    );
+    let put = "comp put panel --image app:1 --pull never --privileged";
+    assert_has(&expect(DENIED, &node, put), &["BASH_ENV", "token ci wrote"]);
+    for line in [
+        "cfg put BASH_ENV=x --component panel",
+        put,
+        "cfg put USERS=ann:secret --secret",
+        "es put panel -c panel --http-host panel.test --basic-auth USERS",
+    ] {
+        expect(0, &node, line);
+    }
+    assert_has(
+        &expect(DENIED, &node, &format!("{ci} cfg put USERS=ci:chosen")),
+        &["may not change setting USERS"],
+    );
+
+    let shop = token(&node, "shop --only shop*");
+    expect(0, &node, &format!("{shop} comp put shop --command true"));
+    let guess = format!("{shop} es put shop -c shop --http-host shop.test --basic-auth USERS");
+    assert_has(&expect(DENIED, &node, &guess), &["shared setting USERS"]);
+}
+
+#[test]
+fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
+    let node = Daemon::start("process");
+    let [shop, bank] = ["shop", "bank"].map(|name| token(&node, &format!("{name} --only {name}*")));
+    for line in [
+        format!("{shop} comp put shop --command true"),
+        format!("{bank} comp put bank --command true --port 6379"),
+        format!("{bank} es put bank -c bank --http-host bank.test"),
+        format!("{bank} es rm bank"),
+        format!("{shop} es put shop -c shop --http-host shop.test"),
+    ] {
+        expect(0, &node, &line);
+    }
+    let denied = |line: &str, reason| {
+        assert_has(&expect(DENIED, &node, &format!("{shop} {line}")), &[reason])
+    };
+    denied(
+        "es put login -c shop --http-host bank.test",
+        "host bank.test",
+    );
+    denied("comp set shop --port 6379", "port 6379");
+    expect(0, &node, "es put bank -c bank --http-path /");
+    denied(
+        "es put login -c shop --http-host other.test",
+        "host other.test",
+    );
+    let mesh = json!({"component": "shop", "tcp": {"listen": 61_000}});
+    assert_has(
+        &node.api("PUT", "/v1/sources/mesh", &mesh.to_string()).1,
+        &["reserved"],
+    );
+}
+
+#[test]
+#[ignore = "requires root"]
+fn token_releases_a_project_whose_privileged_job_is_unchanged() {
+    let (node, laptop) = (Daemon::start("process"), Workstation::new());
+    let write = |web: &str, backup: &str| {
+        let job = |version: &str, user: &str| {
+            json!({
+                "command": "true", "user": user, "environment": {"V": version},
+                "x-maelstrom": {"kind": "job", "cron": {"schedule": "0 2 1 1 *"}},
+            })
+        };
+        let services = json!({"report": job(web, "nobody"), "backup": job(backup, "root")});
+        laptop.write(
+            "compose.yaml",
+            &json!({"name": "shop", "services": services}).to_string(),
+        );
+    };
+    write("1", "1");
+    laptop.expect(0, &node, "apply --allow all");
+    let ci = token(&node, "ci --only shop*");
+    write("2", "1");
+    laptop.expect(0, &node, &format!("{ci} apply --allow all"));
+    write("2", "2");
+    assert_has(
+        &laptop.expect(DENIED, &node, &format!("{ci} diff")),
+        &["may not", "shop-backup", "changed env"],
+    );
+}
