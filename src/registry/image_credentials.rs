@@ -8,8 +8,10 @@ use super::rows::Rows as _;
 use super::rows::components::ComponentRows;
 use super::secrets::row_of;
 use crate::base::id::ComponentName;
+use crate::crdt::{Key, PutError};
 use crate::model::Component;
 use crate::model::component::{Credentials, Image, Workload};
+use crate::model::image::ImageRef;
 
 /// Prefix that distinguishes an encrypted password from the plaintext that a client submits.
 const SEALED: &str = "sealed:";
@@ -21,37 +23,53 @@ fn login(component: &Component) -> Option<&Credentials> {
     }
 }
 
+/// The associated data of an encrypted password, which binds it to a component and an image
+/// registry.
+fn binding(name: &ComponentName, reference: &str) -> Result<Key, EditError> {
+    let parsed = ImageRef::parse(reference).ok();
+    let registry = parsed.and_then(|parsed| parsed.listed().registry);
+    let name = format!("{name}@{}", registry.unwrap_or_default());
+    Ok(Key::new(ComponentRows::KIND, &name).map_err(PutError::from)?)
+}
+
 impl Catalog {
     /// Encrypts a new definition's password. An unchanged password reuses its ciphertext to keep
     /// the definition identical.
     ///
     /// # Errors
-    /// The system RNG failed.
+    /// The stored password belongs to another registry, or the system RNG failed.
     pub(crate) fn seal_login(&self, new: &mut Component) -> Result<(), EditError> {
         let (
             name,
             Workload::Image(Image {
                 credentials: Some(given),
+                reference,
                 ..
             }),
         ) = (&new.name, &mut new.workload)
         else {
             return Ok(());
         };
-        let plain = self
-            .password(name, &given.password)
-            .unwrap_or_else(|| given.password.clone());
+        let key = binding(name, reference)?;
+        let plain = if given.password.starts_with(SEALED) {
+            self.password(&key, &given.password).ok_or_else(|| {
+                EditError::Rejected(format!(
+                    "credentials.password was not stored for the registry of {reference}; provide \
+                     credentials for that registry, or remove them"
+                ))
+            })?
+        } else {
+            given.password.clone()
+        };
         let stored = self
             .read()
             .component(name)
             .and_then(|one| Some(login(&one.value)?.password.clone()));
         given.password =
-            match stored.filter(|stored| self.password(name, stored).as_ref() == Some(&plain)) {
+            match stored.filter(|stored| self.password(&key, stored).as_ref() == Some(&plain)) {
                 Some(stored) => stored,
                 None => {
-                    let sealed = self
-                        .cluster_key
-                        .seal(&ComponentRows::key(name)?, plain.as_bytes());
+                    let sealed = self.cluster_key.seal(&key, plain.as_bytes());
                     let sealed = sealed.map_err(|error| {
                         EditError::Rejected(format!("credentials.password {error}"))
                     })?;
@@ -61,12 +79,17 @@ impl Catalog {
         Ok(())
     }
 
-    /// Decrypts the password of an image of this component.
+    /// Decrypts the password of an image of this component. Drops credentials that were stored for
+    /// another registry.
     pub(crate) fn unseal_login(&self, name: &ComponentName, image: &mut Image) {
         if let Some(login) = &mut image.credentials
-            && let Some(plain) = self.password(name, &login.password)
+            && login.password.starts_with(SEALED)
         {
-            login.password = plain;
+            let key = binding(name, &image.reference).ok();
+            match key.and_then(|key| self.password(&key, &login.password)) {
+                Some(plain) => login.password = plain,
+                None => image.credentials = None,
+            }
         }
     }
 
@@ -88,16 +111,17 @@ impl Catalog {
     /// secret.
     pub(crate) fn is_login_exposed(&self, component: &Component) -> bool {
         let sealed = login(component).and_then(|login| login.password.strip_prefix(SEALED));
-        let both = ComponentRows::key(&component.name).ok().zip(sealed);
+        let Workload::Image(image) = &component.workload else {
+            return false;
+        };
+        let both = binding(&component.name, &image.reference).ok().zip(sealed);
         both.is_some_and(|(row_key, sealed)| self.cluster_key.is_exposed(&row_key, &row_of(sealed)))
     }
 
-    /// Decrypts a registry password. `None` unless `text` was encrypted for this component.
-    fn password(&self, name: &ComponentName, text: &str) -> Option<String> {
+    /// Decrypts a registry password. `None` unless `text` was encrypted for this [`binding`].
+    fn password(&self, key: &Key, text: &str) -> Option<String> {
         let row = row_of(text.strip_prefix(SEALED)?);
-        let plain = self
-            .cluster_key
-            .decrypt(&ComponentRows::key(name).ok()?, &row);
+        let plain = self.cluster_key.decrypt(key, &row);
         String::from_utf8(plain.ok()?).ok()
     }
 }

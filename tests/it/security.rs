@@ -1,7 +1,8 @@
 //! Regression tests for the guarantees in `SECURITY.md`.
 
+mod authorization;
 mod callers;
 mod compose;
-mod authorization;
+mod images;
 mod paths;
 mod runtime;
