@@ -54,7 +54,7 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
     maelctl(&node, "es put open -c app --http-host app.localhost");
     maelctl(
         &node,
-        "es put cafe -c app --http-host app.localhost --http-path /Status/caf%C3%A9 --allow ::1",
+        "es put cafe -c app --http-host app.localhost --http-path /Status/caf%C3%A9 --allow 10.0.0.1",
     );
     let (ann, wrong) = ("Basic YW5uOmh1c2g=", "Basic YW5uOg==");
     for (client, path, login, status) in [
