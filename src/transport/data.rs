@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
+use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::io::{InspectReader, InspectWriter};
 
 use super::close::DialError;
+use super::hello::PeerConnection;
 use super::usage::{self, LinkActivity};
 use super::{ConnectionKind, Inner, relay, settings};
 use crate::base::id::NodeId;
@@ -72,7 +73,7 @@ pub(super) struct DataLink {
     pub(super) node: NodeId,
     /// The connection's kind: `Data` or `Relay`, never `Control`.
     pub(super) kind: ConnectionKind,
-    pub(super) connection: Connection,
+    pub(super) connection: PeerConnection,
     usage: Arc<LinkActivity>,
 }
 
@@ -201,7 +202,7 @@ async fn dial_unless_gone(
     node: NodeId,
     kind: ConnectionKind,
     address: SocketAddr,
-) -> Result<(Connection, Arc<LinkActivity>), DialError> {
+) -> Result<(PeerConnection, Arc<LinkActivity>), DialError> {
     tokio::select! {
         biased;
         () = dials.gone.notified() => Err(DialError::Failed("the node is known to be gone".to_owned())),
@@ -217,7 +218,7 @@ async fn dial(
     node: NodeId,
     kind: ConnectionKind,
     address: SocketAddr,
-) -> Result<(Connection, Arc<LinkActivity>), DialError> {
+) -> Result<(PeerConnection, Arc<LinkActivity>), DialError> {
     let _lock = lock.lock().await;
     if let Some(found) =
         find(inner, node, kind).filter(|(connection, _)| connection.close_reason().is_none())
@@ -249,7 +250,7 @@ async fn dial(
     let (connection, _) = inner
         .connect(config, proven.unwrap_or(address), Some(node))
         .await?;
-    let usage = register(inner, node, kind, connection.clone());
+    let usage = register(inner, kind, connection.clone());
     Ok((connection, usage))
 }
 
@@ -259,7 +260,7 @@ fn find(
     inner: &Inner,
     node: NodeId,
     kind: ConnectionKind,
-) -> Option<(Connection, Arc<LinkActivity>)> {
+) -> Option<(PeerConnection, Arc<LinkActivity>)> {
     let links = inner.data_links.lock();
     links
         .iter()
@@ -271,10 +272,10 @@ fn find(
 /// Registers a data or relay connection and accepts its streams.
 pub(super) fn register(
     inner: &Arc<Inner>,
-    node: NodeId,
     kind: ConnectionKind,
-    connection: Connection,
+    connection: PeerConnection,
 ) -> Arc<LinkActivity> {
+    let node = connection.node();
     // Set the stream limit here, because the accepting side learns the connection kind only from
     // the handshake.
     let mut streams = match kind {

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
 use tokio::sync::mpsc::Permit;
 use tokio::sync::{Semaphore, watch};
 
 use super::close::{CloseCode, CloseReason, DialError};
-use super::hello::{self, PeerInfo};
+use super::hello::{self, PeerConnection, PeerInfo};
 use super::link::{self, Link};
 use super::table::DialWatch;
 use super::trust::{ALPN_DATA, ALPN_JOIN, ALPN_RELAY, SERVER_NAME};
@@ -147,7 +146,7 @@ impl Inner {
         config: quinn::ClientConfig,
         address: SocketAddr,
         expected: Option<NodeId>,
-    ) -> Result<(Connection, PeerInfo), DialError> {
+    ) -> Result<(PeerConnection, PeerInfo), DialError> {
         let unusable = |error: quinn::ConnectError| match error {
             quinn::ConnectError::EndpointStopping => DialError::Stopping,
             quinn::ConnectError::InvalidRemoteAddress(_)
@@ -165,6 +164,7 @@ impl Inner {
                 .connect_with(config, address, SERVER_NAME)
                 .map_err(unusable)?;
             let connection = connecting.await.map_err(|error| DialError::of(&error))?;
+            let connection = PeerConnection::authenticate(connection)?;
             match hello::greet(&connection, &self.hello(), expected, &*self.clock).await {
                 // Confirm from the peer's certificates that this node's secret has expired. Unlike
                 // the TLS alert, they cannot be forged by an on-path attacker.
@@ -184,7 +184,7 @@ impl Inner {
         })
     }
 
-    fn is_expired_for(&self, connection: &Connection) -> bool {
+    fn is_expired_for(&self, connection: &PeerConnection) -> bool {
         let trust = self.trust.lock();
         trust.is_expired_for(&hello::chain(connection), (self.clock)())
     }
@@ -205,7 +205,7 @@ impl Inner {
     /// Registers a control connection after its hello, and starts to serve it.
     async fn register(
         self: &Arc<Self>,
-        connection: Connection,
+        connection: PeerConnection,
         peer: PeerInfo,
         dialled: bool,
     ) -> Result<(), DialError> {
@@ -335,8 +335,8 @@ impl Inner {
                     Ok(Some((connection, peer, ConnectionKind::Control))) => {
                         inner.register(connection, peer, false).await
                     }
-                    Ok(Some((connection, peer, kind))) => {
-                        data::register(&inner, peer.node, kind, connection);
+                    Ok(Some((connection, _, kind))) => {
+                        data::register(&inner, kind, connection);
                         Ok(())
                     }
                     Err(error) => Err(error),
@@ -376,7 +376,7 @@ impl Inner {
     async fn introduce(
         self: &Arc<Self>,
         incoming: quinn::Incoming,
-    ) -> Result<Option<(Connection, PeerInfo, ConnectionKind)>, DialError> {
+    ) -> Result<Option<(PeerConnection, PeerInfo, ConnectionKind)>, DialError> {
         let started_at = (self.clock)();
         let connecting = incoming.accept().map_err(|error| DialError::of(&error))?;
         let connection = connecting.await.map_err(|error| DialError::of(&error))?;
@@ -395,6 +395,7 @@ impl Inner {
             }
             Some(_) | None => ConnectionKind::Control,
         };
+        let connection = PeerConnection::authenticate(connection)?;
         let is_banned = |node| self.table.lock().banned.contains(&node);
         let own = self.hello();
         let is_checking_identity = self.identity_checks.load(Ordering::Relaxed) > 0;

@@ -64,6 +64,37 @@ impl Deref for PeerInfo {
     }
 }
 
+/// A connection whose peer has presented a node certificate of this cluster. TLS also admits clients
+/// without a certificate, for joins, so every other protocol takes this type.
+#[derive(Debug, Clone)]
+pub(super) struct PeerConnection {
+    connection: Connection,
+    node: NodeId,
+}
+
+impl PeerConnection {
+    /// Closes the connection unless it has a certificate, which TLS has verified, with a node ID.
+    pub(super) fn authenticate(connection: Connection) -> Result<Self, DialError> {
+        let Some(node) = chain(&connection).first().and_then(trust::node_of) else {
+            let reason = "its certificate has no node ID";
+            return Err(reject(&connection, CloseCode::ProtocolViolation, reason));
+        };
+        Ok(Self { connection, node })
+    }
+
+    /// The node named in the peer's certificate.
+    pub(super) fn node(&self) -> NodeId {
+        self.node
+    }
+}
+
+impl Deref for PeerConnection {
+    type Target = Connection;
+    fn deref(&self) -> &Connection {
+        &self.connection
+    }
+}
+
 /// Returns a lower bound on a peer's clock skew in milliseconds, positive if the peer is ahead. The
 /// peer's clock read `sent` at some point during a local time interval ending at `received`. Either
 /// process may have stalled during that interval, which the RTT does not reveal, so only the
@@ -78,12 +109,12 @@ pub fn clock_offset_ms(sent: Wall, started_at: Wall, received: Wall) -> i64 {
 
 /// Sends our hello on an outbound connection and reads the peer's.
 pub(super) async fn greet(
-    connection: &Connection,
+    connection: &PeerConnection,
     own: &Hello,
     expected: Option<NodeId>,
     clock: &(dyn Fn() -> Wall + Send + Sync),
 ) -> Result<PeerInfo, DialError> {
-    let found = certified(connection)?;
+    let found = connection.node();
     if let Some(expected) = expected.filter(|expected| *expected != found) {
         connection.close(
             CloseCode::Unused.number(),
@@ -106,14 +137,14 @@ pub(super) async fn greet(
 /// nodes get only a close reason. `is_checking_identity` is set while this node is still checking
 /// that its own ID is unique; `started_at` is the time before the TLS handshake.
 pub(super) async fn receive_hello(
-    connection: &Connection,
+    connection: &PeerConnection,
     own: &Hello,
     is_banned: impl FnOnce(NodeId) -> bool,
     is_checking_identity: bool,
     started_at: Wall,
     clock: &(dyn Fn() -> Wall + Send + Sync),
 ) -> Result<(PeerInfo, SendStream), DialError> {
-    let found = certified(connection)?;
+    let found = connection.node();
     if is_banned(found) {
         connection.close(
             CloseCode::Banned.number(),
@@ -138,7 +169,7 @@ pub(super) async fn receive_hello(
 
 /// Replies to an inbound hello, admitting the peer.
 pub(super) async fn welcome(
-    connection: &Connection,
+    connection: &PeerConnection,
     mut send: SendStream,
     own: &Hello,
     clock: &(dyn Fn() -> Wall + Send + Sync),
@@ -159,18 +190,6 @@ pub(super) fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
         .peer_identity()
         .and_then(|any| any.downcast().ok());
     chain.map(|chain| *chain).unwrap_or_default()
-}
-
-/// The node named in the peer's certificate, which TLS has verified.
-fn certified(connection: &Connection) -> Result<NodeId, DialError> {
-    let node = chain(connection).first().and_then(trust::node_of);
-    node.ok_or_else(|| {
-        reject(
-            connection,
-            CloseCode::ProtocolViolation,
-            "its certificate has no node ID",
-        )
-    })
 }
 
 fn check(

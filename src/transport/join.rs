@@ -149,7 +149,8 @@ impl JoinToken {
             SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
         };
         let endpoint = quinn::Endpoint::client(own).map_err(|error| failed(&error))?;
-        let tls = trust::joining(self.cluster, self.authority).map_err(|error| failed(&error))?;
+        let tls = trust::joining(self.cluster, self.authority, trust::ALPN_JOIN)
+            .map_err(|error| failed(&error))?;
         let exchange = async {
             let connecting =
                 endpoint.connect_with(quinn::ClientConfig::new(tls), address, SERVER_NAME);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quinn::{Connection, RecvStream, SendStream};
+use quinn::{RecvStream, SendStream};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, Semaphore};
@@ -14,7 +14,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::TransportEvent;
 use super::close::{CloseCode, CloseReason, is_duplicate};
 use super::frame::{self, BUDGET_UNIT, FrameError, MESSAGE_MAX, MESSAGE_TIMEOUT};
-use super::hello::PeerInfo;
+use super::hello::{PeerConnection, PeerInfo};
 use super::probe::PortProber;
 use super::settings::DATAGRAM_BUFFER_BYTES;
 use super::usage::LinkActivity;
@@ -34,7 +34,7 @@ const ACK_TIMEOUT: Duration = Duration::from_millis(50);
 /// A control connection and the peer at its other end.
 #[derive(Debug)]
 pub(super) struct Link {
-    pub(super) connection: Connection,
+    pub(super) connection: PeerConnection,
     pub(super) peer: PeerInfo,
     /// Whether this side dialed.
     pub(super) dialled: bool,
@@ -51,7 +51,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(connection: Connection, peer: PeerInfo, dialled: bool) -> Self {
+    pub(super) fn new(connection: PeerConnection, peer: PeerInfo, dialled: bool) -> Self {
         Self {
             connection,
             peer,

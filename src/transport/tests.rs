@@ -12,7 +12,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn node(id: u64) -> (Transport, Receiver<TransportEvent>) {
     let secret = Secret::from_bytes([5; 32]);
-    let clock = || Wall(1_800_000_000_000);
+    let clock = crate::base::clock::Clock::wall;
     let trust = TlsIdentity::new(ClusterId(1), &secret, NodeId(id), clock()).expect("trust");
     let listen: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let hello = Hello {
@@ -40,7 +40,7 @@ async fn raw(from: &Transport, to: &Transport) -> Connection {
 }
 
 /// Opens a connection and completes the hello exchange.
-async fn introduced(from: &Transport, to: &Transport) -> Connection {
+async fn introduced(from: &Transport, to: &Transport) -> hello::PeerConnection {
     let config = from.0.configs.lock().client(ConnectionKind::Control);
     from.0
         .connect(config, to.local_addr(), None)
@@ -329,4 +329,24 @@ async fn relayed_call_preserves_caller_identity() {
     );
     assert_eq!(ask().await, Ok(request.clone()));
     assert_eq!(asked_by.recv().await, Some(NodeId(1)));
+}
+
+/// Connects from `127.0.0.HOST` without a client certificate.
+async fn anonymous(host: u8, to: &Transport, protocol: &[u8]) -> Connection {
+    let authority = trust::node_authority_key(ClusterId(1), &Secret::from_bytes([5; 32]));
+    let tls = trust::joining(ClusterId(1), authority.expect("a key"), protocol);
+    let config = quinn::ClientConfig::new(tls.expect("a configuration"));
+    let endpoint = quinn::Endpoint::client(([127, 0, 0, host], 0).into()).expect("bound");
+    let connecting = endpoint.connect_with(config, to.local_addr(), trust::SERVER_NAME);
+    connecting.expect("dialed").await.expect("connected")
+}
+
+#[tokio::test]
+async fn peer_protocols_reject_clients_without_a_certificate() {
+    let (server, mut events) = node(1);
+    for protocol in [trust::ALPN_CONTROL, trust::ALPN_DATA, trust::ALPN_RELAY] {
+        let reason = reason(&anonymous(1, &server, protocol).await).await;
+        assert!(reason.contains("no node ID"), "{reason}");
+    }
+    assert!(events.try_recv().is_err() && server.connections().is_empty());
 }

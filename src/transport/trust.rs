@@ -206,8 +206,8 @@ impl TlsIdentity {
     /// The TLS configuration for accepting all protocols.
     pub(super) fn server(&self, clock: Arc<TlsClock>) -> Result<Arc<QuicServerConfig>, TrustError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider())
-            // Unauthenticated clients are allowed for `ALPN_JOIN`. All other connections start with a
-            // hello, which requires a certificate.
+            // Unauthenticated clients are allowed for `ALPN_JOIN`. All other protocols take a
+            // `PeerConnection`, which requires a certificate.
             .allow_unauthenticated()
             .build()
             .map_err(tls)?;
@@ -347,6 +347,7 @@ pub(super) fn node_authority_key(
 pub(super) fn joining(
     cluster: ClusterId,
     authority: CaPublicKey,
+    protocol: &[u8],
 ) -> Result<Arc<QuicClientConfig>, TrustError> {
     let roots = vec![TrustAnchor {
         subject: CaPublicKey::subject(&authority_name(cluster)).into(),
@@ -358,7 +359,7 @@ pub(super) fn joining(
         .map_err(tls)?
         .with_root_certificates(rustls::RootCertStore { roots })
         .with_no_client_auth();
-    config.alpn_protocols = vec![ALPN_JOIN.to_vec()];
+    config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(tls)?))
 }
 

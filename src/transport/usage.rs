@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::Connection;
 use tokio::sync::{Notify, watch};
 
 use super::close::CloseCode;
+use super::hello::PeerConnection;
 use super::settings::DATA_IDLE;
 
 /// Liveness check interval for a connection in use.
@@ -53,14 +53,14 @@ impl LinkActivity {
 /// Returns the numbers of datagrams received and probes sent. Probes are counted by their
 /// `IMMEDIATE_ACK` frames, which quinn sends with every probe and nothing else; a transport test
 /// verifies this.
-fn counts(connection: &Connection) -> (u64, u64) {
+fn counts(connection: &PeerConnection) -> (u64, u64) {
     let stats = connection.stats();
     (stats.udp_rx.datagrams, stats.frame_tx.immediate_ack)
 }
 
 /// Detects an unresponsive peer while the connection is in use, and closes the connection when
 /// idle. Returns once it is closed.
-pub(super) async fn monitor(connection: Connection, usage: Arc<LinkActivity>) {
+pub(super) async fn monitor(connection: PeerConnection, usage: Arc<LinkActivity>) {
     let (mut received, mut probes) = counts(&connection);
     loop {
         if Arc::strong_count(&usage) <= BASE_REFERENCES && !usage.is_silent() {
