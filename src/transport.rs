@@ -49,6 +49,7 @@ use self::frame::FrameError;
 use self::settings::{LogRateLimiter, QuicConfigs};
 use self::table::PeerTable;
 use self::trust::{TlsIdentity, TrustError};
+use crate::base::connections::Quota;
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::base::time::Wall;
@@ -100,7 +101,7 @@ struct Inner {
     joins: mpsc::Sender<join::JoinRequest>,
     joins_arrived: tokio::sync::Mutex<mpsc::Receiver<join::JoinRequest>>,
     /// Limits concurrent join requests.
-    joining: Semaphore,
+    joining: Arc<Quota>,
     /// Memory budget for relayed calls, shared by all peers.
     relayed: Arc<Semaphore>,
     /// Serializes relay discovery.
@@ -229,7 +230,7 @@ impl Transport {
             peer_streams: TaskTracker::new(),
             joins,
             joins_arrived: tokio::sync::Mutex::new(joins_arrived),
-            joining: Semaphore::new(join::JOINS_MAX),
+            joining: Quota::new(join::JOINS_MAX as u64),
             relayed: Arc::new(Semaphore::new(link::RECEIVE_BUDGET / frame::BUDGET_UNIT)),
             searching: tokio::sync::Mutex::default(),
             limiter: LogRateLimiter::default(),

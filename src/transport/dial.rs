@@ -1,14 +1,14 @@
 //! Connection establishment: dials, accepts, deduplicates per node pair, and reports peer connects
 //! and disconnects to the daemon.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
 use tokio::sync::mpsc::Permit;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::close::{CloseCode, CloseReason, DialError};
 use super::hello::{self, PeerConnection, PeerInfo};
@@ -16,6 +16,7 @@ use super::link::{self, Link};
 use super::table::DialWatch;
 use super::trust::{ALPN_DATA, ALPN_JOIN, ALPN_RELAY, SERVER_NAME};
 use super::{ConnectionKind, Inner, Transport, TransportEvent, data, join};
+use crate::base::connections::Quota;
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 
@@ -26,7 +27,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum concurrent inbound handshakes, at about 50 KiB each. If 1,000 nodes start at once, all
 /// connect within a few retries.
-const HANDSHAKES_MAX: usize = 256;
+const HANDSHAKES_MAX: u64 = 256;
 
 /// Delay before the first closed-port probe of an unresponsive address; longer than any LAN round
 /// trip.
@@ -309,21 +310,27 @@ impl Inner {
     /// Accepts connections until the endpoint is closed.
     pub(super) async fn accept(self: Arc<Self>) {
         let mut guard = telemetry::TaskGuard::critical("transport");
-        let capacity = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let capacity = Quota::new(HANDSHAKES_MAX);
         while let Some(incoming) = self.endpoint.accept().await {
             // Under load, require address validation (QUIC Retry) so that spoofed clients cannot
             // exhaust the handshake slots.
-            if capacity.available_permits() < HANDSHAKES_MAX / 2 && incoming.may_retry() {
+            if capacity.used() >= HANDSHAKES_MAX / 2 && incoming.may_retry() {
                 // Retry is stateless, so a failed send is harmless.
                 let _ = incoming.retry();
                 continue;
             }
-            // Ignore the connection attempt if all handshake slots are in use. The client will
-            // retransmit its Initial packet.
-            let Ok(permit) = Arc::clone(&capacity).try_acquire_owned() else {
+            // An unvalidated address may be spoofed, so it must not use up its owner's quota.
+            let client = if incoming.remote_address_validated() {
+                incoming.remote_address().ip()
+            } else {
+                Ipv4Addr::UNSPECIFIED.into()
+            };
+            let mut permit = capacity.open(client.into());
+            if !permit.grow(1) {
+                // The client will retransmit its Initial packet.
                 incoming.ignore();
                 continue;
-            };
+            }
             let inner = Arc::clone(&self);
             telemetry::spawn("peer accept", async move {
                 let from = incoming.remote_address();
@@ -388,7 +395,8 @@ impl Inner {
             Some(ALPN_DATA) => ConnectionKind::Data,
             Some(ALPN_RELAY) => ConnectionKind::Relay,
             Some(ALPN_JOIN) => {
-                if let Ok(_permit) = self.joining.try_acquire() {
+                let mut permit = self.joining.open(connection.remote_address().ip().into());
+                if permit.grow(1) {
                     join::handle_join(&connection, &self.joins).await;
                 }
                 return Ok(None);

@@ -350,3 +350,24 @@ async fn peer_protocols_reject_clients_without_a_certificate() {
     }
     assert!(events.try_recv().is_err() && server.connections().is_empty());
 }
+
+#[tokio::test]
+async fn one_address_cannot_hold_all_join_slots() {
+    let (server, _events) = node(1);
+    let mut idle = Vec::new();
+    for _ in 0..2 * join::JOINS_MAX {
+        idle.push(anonymous(2, &server, trust::ALPN_JOIN).await);
+    }
+    let secret = token::Token {
+        cluster: ClusterId(1),
+        secret: Secret::from_bytes([5; 32]),
+        seeds: Vec::new(),
+    };
+    let ticket = join::JoinTicket::new(1, Wall(0), TEST_TIMEOUT, false);
+    let token = join::JoinToken::new(secret, ticket).expect("a token");
+    tokio::select! {
+        request = server.accept_join() => assert!(request.is_some()),
+        result = token.redeem(server.local_addr()) => panic!("not admitted: {result:?}"),
+    }
+    drop(idle);
+}

@@ -39,7 +39,7 @@ impl fmt::Display for ClientKey {
 
 /// A resource budget shared between clients. The first half is unrestricted, because one address
 /// may be a load balancer or a whole office. The second half is reserved for clients holding at
-/// most 1/32 of the total.
+/// most 1/32 of the total, rounded up.
 #[derive(Debug)]
 pub struct Quota {
     limit: u64,
@@ -87,7 +87,7 @@ impl QuotaPermit {
         let (limit, mut used) = (self.quota.limit, self.quota.used.lock());
         let own = used.by_client.get(&self.client).copied().unwrap_or(0) + more;
         let all = used.all + more;
-        if all > limit / 2 && (all > limit || own > limit / 32) {
+        if all > limit / 2 && (all > limit || own > limit.div_ceil(32)) {
             return false;
         }
         used.all = all;
