@@ -33,11 +33,19 @@ jobs:
     runs-on: ubuntu-latest
     permissions:
       contents: write
+      # For the signed build provenance.
+      id-token: write
+      attestations: write
     steps:
       - uses: actions/download-artifact@v4
       - run: cat ./*/SHA256SUMS >SHA256SUMS
       # Fails if the tag is not the version of Cargo.toml.
       - run: ls ./*/maelstrom_"${GITHUB_REF_NAME#v}"_*.deb
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-path: |
+            */*.deb
+            */*.tar.gz
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes SHA256SUMS ./*/*.deb ./*/*.tar.gz
         env:
           GH_TOKEN: ${{ github.token }}
